@@ -1,6 +1,7 @@
 //! Watches configuration stored under a key prefix: `config_watch ENDPOINTS PREFIX`.
 //!
-//! Prints `set KEY VALUE` for each existing key, followed by `read at revision N`. Then prints `set KEY VALUE` or `deleted KEY` for every change, until it is terminated.
+//! Prints `set KEY VALUE` for each existing key, followed by `read at revision N`. Then prints
+//! `set KEY VALUE` or `deleted KEY` for every change, until it is terminated.
 
 use bytes::Bytes;
 use client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
@@ -20,7 +21,8 @@ struct ConfigWatcher {
 }
 
 impl ConfigWatcher {
-    /// Reads all keys, prints how they differ from the local copy, and returns the revision to watch from. This handles both the initial read and recovery after missed events.
+    /// Reads all keys, prints how they differ from the local copy, and returns the revision to
+    /// watch from. This handles both the initial read and recovery after missed events.
     async fn sync(&mut self) -> Result<i64, Error> {
         let range_end = prefix_end(&self.prefix);
         let request = RangeRequest { key: self.prefix.clone(), range_end, ..Default::default() };
@@ -29,17 +31,20 @@ impl ConfigWatcher {
         for key in self.known.keys().filter(|key| !found.contains_key(*key)) {
             println!("deleted {}", text(key));
         }
-        for (key, value) in found.iter().filter(|(key, value)| self.known.get(*key) != Some(value)) {
+        for (key, value) in found.iter().filter(|(key, value)| self.known.get(*key) != Some(value))
+        {
             println!("set {} {}", text(key), text(value));
         }
         self.known = found;
-        // Use the store revision from the header, not a key's revision, so that the watch starts right after this read.
+        // Use the store revision from the header, not a key's revision, so that the watch starts
+        // right after this read.
         let revision = response.header.map_or(0, |header| header.revision);
         println!("read at revision {revision}");
         Ok(revision + 1)
     }
 
-    /// Watches from `self.next_revision` until that revision is compacted or the server ends the watch.
+    /// Watches from `self.next_revision` until that revision is compacted or the server ends the
+    /// watch.
     async fn follow(&mut self) -> Result<(), Error> {
         let next = match self.next_revision {
             Some(next) => next,
@@ -50,7 +55,8 @@ impl ConfigWatcher {
             key: self.prefix.clone(),
             range_end: prefix_end(&self.prefix),
             start_revision: next,
-            // Progress notifications advance the resume revision while the keys are idle, so that it does not fall behind a compaction.
+            // Progress notifications advance the resume revision while the keys are idle, so that
+            // it does not fall behind a compaction.
             progress_notify: true,
             ..Default::default()
         });
@@ -87,12 +93,20 @@ fn text(bytes: &[u8]) -> std::borrow::Cow<'_, str> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [endpoints, prefix] = &arguments[..] else { return Err("usage: config_watch ENDPOINTS PREFIX".into()) };
+    let [endpoints, prefix] = &arguments[..] else {
+        return Err("usage: config_watch ENDPOINTS PREFIX".into());
+    };
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
-    // Require a leader, so that a partitioned member fails the watch instead of silently missing updates.
+    // Require a leader, so that a partitioned member fails the watch instead of silently missing
+    // updates.
     let client = client.with_leader_required();
-    let mut watcher = ConfigWatcher { client, prefix: prefix.clone().into(), known: BTreeMap::new(), next_revision: None };
+    let mut watcher = ConfigWatcher {
+        client,
+        prefix: prefix.clone().into(),
+        known: BTreeMap::new(),
+        next_revision: None,
+    };
     loop {
         // Reads and watches have no side effects, so they are safe to retry after any error.
         if let Err(e) = watcher.follow().await {

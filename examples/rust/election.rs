@@ -1,6 +1,7 @@
 //! Leader election: `election ENDPOINTS NAME [CANDIDATE]`.
 //!
-//! With a candidate, it campaigns, prints `elected CANDIDATE` when it wins, waits for Enter, resigns, and prints `resigned`. If its session expires, it prints `lost` and exits with code 1.
+//! With a candidate, it campaigns, prints `elected CANDIDATE` when it wins, waits for Enter,
+//! resigns, and prints `resigned`. If its session expires, it prints `lost` and exits with code 1.
 //!
 //! Without a candidate, it prints `leader CANDIDATE` for each new leader until it is terminated.
 
@@ -16,17 +17,21 @@ async fn campaign(client: &Client, name: &str, candidate: &str) -> Outcome {
     let session = Session::new(client, TTL).await?;
     let election = Election::new(&session, name);
     let lead = async {
-        // Wait until all earlier candidates are gone. A failed campaign is not retried. Any key that it created is deleted when the session expires.
+        // Wait until all earlier candidates are gone. A failed campaign is not retried. Any key
+        // that it created is deleted when the session expires.
         election.campaign(candidate.to_owned().into()).await?;
         println!("elected {candidate}");
-        let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Resign so that the next candidate takes over immediately instead of waiting for the lease to expire.
+        let _ =
+            tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
+        // Resign so that the next candidate takes over immediately instead of waiting for the lease
+        // to expire.
         election.resign().await?;
         Outcome::Ok(())
     };
     tokio::select! {
         result = lead => result?,
-        // Once the session has expired, another candidate may already be the leader, so stop all leader-only work.
+        // Once the session has expired, another candidate may already be the leader, so stop all
+        // leader-only work.
         () = session.until_expired() => {
             println!("lost");
             std::process::exit(1);
@@ -39,7 +44,8 @@ async fn campaign(client: &Client, name: &str, candidate: &str) -> Outcome {
 }
 
 async fn observe(client: &Client, name: &str) -> Outcome {
-    // Require a raft leader, so that a partitioned member returns an error instead of silently missing updates.
+    // Require a raft leader, so that a partitioned member returns an error instead of silently
+    // missing updates.
     let client = client.with_leader_required();
     let mut last = None;
     loop {

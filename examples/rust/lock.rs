@@ -1,8 +1,13 @@
 //! Protects an external resource with an etcd lock: `lock ENDPOINTS NAME STORE TEXT`.
 //!
-//! Acquires the lock NAME, waits for Enter to simulate work, writes TEXT to the file STORE, and releases the lock. Prints `locked NAME, token T`, `wrote TEXT` and `unlocked`. If the write is rejected, prints `refused: REASON` and exits with code 1.
+//! Acquires the lock NAME, waits for Enter to simulate work, writes TEXT to the file STORE, and
+//! releases the lock. Prints `locked NAME, token T`, `wrote TEXT` and `unlocked`. If the write is
+//! rejected, prints `refused: REASON` and exits with code 1.
 //!
-//! A lock service alone cannot guarantee mutual exclusion. A holder that stalls for longer than its lease TTL, for example on a paused machine, still believes that it holds the lock. Every write therefore carries a *fencing token* that increases with each holder, and the store rejects a token lower than one it has already seen.
+//! A lock service alone cannot guarantee mutual exclusion. A holder that stalls for longer than its
+//! lease TTL, for example on a paused machine, still believes that it holds the lock. Every write
+//! therefore carries a *fencing token* that increases with each holder, and the store rejects a
+//! token lower than one it has already seen.
 
 use client::pb::etcdserverpb::RangeRequest;
 use client::{Client, Config, Mutex, Session};
@@ -13,12 +18,16 @@ use std::path::Path;
 /// Session TTL in seconds. An unresponsive holder loses the lock after this time.
 const TTL: i64 = 60;
 
-/// Writes `text` to the shared file unless `token` is stale. The file has the highest fencing token on its first line and the text on its second.
+/// Writes `text` to the shared file unless `token` is stale. The file has the highest fencing token
+/// on its first line and the text on its second.
 ///
-/// The file represents your database, disk or service, which must check the token and write in one atomic step.
+/// The file represents your database, disk or service, which must check the token and write in one
+/// atomic step.
 fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let mut file: File = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(store)?;
-    // This file lock, held until the file is closed, makes the check and the write atomic. It is unrelated to the etcd lock.
+    let mut file: File =
+        OpenOptions::new().read(true).write(true).create(true).truncate(false).open(store)?;
+    // This file lock, held until the file is closed, makes the check and the write atomic. It is
+    // unrelated to the etcd lock.
     file.lock()?;
     let mut content = String::new();
     file.read_to_string(&mut content)?;
@@ -32,9 +41,11 @@ fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error:
     Ok(file.sync_all()?)
 }
 
-/// Returns the fencing token, which is the create revision of the lock key, or `None` if the lock has been lost.
+/// Returns the fencing token, which is the create revision of the lock key, or `None` if the lock
+/// has been lost.
 ///
-/// The lock is granted in create revision order, so the token always increases. Clients in any language can read the same value.
+/// The lock is granted in create revision order, so the token always increases. Clients in any
+/// language can read the same value.
 async fn token(client: &Client, mutex: &Mutex<'_>) -> Result<Option<i64>, client::Error> {
     let response = client.range(RangeRequest { key: mutex.key(), ..Default::default() }).await?;
     Ok(response.kvs.first().map(|kv| kv.create_revision))
@@ -51,12 +62,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let session = Session::new(&client, TTL).await?;
     let mutex = Mutex::new(&session, name);
     let work = async {
-        // After an error, it is unknown whether the lock key was created, but it is deleted when the session expires. Retrying with a new session is always safe, whereas resending the same write is not.
+        // After an error, it is unknown whether the lock key was created, but it is deleted when
+        // the session expires. Retrying with a new session is always safe, whereas resending the
+        // same write is not.
         mutex.lock().await?;
         let token = token(&client, &mutex).await?.ok_or("the lease expired")?;
         println!("locked {name}, token {token}");
-        let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Checking lock ownership here would not help, because this process could stall right after the check.
+        let _ =
+            tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
+        // Checking lock ownership here would not help, because this process could stall right after
+        // the check.
         if let Err(error) = write(Path::new(store), token, text) {
             println!("refused: {error}");
             std::process::exit(1);
@@ -64,7 +79,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("wrote {text}");
         Ok::<(), Box<dyn std::error::Error>>(())
     };
-    // Keep the lease alive during the work. Expiry need not interrupt it, because the store rejects a stale fencing token.
+    // Keep the lease alive during the work. Expiry need not interrupt it, because the store rejects
+    // a stale fencing token.
     let keep_alive = async {
         session.until_expired().await;
         std::future::pending::<()>().await

@@ -1,8 +1,10 @@
 //! Service registration and discovery: `registry ENDPOINTS SERVICE [NAME ADDRESS]`.
 //!
-//! With a name, it registers an instance, prints `registered NAME ADDRESS`, and keeps it registered until Enter is pressed. Then it prints `deregistered`.
+//! With a name, it registers an instance, prints `registered NAME ADDRESS`, and keeps it registered
+//! until Enter is pressed. Then it prints `deregistered`.
 //!
-//! Without a name, it prints `+ NAME ADDRESS` for each existing or new instance, and `- NAME` when one is removed.
+//! Without a name, it prints `+ NAME ADDRESS` for each existing or new instance, and `- NAME` when
+//! one is removed.
 
 use client::naming::{Endpoint, Naming, Update};
 use client::{Client, Config, Error, Session};
@@ -12,7 +14,8 @@ use tokio::task::JoinHandle;
 /// Lease TTL in seconds. A crashed instance is deregistered after this time.
 const TTL: i64 = 15;
 
-/// Registers the instance and keeps its lease alive. Returns `true` when Enter is pressed, or `false` if the lease expires, in which case the caller registers again.
+/// Registers the instance and keeps its lease alive. Returns `true` when Enter is pressed, or
+/// `false` if the lease expires, in which case the caller registers again.
 async fn register(
     client: &Client,
     service: &Naming,
@@ -26,7 +29,8 @@ async fn register(
     tokio::select! {
         () = session.until_expired() => Ok(false),
         _ = enter => {
-            // Revoking the lease deletes the key for good, because a delayed put with a revoked lease is rejected. If revoking fails, the lease expires on its own.
+            // Revoking the lease deletes the key for good, because a delayed put with a revoked
+            // lease is rejected. If revoking fails, the lease expires on its own.
             drop(session.close().await);
             Ok(true)
         }
@@ -34,19 +38,22 @@ async fn register(
 }
 
 async fn stay_registered(client: &Client, service: &Naming, name: &str, address: &str) {
-    let mut enter = tokio::task::spawn_blocking(|| drop(std::io::stdin().read_line(&mut String::new())));
+    let mut enter =
+        tokio::task::spawn_blocking(|| drop(std::io::stdin().read_line(&mut String::new())));
     loop {
         match register(client, service, name, address, &mut enter).await {
             Ok(true) => return println!("deregistered"),
             Ok(false) => eprintln!("the lease expired; registering again"),
-            // Registration is idempotent, so it is safe to retry after any error. A lease whose grant response was lost expires on its own.
+            // Registration is idempotent, so it is safe to retry after any error. A lease whose
+            // grant response was lost expires on its own.
             Err(e) => eprintln!("{e}; registering again"),
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// Prints changes to the service's instances. The watch recovers from disconnects and compactions by itself, so an error means that the server rejected it.
+/// Prints changes to the service's instances. The watch recovers from disconnects and compactions
+/// by itself, so an error means that the server rejected it.
 async fn watch(service: &Naming) {
     let mut updates = service.watch();
     loop {
@@ -62,7 +69,9 @@ async fn watch(service: &Naming) {
 
 fn print(update: &Update) {
     match update {
-        Update::Add { name, endpoint } => println!("+ {} {}", String::from_utf8_lossy(name), endpoint.addr),
+        Update::Add { name, endpoint } => {
+            println!("+ {} {}", String::from_utf8_lossy(name), endpoint.addr)
+        }
         Update::Delete { name } => println!("- {}", String::from_utf8_lossy(name)),
     }
 }
@@ -79,8 +88,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
     match instance {
-        Some((name, address)) => stay_registered(&client, &Naming::new(&client, service)?, name, address).await,
-        // Require a leader, so that a partitioned member fails the watch instead of silently missing updates.
+        Some((name, address)) => {
+            stay_registered(&client, &Naming::new(&client, service)?, name, address).await
+        }
+        // Require a leader, so that a partitioned member fails the watch instead of silently
+        // missing updates.
         None => watch(&Naming::new(&client.with_leader_required(), service)?).await,
     }
     Ok(())

@@ -1,14 +1,19 @@
 //! Project maintenance tasks that cargo alone cannot perform.
 //!
-//! `cargo run -p oxetcd-xtask -- protos` writes the protobuf messages into `crates/core/api/src/pb/`. They are checked in, so a
-//! user builds neither protoc nor a generator. `cargo run -p oxetcd-xtask -- protos --check` fails when the checked-in code
-//! is stale. There are no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
+//! `cargo run -p oxetcd-xtask -- protos` writes the protobuf messages into
+//! `crates/core/api/src/pb/`. They are checked in, so a user builds neither protoc nor a generator.
+//! `cargo run -p oxetcd-xtask -- protos --check` fails when the checked-in code is stale. There are
+//! no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
 //!
-//! `cargo run -p oxetcd-xtask -- docs` generates `docs/configuration.md`, `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check` fails if one of them is stale.
+//! `cargo run -p oxetcd-xtask -- docs` generates `docs/configuration.md`,
+//! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`
+//! fails if one of them is stale.
 //!
-//! `cargo run -p oxetcd-xtask -- dependencies` checks the licenses, sources and bans of everything in Cargo.lock.
+//! `cargo run -p oxetcd-xtask -- dependencies` checks the licenses, sources and bans of everything
+//! in Cargo.lock.
 //!
-//! `cargo run -p oxetcd-xtask -- release` builds the tarball, the Debian package and the container images. `train FILE` records the profile for their profile-guided optimization (PGO).
+//! `cargo run -p oxetcd-xtask -- release` builds the tarball, the Debian package and the container
+//! images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod dependencies;
 mod release;
@@ -61,7 +66,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the documentation generators as subprocesses. Linking them into xtask would slow the build of every other task.
+/// Runs the documentation generators as subprocesses. Linking them into xtask would slow the build
+/// of every other task.
 fn docs(check: bool) -> Result<()> {
     for (package, example) in [("oxetcd-server", "documents"), ("oxetcd-etcdctl", "manuals")] {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -69,7 +75,10 @@ fn docs(check: bool) -> Result<()> {
         command.args(["run", "--quiet", "--locked", "-p", package, "--example", example, "--"]);
         command.args(check.then_some("--check"));
         if !command.status()?.success() {
-            return Err(format!("the generated documentation of {package} is stale or could not be generated").into());
+            return Err(format!(
+                "the generated documentation of {package} is stale or could not be generated"
+            )
+            .into());
         }
     }
     Ok(())
@@ -96,7 +105,13 @@ fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bo
     match check {
         false => std::fs::write(target, generated)?,
         true if std::fs::read(target).ok().as_ref() == Some(&generated) => {}
-        true => return Err(format!("{} is stale: run `cargo run -p oxetcd-xtask -- protos`", target.display()).into()),
+        true => {
+            return Err(format!(
+                "{} is stale: run `cargo run -p oxetcd-xtask -- protos`",
+                target.display()
+            )
+            .into());
+        }
     }
     Ok(())
 }
@@ -116,7 +131,11 @@ fn install(from: &Path, to: &Path, check: bool) -> Result<()> {
         if !check {
             std::fs::write(&target, generated)?;
         } else if std::fs::read_to_string(&target).ok().as_deref() != Some(&generated) {
-            return Err(format!("{} is stale: run `cargo run -p oxetcd-xtask -- protos`", target.display()).into());
+            return Err(format!(
+                "{} is stale: run `cargo run -p oxetcd-xtask -- protos`",
+                target.display()
+            )
+            .into());
         }
     }
     Ok(())

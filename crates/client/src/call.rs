@@ -7,7 +7,7 @@ use crate::dial::{Connection, ConnectionClosed};
 use crate::error::{Error, rpc_text};
 use crate::namespace::Namespace;
 use crate::pool::{Pool, within};
-use crate::status::{AttemptError, is_unsent, classify};
+use crate::status::{AttemptError, classify, is_unsent};
 use crate::token::TokenSource;
 use api::pb::etcdserverpb as pb;
 use api::wire::Message;
@@ -26,7 +26,8 @@ use tonic::{Code, Request, Status, Streaming};
 const ATTEMPTS_MAX: usize = 100;
 /// Delay between rounds of attempts (clientv3's default).
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
-/// Maximum number of logins for a call whose token is rejected. One is not enough, because a Go etcd member rejects a new token until it has applied the entry that issued the token.
+/// Maximum number of logins for a call whose token is rejected. One is not enough, because a Go
+/// etcd member rejects a new token until it has applied the entry that issued the token.
 const LOGINS_MAX: u32 = 6;
 /// API version sent in the request metadata (clientv3's `version.APIVersion`).
 const API_VERSION: &str = "3.7";
@@ -82,16 +83,24 @@ type StripPrefix<R> = fn(&Namespace, &mut R);
 
 /// Returns whether a transport error is only the call's deadline expiring.
 ///
-/// The transport and the server both enforce `grpc-timeout`, and either may cancel the call just before the client's own
-/// timer fires. The connection is healthy in that case.
+/// The transport and the server both enforce `grpc-timeout`, and either may cancel the call just
+/// before the client's own timer fires. The connection is healthy in that case.
 fn timed_out(status: &Status, deadline: Option<Instant>) -> bool {
-    std::error::Error::source(status).is_some() && deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    std::error::Error::source(status).is_some()
+        && deadline.is_some_and(|deadline| Instant::now() >= deadline)
 }
 
 impl<R> Stream<R> {
     /// Makes the stream strip the prefix of `namespace`, if any, from each message.
-    pub(crate) fn with_namespace(self, namespace: &Option<Namespace>, strip_prefix: StripPrefix<R>) -> Stream<R> {
-        Stream { strip_prefix: namespace.clone().map(|namespace| (namespace, strip_prefix)), ..self }
+    pub(crate) fn with_namespace(
+        self,
+        namespace: &Option<Namespace>,
+        strip_prefix: StripPrefix<R>,
+    ) -> Stream<R> {
+        Stream {
+            strip_prefix: namespace.clone().map(|namespace| (namespace, strip_prefix)),
+            ..self
+        }
     }
 
     /// Returns the next message, or `None` at the end of the stream.
@@ -100,7 +109,8 @@ impl<R> Stream<R> {
     /// Returns the server's error, `Unavailable` if the connection broke, or `DeadlineExceeded`.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
         let message = within(self.deadline, self.inner.message()).await;
-        let Some(message) = message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
+        let Some(message) =
+            message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
         else {
             self.failures.record(&self.conn.endpoint, Cause::NoResponse);
             return Err(Error::DeadlineExceeded);
@@ -110,7 +120,8 @@ impl<R> Stream<R> {
             self.failures.record(&self.conn.endpoint, cause);
             Error::from(status)
         })?;
-        if let (Some((namespace, strip_prefix)), Some(message)) = (&self.strip_prefix, &mut message) {
+        if let (Some((namespace, strip_prefix)), Some(message)) = (&self.strip_prefix, &mut message)
+        {
             strip_prefix(namespace, message);
         }
         Ok(message)
@@ -118,7 +129,8 @@ impl<R> Stream<R> {
 }
 
 impl Client {
-    /// Creates a client and logs in if a user is configured. Connections are established by the first call.
+    /// Creates a client and logs in if a user is configured. Connections are established by the
+    /// first call.
     ///
     /// # Errors
     /// Fails if there are no endpoints, the TLS files are invalid, or authentication fails.
@@ -131,7 +143,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Creates a client that defers login until a call is rejected for lack of a token. This is useful because some calls need no token, and a cluster without a leader cannot issue one.
+    /// Creates a client that defers login until a call is rejected for lack of a token. This is
+    /// useful because some calls need no token, and a cluster without a leader cannot issue one.
     ///
     /// # Errors
     /// Fails if there are no endpoints or the TLS files are invalid.
@@ -147,7 +160,13 @@ impl Client {
             }
             return Err(Error::Tls(reason.clone()));
         }
-        Ok(Client { pool: Arc::new(pool), token_source, deadline: None, require_leader: false, namespace: None })
+        Ok(Client {
+            pool: Arc::new(pool),
+            token_source,
+            deadline: None,
+            require_leader: false,
+            namespace: None,
+        })
     }
 
     /// Returns a client whose calls all share one deadline, `timeout` from now.
@@ -162,11 +181,15 @@ impl Client {
 
     /// Returns whether `other` authenticates as the same user, as clones do.
     pub(crate) fn is_same_user(&self, other: &Client) -> bool {
-        Arc::ptr_eq(&self.token_source, &other.token_source) || self.token_source.token() == other.token_source.token()
+        Arc::ptr_eq(&self.token_source, &other.token_source)
+            || self.token_source.token() == other.token_source.token()
     }
 
     /// Runs `future`, failing with `DeadlineExceeded` at the client's deadline.
-    pub(crate) async fn until_deadline<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub(crate) async fn until_deadline<T>(
+        &self,
+        future: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         within(self.deadline, future).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
@@ -175,7 +198,8 @@ impl Client {
         Client { require_leader: true, ..self.clone() }
     }
 
-    /// Returns a client that transparently prepends `prefix` to all keys, including those of watches, sessions, locks, elections and mirrors. Namespaces can be nested.
+    /// Returns a client that transparently prepends `prefix` to all keys, including those of
+    /// watches, sessions, locks, elections and mirrors. Namespaces can be nested.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), client::Error> {
@@ -189,7 +213,8 @@ impl Client {
     /// ```
     pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
         let prefix = prefix.into();
-        let prefix = self.namespace.as_ref().map_or(prefix.clone(), |outer| outer.prefix_key(&prefix));
+        let prefix =
+            self.namespace.as_ref().map_or(prefix.clone(), |outer| outer.prefix_key(&prefix));
         Client { namespace: Some(Namespace::new(prefix)), ..self.clone() }
     }
 
@@ -224,12 +249,14 @@ impl Client {
         &self.pool.config().endpoints
     }
 
-    /// Returns the failure cause of each endpoint where the last call, or one of its attempts, failed.
+    /// Returns the failure cause of each endpoint where the last call, or one of its attempts,
+    /// failed.
     pub fn failures(&self) -> Vec<Failure> {
         self.pool.config().failures.list()
     }
 
-    /// Records `cause` for all endpoints of this client, for a problem that the caller found in a response.
+    /// Records `cause` for all endpoints of this client, for a problem that the caller found in a
+    /// response.
     pub fn record_failure(&self, cause: &Cause) {
         for endpoint in self.pool.endpoints() {
             self.pool.config().failures.record(&endpoint, cause.clone());
@@ -247,15 +274,20 @@ impl Client {
         self.pool.config().failures.record(&conn.endpoint, cause);
     }
 
-    /// Replaces the endpoints of this client and its clones with the client URLs of the current members (clientv3's `Client.Sync`), and returns the endpoints now in use.
+    /// Replaces the endpoints of this client and its clones with the client URLs of the current
+    /// members (clientv3's `Client.Sync`), and returns the endpoints now in use.
     ///
-    /// Learners and members that have not started are skipped. If no member remains, the endpoints are unchanged.
+    /// Learners and members that have not started are skipped. If no member remains, the endpoints
+    /// are unchanged.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn sync(&self) -> Result<Vec<String>, Error> {
         let response = self.member_list(pb::MemberListRequest { linearizable: true }).await?;
-        let serving = response.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
+        let serving = response
+            .members
+            .into_iter()
+            .filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
         if !endpoints.is_empty() {
             self.pool.replace(&endpoints);
@@ -289,7 +321,8 @@ impl Client {
         }
     }
 
-    /// Sends a unary request and returns the response, retrying on another endpoint when that is safe.
+    /// Sends a unary request and returns the response, retrying on another endpoint when that is
+    /// safe.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -311,7 +344,8 @@ impl Client {
         }
     }
 
-    /// Refreshes the token after a delay that grows exponentially with `rejections`, the number of earlier token rejections of this call.
+    /// Refreshes the token after a delay that grows exponentially with `rejections`, the number of
+    /// earlier token rejections of this call.
     async fn refresh_token_with_backoff(&self, logins: u64, rejections: u32) -> Result<(), Error> {
         let wait = RETRY_BACKOFF * ((1 << rejections) - 1);
         if within(self.deadline, tokio::time::sleep(wait)).await.is_none() {
@@ -328,41 +362,53 @@ impl Client {
         let mut attempt = 0;
         loop {
             self.observe(method, attempt, None, None);
-            let AttemptError { status, conn, unsent, timed_out } = match self.attempt(method, request.clone()).await {
-                Ok(response) => {
-                    self.clear_failures();
-                    return Ok(response);
-                }
-                Err(failed) => failed,
-            };
+            let AttemptError { status, conn, unsent, timed_out } =
+                match self.attempt(method, request.clone()).await {
+                    Ok(response) => {
+                        self.clear_failures();
+                        return Ok(response);
+                    }
+                    Err(failed) => failed,
+                };
             self.observe(method, attempt, conn.as_deref(), Some(&status));
             if timed_out || self.is_past_deadline() {
                 return Err(Error::DeadlineExceeded);
             }
             attempt += 1;
-            // A failure without a connection is final, because the pool has already waited for all endpoints.
+            // A failure without a connection is final, because the pool has already waited for all
+            // endpoints.
             let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
-            if !(is_transient || self.is_retryable_rejection(&status)) || conn.is_none() || attempt == ATTEMPTS_MAX {
+            if !(is_transient || self.is_retryable_rejection(&status))
+                || conn.is_none()
+                || attempt == ATTEMPTS_MAX
+            {
                 return Err(status.into());
             }
             // As in clientv3, back off after each quorum of endpoints.
             let ends_round = attempt.is_multiple_of(self.pool.len() / 2 + 1);
-            if ends_round && within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await.is_none() {
+            if ends_round
+                && within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await.is_none()
+            {
                 return Err(Error::DeadlineExceeded);
             }
         }
     }
 
-    /// Returns whether the server rejected a request without effect, and the same request may succeed next time (clientv3's
-    /// `isSafeRetry` and `refreshToken`).
+    /// Returns whether the server rejected a request without effect, and the same request may
+    /// succeed next time (clientv3's `isSafeRetry` and `refreshToken`).
     fn is_retryable_rejection(&self, status: &Status) -> bool {
         let error = Error::from(status.clone());
         if status.code() == Code::DeadlineExceeded && error.is(&api::Error::NOT_PROPOSED) {
-            // The server uses the same error for the caller's own deadline, which says nothing about the request's effect.
-            return self.deadline.is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
+            // The server uses the same error for the caller's own deadline, which says nothing
+            // about the request's effect.
+            return self
+                .deadline
+                .is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
         }
-        // A client that authenticates by certificate has no token to refresh when an auth change overtakes its write.
-        self.can_avoid_learner(&error) || error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
+        // A client that authenticates by certificate has no token to refresh when an auth change
+        // overtakes its write.
+        self.can_avoid_learner(&error)
+            || error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
     }
 
     /// Returns whether `error` is a learner's rejection, and there is another endpoint to try.
@@ -412,7 +458,8 @@ impl Client {
                 Err(failed) => failed,
             };
             let is_safe = failed.unsent || self.is_retryable_rejection(&failed.status);
-            let (should_retry, e) = (is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX, failed.into());
+            let (should_retry, e) =
+                (is_safe && failed.conn.is_some() && attempt < ATTEMPTS_MAX, failed.into());
             attempt += 1;
             if rejections < LOGINS_MAX && self.token_source.should_refresh(&e) {
                 self.refresh_token_with_backoff(logins, rejections).await?;
@@ -459,14 +506,25 @@ impl Client {
             Some(Ok(response)) => {
                 self.clear_failures();
                 let failures = self.pool.config().failures.clone();
-                Ok(Stream { inner: response.into_inner(), deadline: self.deadline, conn, failures, strip_prefix: None })
+                Ok(Stream {
+                    inner: response.into_inner(),
+                    deadline: self.deadline,
+                    conn,
+                    failures,
+                    strip_prefix: None,
+                })
             }
             Some(Err(status)) => Err(self.attempt_error(status, conn, 0)),
             None => Err(self.timeout_error(conn)),
         }
     }
 
-    fn attempt_error(&self, status: Status, conn: Arc<Connection>, request_bytes: usize) -> AttemptError {
+    fn attempt_error(
+        &self,
+        status: Status,
+        conn: Arc<Connection>,
+        request_bytes: usize,
+    ) -> AttemptError {
         let unsent = is_unsent(&status);
         if !unsent && timed_out(&status, self.deadline) {
             return self.timeout_error(conn);
@@ -485,16 +543,22 @@ impl Client {
     /// Returns a connection to the next available endpoint, waiting for one if necessary.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>, Status> {
         let wait = self.pool.config().connect_wait.map(|wait| Instant::now() + wait);
-        if let Some(until) = wait.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline)) {
+        if let Some(until) =
+            wait.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline))
+        {
             return self.pool.ready(Some(until)).await.map_err(|failure| {
-                Status::unavailable(format!("last connection error: connection error: desc = \"{failure}\""))
+                Status::unavailable(format!(
+                    "last connection error: connection error: desc = \"{failure}\""
+                ))
             });
         }
         self.pool.ready(self.deadline).await.map_err(|failure| match failure.as_str() {
-            "" => Status::deadline_exceeded("context deadline exceeded while waiting for connections to become ready"),
-            failure => {
-                Status::deadline_exceeded(format!("latest balancer error: connection error: desc = \"{failure}\""))
-            }
+            "" => Status::deadline_exceeded(
+                "context deadline exceeded while waiting for connections to become ready",
+            ),
+            failure => Status::deadline_exceeded(format!(
+                "latest balancer error: connection error: desc = \"{failure}\""
+            )),
         })
     }
 
@@ -505,7 +569,8 @@ impl Client {
             .max_encoding_message_size(usize::MAX)
     }
 
-    /// Builds a request with clientv3's metadata: API version, auth token, and whether a leader is required.
+    /// Builds a request with clientv3's metadata: API version, auth token, and whether a leader is
+    /// required.
     fn request<T>(&self, message: T) -> Result<Request<T>, Status> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -514,7 +579,9 @@ impl Client {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(token) = self.token_source.token() {
-            let token = token.parse().map_err(|_| Status::invalid_argument("auth token is not a valid header value"))?;
+            let token = token
+                .parse()
+                .map_err(|_| Status::invalid_argument("auth token is not a valid header value"))?;
             metadata.insert("token", token);
         }
         if let Some(deadline) = self.deadline {
@@ -528,10 +595,18 @@ impl Client {
         if size <= max {
             return Ok(());
         }
-        Err(Status::resource_exhausted(format!("trying to send message larger than max ({size} vs. {max})")))
+        Err(Status::resource_exhausted(format!(
+            "trying to send message larger than max ({size} vs. {max})"
+        )))
     }
 
-    fn observe(&self, method: Method, attempt: usize, conn: Option<&Connection>, failure: Option<&Status>) {
+    fn observe(
+        &self,
+        method: Method,
+        attempt: usize,
+        conn: Option<&Connection>,
+        failure: Option<&Status>,
+    ) {
         if let Some(observer) = &self.pool.config().observer {
             observer(&Attempt {
                 target: self.pool.target(),

@@ -1,6 +1,8 @@
-//! Structured causes of endpoint failures, from which tools such as etcdctl derive hints for the user.
+//! Structured causes of endpoint failures, from which tools such as etcdctl derive hints for the
+//! user.
 //!
-//! Only the latest cause is kept for each endpoint. A successful call clears the causes of all endpoints it could have used, so the causes present after a failed call belong to that call.
+//! Only the latest cause is kept for each endpoint. A successful call clears the causes of all
+//! endpoints it could have used, so the causes present after a failed call belong to that call.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -9,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 
-/// Maximum number of endpoints with a recorded cause. Further endpoints are ignored. Clusters normally have at most seven members.
+/// Maximum number of endpoints with a recorded cause. Further endpoints are ignored. Clusters
+/// normally have at most seven members.
 const ENDPOINTS_MAX: usize = 64;
 /// Maximum length of a recorded error message, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -77,7 +80,8 @@ pub struct Failure {
     pub cause: Cause,
 }
 
-/// The latest failure cause of each endpoint. Shared between clones, and between clients derived from one another.
+/// The latest failure cause of each endpoint. Shared between clones, and between clients derived
+/// from one another.
 #[derive(Clone, Debug, Default)]
 pub struct Failures(Arc<Mutex<BTreeMap<String, Cause>>>);
 
@@ -114,14 +118,22 @@ impl Failures {
     /// Returns the recorded failures, sorted by endpoint.
     pub fn list(&self) -> Vec<Failure> {
         let causes = self.0.lock();
-        causes.iter().map(|(endpoint, cause)| Failure { endpoint: endpoint.clone(), cause: cause.clone() }).collect()
+        causes
+            .iter()
+            .map(|(endpoint, cause)| Failure { endpoint: endpoint.clone(), cause: cause.clone() })
+            .collect()
     }
 }
 
 impl Cause {
-    /// Creates the cause for a standard etcd error that the caller inferred from a member's state instead of receiving it.
+    /// Creates the cause for a standard etcd error that the caller inferred from a member's state
+    /// instead of receiving it.
     pub fn rejected(error: &api::Error) -> Cause {
-        Cause::Rejected { code: Code::from_i32(error.code() as i32), message: error.message().to_owned(), request_bytes: 0 }
+        Cause::Rejected {
+            code: Code::from_i32(error.code() as i32),
+            message: error.message().to_owned(),
+            request_bytes: 0,
+        }
     }
 
     /// Truncates the message to `TEXT_BYTES_MAX`.
@@ -147,9 +159,9 @@ impl Cause {
         match e.kind() {
             io::ErrorKind::ConnectionRefused => Cause::Refused,
             io::ErrorKind::NotFound => Cause::NoSocket,
-            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable | io::ErrorKind::TimedOut => {
-                Cause::Unreachable(gocompat::format_os_error(e))
-            }
+            io::ErrorKind::HostUnreachable
+            | io::ErrorKind::NetworkUnreachable
+            | io::ErrorKind::TimedOut => Cause::Unreachable(gocompat::format_os_error(e)),
             _ => Cause::Other(e.to_string()),
         }
     }
@@ -162,7 +174,9 @@ impl Cause {
             (HandshakeErrorKind::Closed, _) => Cause::Closed,
             (HandshakeErrorKind::UnknownAuthority, cert) => Cause::UnknownAuthority(cert),
             (HandshakeErrorKind::OutsideValidity, Some(cert)) => Cause::ExpiredOrNotYetValid(cert),
-            (HandshakeErrorKind::HostnameMismatch, Some(cert)) => Cause::WrongName { host: host.to_owned(), cert },
+            (HandshakeErrorKind::HostnameMismatch, Some(cert)) => {
+                Cause::WrongName { host: host.to_owned(), cert }
+            }
             (HandshakeErrorKind::Alert(alert), _) => Cause::Alert(alert),
             _ => Cause::Other(failed.text),
         }
@@ -202,7 +216,10 @@ mod tests {
         let causes: Vec<Cause> = failures.list().into_iter().map(|failure| failure.cause).collect();
         assert_eq!(causes, [Cause::Closed, Cause::NotTls]);
         failures.clear(&["a".to_owned()]);
-        assert_eq!(failures.list().iter().map(|failure| failure.endpoint.as_str()).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            failures.list().iter().map(|failure| failure.endpoint.as_str()).collect::<Vec<_>>(),
+            ["b"]
+        );
     }
 
     #[test]
@@ -221,7 +238,10 @@ mod tests {
     #[test]
     fn first_bytes_identify_the_protocol() {
         assert_eq!(Cause::from_first_bytes(&[0x15, 3, 1, 0, 2, 2, 70]), Some(Cause::UnexpectedTls));
-        assert_eq!(Cause::from_first_bytes(b"HTTP/1.0 400 Bad Request"), Some(Cause::UnexpectedHttp1));
+        assert_eq!(
+            Cause::from_first_bytes(b"HTTP/1.0 400 Bad Request"),
+            Some(Cause::UnexpectedHttp1)
+        );
         // An HTTP/2 SETTINGS frame.
         assert_eq!(Cause::from_first_bytes(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
         assert_eq!(Cause::from_first_bytes(&[]), None);

@@ -8,7 +8,8 @@ use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// A tonic codec that encodes `E` and decodes `D`.
 ///
-/// Unlike tonic's own codec, it decodes by Go's rules ([`api::wire`]), so that it accepts deeply nested transactions.
+/// Unlike tonic's own codec, it decodes by Go's rules ([`api::wire`]), so that it accepts deeply
+/// nested transactions.
 #[derive(Debug)]
 pub struct Codec<E, D>(PhantomData<fn(E) -> D>);
 
@@ -50,8 +51,12 @@ impl<E, D: Message> Decoder for Codec<E, D> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
         let bytes = buffer.copy_to_bytes(buffer.remaining());
-        // The response to the most deeply nested request has one more level than `wire::decode` allows.
-        let message = if D::NAME == "TxnResponse" { wire::decode_stored(bytes) } else { wire::decode(bytes) };
-        message.map(Some).map_err(|e| Status::internal(format!("grpc: failed to unmarshal the received message: {e}")))
+        // The response to the most deeply nested request has one more level than `wire::decode`
+        // allows.
+        let message =
+            if D::NAME == "TxnResponse" { wire::decode_stored(bytes) } else { wire::decode(bytes) };
+        message.map(Some).map_err(|e| {
+            Status::internal(format!("grpc: failed to unmarshal the received message: {e}"))
+        })
     }
 }

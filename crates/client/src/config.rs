@@ -14,21 +14,27 @@ pub type Observer = Arc<dyn Fn(&Attempt) + Send + Sync>;
 /// Client configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// Endpoints, tried in turn: `host:port`, `http://host:port`, `https://host:port`, `unix:path` or `unixs:path`. The scheme of the first endpoint decides for all of them whether TLS is used.
+    /// Endpoints, tried in turn: `host:port`, `http://host:port`, `https://host:port`, `unix:path`
+    /// or `unixs:path`. The scheme of the first endpoint decides for all of them whether TLS is
+    /// used.
     pub endpoints: Vec<String>,
-    /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the operating system's CAs.
+    /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the
+    /// operating system's CAs.
     pub tls: Option<tls::Settings>,
-    /// Time limit for the initial login and for the first attempt to connect to an endpoint. Zero means no limit on
-    /// the login. If this is zero, and after an attempt has timed out, attempts get at least 20 s, as in grpc-go.
+    /// Time limit for the initial login and for the first attempt to connect to an endpoint. Zero
+    /// means no limit on the login. If this is zero, and after an attempt has timed out, attempts
+    /// get at least 20 s, as in grpc-go.
     pub dial_timeout: Duration,
-    /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None` or zero disables
-    /// pings.
+    /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None`
+    /// or zero disables pings.
     pub keepalive_time: Option<Duration>,
-    /// Time to wait for a ping response before the connection is considered broken. Zero means 20 s, as in grpc-go.
+    /// Time to wait for a ping response before the connection is considered broken. Zero means 20
+    /// s, as in grpc-go.
     pub keepalive_timeout: Duration,
     /// Whether to send keepalive pings even when no call is active.
     pub keepalive_idle: bool,
-    /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it waits until its deadline.
+    /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it
+    /// waits until its deadline.
     pub connect_wait: Option<Duration>,
     /// Maximum request size, in bytes.
     pub send_bytes_max: usize,
@@ -91,7 +97,8 @@ pub enum TlsMode {
 }
 
 impl TlsMode {
-    /// Returns the mode for an endpoint's scheme, by clientv3's rules (`endpoint.RequiresCredentials`).
+    /// Returns the mode for an endpoint's scheme, by clientv3's rules
+    /// (`endpoint.RequiresCredentials`).
     pub fn of(endpoint: &str) -> TlsMode {
         let scheme = endpoint.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         match scheme.as_deref() {
@@ -106,13 +113,18 @@ impl TlsMode {
 impl Address {
     /// Parses an endpoint by clientv3's rules. A path after `host:port` is ignored.
     pub fn parse(endpoint: &str) -> Address {
-        if let Some(path) = endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:")) {
+        if let Some(path) =
+            endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:"))
+        {
             return Address::Unix(path.strip_prefix("//").unwrap_or(path).to_owned());
         }
-        let Some((_, rest)) = endpoint.split_once("://").filter(|_| TlsMode::of(endpoint) != TlsMode::Either) else {
+        let Some((_, rest)) =
+            endpoint.split_once("://").filter(|_| TlsMode::of(endpoint) != TlsMode::Either)
+        else {
             return Address::Tcp(endpoint.to_owned());
         };
-        // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that form.
+        // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that
+        // form.
         let lenient = |_| rest.split('/').next().unwrap_or_default().to_owned();
         Address::Tcp(gocompat::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
     }
@@ -124,7 +136,8 @@ impl Address {
         }
     }
 
-    /// Returns what clientv3 sends as `:authority`: `host:port`, or the last path segment of a socket file.
+    /// Returns what clientv3 sends as `:authority`: `host:port`, or the last path segment of a
+    /// socket file.
     pub(crate) fn http_authority(&self) -> &str {
         match self {
             Address::Tcp(text) => text,
@@ -132,12 +145,14 @@ impl Address {
         }
     }
 
-    /// Returns the name that the server's certificate must be valid for: the host, or the file name of a socket,
-    /// without port and zone.
+    /// Returns the name that the server's certificate must be valid for: the host, or the file name
+    /// of a socket, without port and zone.
     pub fn server_name(&self) -> &str {
         let name = self.http_authority();
         let host = gocompat::split_host_port(name).map_or(name, |(host, _)| host);
-        gocompat::without_zone(host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host))
+        gocompat::without_zone(
+            host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host),
+        )
     }
 }
 
@@ -170,7 +185,12 @@ mod tests {
             ("https://[::1]:1", Tcp("[::1]:1".into()), TlsMode::Tls, "::1"),
             ("HTTPS://u@a:1?q", Tcp("a:1".into()), TlsMode::Tls, "a"),
             ("https://[fe80::1%25eth0]:1", Tcp("[fe80::1%eth0]:1".into()), TlsMode::Tls, "fe80::1"),
-            ("https://[127.0.0.1]:2379/", Tcp("[127.0.0.1]:2379".into()), TlsMode::Tls, "127.0.0.1"),
+            (
+                "https://[127.0.0.1]:2379/",
+                Tcp("[127.0.0.1]:2379".into()),
+                TlsMode::Tls,
+                "127.0.0.1",
+            ),
             ("unix:///run/etcd.sock", Unix("/run/etcd.sock".into()), TlsMode::Either, "etcd.sock"),
             ("unix:etcd.sock", Unix("etcd.sock".into()), TlsMode::Either, "etcd.sock"),
             ("unixs://localhost:1", Unix("localhost:1".into()), TlsMode::Tls, "localhost"),

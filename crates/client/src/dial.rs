@@ -1,6 +1,10 @@
-//! Establishes a single connection and hands it to tonic. Dialing here lets the client report addresses and failures as Go's client does. tonic never reconnects a broken connection; the pool dials a new one.
+//! Establishes a single connection and hands it to tonic. Dialing here lets the client report
+//! addresses and failures as Go's client does. tonic never reconnects a broken connection; the pool
+//! dials a new one.
 //!
-//! As in grpc-go, a connection is ready only after the server's HTTP/2 preface arrives. Until then, the server may still reject the client certificate (TLS 1.3), or the process behind the open port may be unresponsive.
+//! As in grpc-go, a connection is ready only after the server's HTTP/2 preface arrives. Until then,
+//! the server may still reject the client certificate (TLS 1.3), or the process behind the open
+//! port may be unresponsive.
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
@@ -23,15 +27,19 @@ use tonic::transport::{Channel, Endpoint, Uri};
 const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
 /// grpc-go's `defaultClientKeepaliveTimeout`.
 const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
-/// grpc-go gives every connection attempt at least this long, whatever the dial timeout (`minConnectTimeout`).
+/// grpc-go gives every connection attempt at least this long, whatever the dial timeout
+/// (`minConnectTimeout`).
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 /// grpc-go's DNS resolver uses this port for a proxy that has none, whatever its scheme.
 const PROXY_PORT_DEFAULT: &str = "443";
 /// Idle time after which TCP keepalive probes start.
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
-/// HTTP/2 receive window per stream, raised so that a large response does not wait for a window update every 64 KiB.
+/// HTTP/2 receive window per stream, raised so that a large response does not wait for a window
+/// update every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// HTTP/2 receive window per connection, set to the protocol maximum. Unread streams count against it, so a smaller window lets a few of them stall all other calls on the connection, which in the grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
+/// HTTP/2 receive window per connection, set to the protocol maximum. Unread streams count against
+/// it, so a smaller window lets a few of them stall all other calls on the connection, which in the
+/// grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// grpc-go's error prefixes for a failed dial and for a missing server preface.
@@ -43,7 +51,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 type Io = TokioIo<MonitoredStream>;
 
-/// Stream wrapper that reports the result of the first read, and marks the connection as lost when dropped.
+/// Stream wrapper that reports the result of the first read, and marks the connection as lost when
+/// dropped.
 struct MonitoredStream {
     inner: Box<dyn Transport>,
     first_read: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
@@ -65,7 +74,11 @@ pub struct DialError {
 }
 
 impl AsyncRead for MonitoredStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = Pin::new(&mut self.inner).poll_read(cx, buffer);
         let preface = match &outcome {
@@ -83,7 +96,11 @@ impl AsyncRead for MonitoredStream {
 }
 
 impl AsyncWrite for MonitoredStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
@@ -118,8 +135,9 @@ impl Connection {
     }
 }
 
-/// Returns the time limit of a connection attempt. The first attempt gets the dial timeout, so that a dead endpoint is
-/// reported quickly. Once one has timed out the limit is grpc-go's, so that a slow endpoint is still reached.
+/// Returns the time limit of a connection attempt. The first attempt gets the dial timeout, so that
+/// a dead endpoint is reported quickly. Once one has timed out the limit is grpc-go's, so that a
+/// slow endpoint is still reached.
 pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
     match config.dial_timeout {
         timeout if timeout.is_zero() || has_timed_out => timeout.max(CONNECT_TIMEOUT_MIN),
@@ -127,7 +145,8 @@ pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
     }
 }
 
-/// Connects, with TLS if `tls_client` is given, and waits for the server's HTTP/2 preface, all within `timeout`.
+/// Connects, with TLS if `tls_client` is given, and waits for the server's HTTP/2 preface, all
+/// within `timeout`.
 ///
 /// # Errors
 /// Returns the cause of the failure, with a message in grpc-go's format.
@@ -151,19 +170,29 @@ pub async fn dial(
     };
     let (first, preface) = oneshot::channel();
     let lost = Arc::new(AtomicBool::new(false));
-    let io = TokioIo::new(MonitoredStream { inner: stream, first_read: Some(first), lost: lost.clone() });
+    let io = TokioIo::new(MonitoredStream {
+        inner: stream,
+        first_read: Some(first),
+        lost: lost.clone(),
+    });
     let other = |text: String| DialError { cause: Cause::Other(text.clone()), text };
-    let connected = endpoint(address, config).connect_with_connector(OneShotConnector(Some(io))).await;
+    let connected =
+        endpoint(address, config).connect_with_connector(OneShotConnector(Some(io))).await;
     let channel = connected.map_err(|e| other(e.to_string()))?;
     let failure = match tokio::time::timeout_at(deadline, preface).await {
         Ok(Ok(Ok(None))) => {
             let endpoint = name.to_owned();
             return Ok(Connection { endpoint, channel, peer, local, lost });
         }
-        // Go reports an unexpected EOF here, because a TLS alert is shorter than an HTTP/2 frame header.
-        Ok(Ok(Ok(Some(Cause::UnexpectedTls)))) => (format!("{NO_PREFACE}unexpected EOF"), Cause::UnexpectedTls),
+        // Go reports an unexpected EOF here, because a TLS alert is shorter than an HTTP/2 frame
+        // header.
+        Ok(Ok(Ok(Some(Cause::UnexpectedTls)))) => {
+            (format!("{NO_PREFACE}unexpected EOF"), Cause::UnexpectedTls)
+        }
         Ok(Ok(Ok(Some(cause)))) => (format!("{NO_PREFACE}http2: frame too large"), cause),
-        Ok(Ok(Err(reason))) => (format!("{NO_PREFACE}{reason}"), Cause::from_preface_error(&reason)),
+        Ok(Ok(Err(reason))) => {
+            (format!("{NO_PREFACE}{reason}"), Cause::from_preface_error(&reason))
+        }
         // A write failed, so the connection was dropped before the first read.
         Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
         Err(_) => {
@@ -201,12 +230,14 @@ fn keepalive(config: &Config) -> Option<(Duration, Duration)> {
     Some((interval.max(KEEPALIVE_MIN), timeout.unwrap_or(KEEPALIVE_TIMEOUT_DEFAULT)))
 }
 
-/// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and never `HTTP_PROXY`.
+/// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and
+/// never `HTTP_PROXY`.
 fn proxy_for(authority: &str) -> Option<&'static gocompat::Url> {
     gocompat::Proxies::from_env().select(true, authority)
 }
 
-/// Opens a TCP connection to `host:port` by the same route as gRPC calls, which may be a tunnel through `HTTPS_PROXY`.
+/// Opens a TCP connection to `host:port` by the same route as gRPC calls, which may be a tunnel
+/// through `HTTPS_PROXY`.
 ///
 /// # Errors
 /// The host cannot be resolved or reached, or the proxy refused the tunnel.
@@ -219,23 +250,30 @@ pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
 
 /// Resolves `host:port`. As in Go, any host may be in brackets and an empty host is this machine.
 async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
-    let address = gocompat::split_host_port(authority).and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+    let address = gocompat::split_host_port(authority)
+        .and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     Ok(match address {
         Some(("", port)) => tokio::net::lookup_host(("localhost", port)).await?.collect(),
-        Some((host, port)) => tokio::net::lookup_host((gocompat::resolvable(host), port)).await?.collect(),
+        Some((host, port)) => {
+            tokio::net::lookup_host((gocompat::resolvable(host), port)).await?.collect()
+        }
         None => tokio::net::lookup_host(authority).await?.collect(),
     })
 }
 
 async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream> {
     let (host, port) = proxy.host_and_port();
-    let address = gocompat::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
+    let address =
+        gocompat::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
     let connect = async {
         let mut stream = tls::dial(resolve(&address).await?, None).await?;
         tls::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
     };
     connect.await.map_err(|e| {
-        io::Error::other(format!("proxy {address} from HTTPS_PROXY: {}; NO_PROXY exempts a host", go_text(&e)))
+        io::Error::other(format!(
+            "proxy {address} from HTTPS_PROXY: {}; NO_PROXY exempts a host",
+            go_text(&e)
+        ))
     })
 }
 
@@ -252,9 +290,13 @@ async fn open(
     match address {
         Address::Tcp(host) => {
             let stream = match proxy_for(host).filter(|_| may_proxy) {
-                Some(proxy) => tunnel(proxy, host).await.map_err(|e| failed(Cause::Other(e.to_string()), &e))?,
+                Some(proxy) => tunnel(proxy, host)
+                    .await
+                    .map_err(|e| failed(Cause::Other(e.to_string()), &e))?,
                 None => {
-                    let addresses = resolve(host).await.map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
+                    let addresses = resolve(host)
+                        .await
+                        .map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
                     tls::dial(addresses, None).await.map_err(connect_error)?
                 }
             };
@@ -271,14 +313,19 @@ async fn open(
     }
 }
 
-/// Enables TCP keepalive. An idle watch sends nothing, so it would otherwise never notice a dead host or a dropped NAT mapping. grpc-go enables it too, with the system default of two hours.
+/// Enables TCP keepalive. An idle watch sends nothing, so it would otherwise never notice a dead
+/// host or a dropped NAT mapping. grpc-go enables it too, with the system default of two hours.
 fn enable_tcp_keepalive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_IDLE)?;
     Ok(sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_IDLE / 4)?)
 }
 
-async fn maybe_wrap_tls<S>(stream: S, address: &Address, tls_client: Option<&tls::Client>) -> Result<Box<dyn Transport>, DialError>
+async fn maybe_wrap_tls<S>(
+    stream: S,
+    address: &Address,
+    tls_client: Option<&tls::Client>,
+) -> Result<Box<dyn Transport>, DialError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -287,7 +334,10 @@ where
         Ok(stream) => Ok(Box::new(stream)),
         Err(failed) => {
             let text = format!("transport: authentication handshake failed: {}", failed.text);
-            Err(DialError { text, cause: Cause::from_handshake_error(address.server_name(), failed) })
+            Err(DialError {
+                text,
+                cause: Cause::from_handshake_error(address.server_name(), failed),
+            })
         }
     }
 }
@@ -370,7 +420,11 @@ mod tests {
             ("http://[fe80::1%25eth0]:1", "[fe80::1]:1"),
         ] {
             let endpoint = endpoint(&Address::parse(text), &Config::default());
-            assert_eq!(endpoint.uri().authority().map(|authority| authority.as_str()), Some(authority), "{text}");
+            assert_eq!(
+                endpoint.uri().authority().map(|authority| authority.as_str()),
+                Some(authority),
+                "{text}"
+            );
         }
     }
 }

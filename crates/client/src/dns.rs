@@ -1,11 +1,14 @@
-//! SRV and PTR lookups. Queries go directly to the name servers in `resolv.conf`, because the system resolver only looks up addresses. `--discovery-srv` finds a cluster's client endpoints in these records:
+//! SRV and PTR lookups. Queries go directly to the name servers in `resolv.conf`, because the
+//! system resolver only looks up addresses. `--discovery-srv` finds a cluster's client endpoints in
+//! these records:
 //!
 //! ```text
 //! _etcd-client-ssl[-NAME]._tcp.DOMAIN  SRV … port host   ─►  https endpoints
 //! _etcd-client[-NAME]._tcp.DOMAIN      SRV … port host   ─►  http endpoints
 //! ```
 //!
-//! Queries are small and run once at startup, so there is no cache. They use UDP and fall back to TCP if the response is truncated.
+//! Queries are small and run once at startup, so there is no cache. They use UDP and fall back to
+//! TCP if the response is truncated.
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
@@ -17,10 +20,12 @@ use std::time::{Duration, Instant};
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 const PORT: u16 = 53;
-/// Maximum number of name servers and search domains taken from `resolv.conf`. System resolvers have similar limits.
+/// Maximum number of name servers and search domains taken from `resolv.conf`. System resolvers
+/// have similar limits.
 const SERVERS_MAX: usize = 3;
 const SUFFIXES_MAX: usize = 6;
-/// Default timeout per server and number of passes over all servers. `resolv.conf` can override them, up to 30 s and 5 passes.
+/// Default timeout per server and number of passes over all servers. `resolv.conf` can override
+/// them, up to 30 s and 5 passes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 2;
 /// Maximum size of a UDP response, in bytes. Longer responses use TCP.
@@ -57,7 +62,8 @@ pub struct Resolver {
     pub timeout: Duration,
     /// Number of passes over all servers.
     pub attempts: u32,
-    /// Search domains. For a name with fewer than `ndots` dots, they are tried before the bare name.
+    /// Search domains. For a name with fewer than `ndots` dots, they are tried before the bare
+    /// name.
     pub search_domains: Vec<String>,
     /// Minimum number of dots for a name to be tried without a search domain first.
     pub ndots: usize,
@@ -75,21 +81,29 @@ enum QueryError {
 impl From<io::Error> for QueryError {
     fn from(e: io::Error) -> QueryError {
         match e.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => QueryError::Failed("i/o timeout".into()),
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                QueryError::Failed("i/o timeout".into())
+            }
             _ => QueryError::Failed(gocompat::format_os_error(&e)),
         }
     }
 }
 
 impl Resolver {
-    /// Creates a resolver from `/etc/resolv.conf`. Uses the name server on localhost if none is configured.
+    /// Creates a resolver from `/etc/resolv.conf`. Uses the name server on localhost if none is
+    /// configured.
     pub fn system() -> Resolver {
         Resolver::parse(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
     }
 
     fn parse(text: &str) -> Resolver {
-        let mut resolver =
-            Resolver { servers: Vec::new(), timeout: TIMEOUT, attempts: ATTEMPTS, search_domains: Vec::new(), ndots: 1 };
+        let mut resolver = Resolver {
+            servers: Vec::new(),
+            timeout: TIMEOUT,
+            attempts: ATTEMPTS,
+            search_domains: Vec::new(),
+            ndots: 1,
+        };
         for line in text.lines().filter(|line| !line.starts_with(['#', ';'])) {
             let mut words = line.split_whitespace();
             match words.next() {
@@ -98,7 +112,9 @@ impl Resolver {
                     resolver.servers.extend(server.map(|ip| SocketAddr::new(ip, PORT)));
                 }
                 // The last `search` or `domain` line wins.
-                Some("search" | "domain") => resolver.search_domains = words.map(str::to_owned).collect(),
+                Some("search" | "domain") => {
+                    resolver.search_domains = words.map(str::to_owned).collect()
+                }
                 Some("options") => words.for_each(|option| resolver.option(option)),
                 _ => {}
             }
@@ -131,15 +147,19 @@ impl Resolver {
         for candidate in self.candidates(name) {
             match self.query_servers(&candidate, TYPE::SRV) {
                 Ok(records) => return Ok(records),
-                // Prefer the error for the name as given over errors for its search domain variants.
-                Err(reason) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => failure = Some(reason),
+                // Prefer the error for the name as given over errors for its search domain
+                // variants.
+                Err(reason) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => {
+                    failure = Some(reason)
+                }
                 Err(reason) => drop(failure.get_or_insert(reason)),
             }
         }
         Err(format!("lookup {name}{}", failure.unwrap_or_else(|| ": no such host".into())))
     }
 
-    /// Discovers a cluster's client endpoints in `domain`. `name` is a service suffix that distinguishes clusters in one domain, and may be empty.
+    /// Discovers a cluster's client endpoints in `domain`. `name` is a service suffix that
+    /// distinguishes clusters in one domain, and may be empty.
     ///
     /// # Errors
     /// Returns Go's error text if both the TLS and the plaintext lookup fail.
@@ -151,7 +171,10 @@ impl Resolver {
                 Ok(records) => found.extend(records.into_iter().map(|mut record| {
                     record.target.truncate(record.target.trim_end_matches('.').len());
                     // An SRV target is a host name, so it never needs IPv6 brackets.
-                    SrvEndpoint { url: format!("{scheme}://{}:{}", record.target, record.port), record }
+                    SrvEndpoint {
+                        url: format!("{scheme}://{}:{}", record.target, record.port),
+                        record,
+                    }
                 })),
                 Err(reason) => failures.push(reason),
             }
@@ -171,7 +194,9 @@ impl Resolver {
         if !known.is_empty() {
             return Ok(known);
         }
-        let found = self.query_servers(&reverse(address), TYPE::PTR).map_err(|reason| format!("lookup {address}{reason}"))?;
+        let found = self
+            .query_servers(&reverse(address), TYPE::PTR)
+            .map_err(|reason| format!("lookup {address}{reason}"))?;
         Ok(found.into_iter().map(|record| record.target).collect())
     }
 
@@ -180,7 +205,8 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let mut names: Vec<String> = self.search_domains.iter().map(|suffix| format!("{name}.{suffix}")).collect();
+        let mut names: Vec<String> =
+            self.search_domains.iter().map(|suffix| format!("{name}.{suffix}")).collect();
         let enough = name.bytes().filter(|b| *b == b'.').count() >= self.ndots;
         names.insert(if enough { 0 } else { names.len() }, name.to_owned());
         names
@@ -192,7 +218,9 @@ impl Resolver {
             for server in &self.servers {
                 match query_server(*server, name, kind, self.timeout) {
                     Ok(records) => return Ok(records),
-                    Err(QueryError::NoSuchHost) => return Err(format!(" on {server}: no such host")),
+                    Err(QueryError::NoSuchHost) => {
+                        return Err(format!(" on {server}: no such host"));
+                    }
                     Err(QueryError::Failed(reason)) => last = format!(" on {server}: {reason}"),
                 }
             }
@@ -221,13 +249,22 @@ fn reverse(address: IpAddr) -> String {
             format!("{d}.{c}.{b}.{a}.in-addr.arpa.")
         }
         IpAddr::V6(v6) => {
-            let nibbles = v6.octets().into_iter().rev().map(|byte| format!("{:x}.{:x}.", byte & 15, byte >> 4));
+            let nibbles = v6
+                .octets()
+                .into_iter()
+                .rev()
+                .map(|byte| format!("{:x}.{:x}.", byte & 15, byte >> 4));
             format!("{}ip6.arpa.", nibbles.collect::<String>())
         }
     }
 }
 
-fn query_server(server: SocketAddr, name: &str, kind: TYPE, timeout: Duration) -> Result<Vec<Record>, QueryError> {
+fn query_server(
+    server: SocketAddr,
+    name: &str,
+    kind: TYPE,
+    timeout: Duration,
+) -> Result<Vec<Record>, QueryError> {
     let mut id = [0; 2];
     getrandom::fill(&mut id).map_err(|e| QueryError::Failed(e.to_string()))?;
     let id = u16::from_be_bytes(id);
@@ -249,9 +286,16 @@ fn encode_query(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, QueryError> 
     packet.build_bytes_vec().map_err(bad)
 }
 
-/// Sends a query over UDP. Ignores datagrams that do not match the query, because they may be spoofed.
-fn exchange_udp(server: SocketAddr, question: &[u8], id: u16, timeout: Duration) -> Result<Vec<u8>, QueryError> {
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+/// Sends a query over UDP. Ignores datagrams that do not match the query, because they may be
+/// spoofed.
+fn exchange_udp(
+    server: SocketAddr,
+    question: &[u8],
+    id: u16,
+    timeout: Duration,
+) -> Result<Vec<u8>, QueryError> {
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(server)?;
     socket.send(question)?;
@@ -271,11 +315,16 @@ fn exchange_udp(server: SocketAddr, question: &[u8], id: u16, timeout: Duration)
     }
 }
 
-fn exchange_tcp(server: SocketAddr, question: &[u8], timeout: Duration) -> Result<Vec<u8>, QueryError> {
+fn exchange_tcp(
+    server: SocketAddr,
+    question: &[u8],
+    timeout: Duration,
+) -> Result<Vec<u8>, QueryError> {
     let mut stream = TcpStream::connect_timeout(&server, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
-    let length = u16::try_from(question.len()).map_err(|_| QueryError::Failed("the name is too long".into()))?;
+    let length = u16::try_from(question.len())
+        .map_err(|_| QueryError::Failed("the name is too long".into()))?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
@@ -284,12 +333,15 @@ fn exchange_tcp(server: SocketAddr, question: &[u8], timeout: Duration) -> Resul
     Ok(response)
 }
 
-/// Returns the number of records in `bytes`, or `None` if it is not a response to `question`. Exposes the parser of untrusted input for fuzzing.
+/// Returns the number of records in `bytes`, or `None` if it is not a response to `question`.
+/// Exposes the parser of untrusted input for fuzzing.
 pub fn count_records(bytes: &[u8], question: &[u8], id: u16) -> Option<usize> {
-    is_response_to(bytes, question, id).then(|| parse_records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
+    is_response_to(bytes, question, id)
+        .then(|| parse_records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
 }
 
-/// Parses the contents of a `resolv.conf` and returns the number of name servers and search domains in effect.
+/// Parses the contents of a `resolv.conf` and returns the number of name servers and search domains
+/// in effect.
 pub fn count_servers(text: &str) -> (usize, usize) {
     let resolver = Resolver::parse(text);
     (resolver.servers.len(), resolver.search_domains.len())
@@ -297,7 +349,9 @@ pub fn count_servers(text: &str) -> (usize, usize) {
 
 /// Returns whether `bytes` is a response with the given ID that echoes `question`.
 fn is_response_to(bytes: &[u8], question: &[u8], id: u16) -> bool {
-    let (Ok(response), Ok(query)) = (Packet::parse(bytes), Packet::parse(question)) else { return false };
+    let (Ok(response), Ok(query)) = (Packet::parse(bytes), Packet::parse(question)) else {
+        return false;
+    };
     let same = |a: &Question<'_>, b: &Question<'_>| a.qname == b.qname && a.qtype == b.qtype;
     response.id() == id
         && response.has_flags(PacketFlag::RESPONSE)
@@ -329,7 +383,9 @@ fn parse_records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, QueryErro
                 priority: srv.priority,
                 weight: srv.weight,
             }),
-            RData::PTR(ptr) => found.push(Record { target: ptr.0.to_string(), port: 0, priority: 0, weight: 0 }),
+            RData::PTR(ptr) => {
+                found.push(Record { target: ptr.0.to_string(), port: 0, priority: 0, weight: 0 })
+            }
             _ => {}
         }
     }
@@ -371,7 +427,8 @@ mod tests {
         reply.build_bytes_vec_compressed().unwrap()
     }
 
-    /// Starts a loopback name server that serves UDP and TCP on one port until the test process exits.
+    /// Starts a loopback name server that serves UDP and TCP on one port until the test process
+    /// exits.
     fn server(zone: Zone, truncated: bool, noise: bool) -> Resolver {
         let (datagrams, streams) = loop {
             let datagrams = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -405,7 +462,13 @@ mod tests {
                 stream.write_all(&[&length[..], &reply].concat()).unwrap();
             }
         });
-        Resolver { servers: vec![address], timeout: Duration::from_secs(5), attempts: 1, search_domains: Vec::new(), ndots: 1 }
+        Resolver {
+            servers: vec![address],
+            timeout: Duration::from_secs(5),
+            attempts: 1,
+            search_domains: Vec::new(),
+            ndots: 1,
+        }
     }
 
     fn zone(name: &str) -> Vec<(u16, u16, &'static str)> {
@@ -416,7 +479,12 @@ mod tests {
     }
 
     fn expected() -> Vec<Record> {
-        let record = |target: &str, port, priority| Record { target: target.into(), port, priority, weight: 0 };
+        let record = |target: &str, port, priority| Record {
+            target: target.into(),
+            port,
+            priority,
+            weight: 0,
+        };
         vec![record("a.x.org", 2380, 1), record("b.x.org", 2381, 2)]
     }
 
@@ -438,7 +506,10 @@ mod tests {
 
     #[test]
     fn search_domains_are_appended() {
-        let resolver = Resolver { search_domains: vec!["y.org".into(), "org".into()], ..server(zone, false, false) };
+        let resolver = Resolver {
+            search_domains: vec!["y.org".into(), "org".into()],
+            ..server(zone, false, false)
+        };
         assert_eq!(resolver.srv("_etcd-server._tcp.x").unwrap(), expected());
         assert_eq!(resolver.candidates("a.b"), ["a.b", "a.b.y.org", "a.b.org"]);
         assert_eq!(resolver.candidates("a"), ["a.y.org", "a.org", "a"]);
@@ -457,7 +528,10 @@ mod tests {
         let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
         let timeout = Duration::from_millis(50);
         let resolver = Resolver { servers: vec![silent.1], timeout: timeout, ..resolver };
-        assert_eq!(resolver.srv("x.org").unwrap_err(), format!("lookup x.org on {}: i/o timeout", silent.1));
+        assert_eq!(
+            resolver.srv("x.org").unwrap_err(),
+            format!("lookup x.org on {}: i/o timeout", silent.1)
+        );
         // After a timeout, the next server is queried.
         let resolver = Resolver { servers: vec![silent.1, server], ..resolver };
         assert_eq!(resolver.srv("_etcd-server._tcp.x.org").unwrap(), expected());
@@ -465,22 +539,33 @@ mod tests {
 
     #[test]
     fn addresses_are_looked_up_in_reverse() {
-        let hosts = "127.0.0.1 localhost # here\n10.0.0.1\tm1.x.org m1\n10.0.0.1 other\n::1 localhost\n";
+        let hosts =
+            "127.0.0.1 localhost # here\n10.0.0.1\tm1.x.org m1\n10.0.0.1 other\n::1 localhost\n";
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         assert_eq!(hosts_file_names(hosts, ip("10.0.0.1")), ["m1.x.org", "m1", "other"]);
         assert_eq!(hosts_file_names(hosts, ip("10.0.0.2")), Vec::<String>::new());
         assert_eq!(reverse(ip("10.1.2.3")), "3.2.1.10.in-addr.arpa.");
-        assert_eq!(reverse(ip("2001:db8::1")), format!("1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(23)));
+        assert_eq!(
+            reverse(ip("2001:db8::1")),
+            format!("1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(23))
+        );
     }
 
     #[test]
     fn parses_resolv_conf() {
-        let text = "# nameserver 9.9.9.9\nnameserver 10.0.0.1\nnameserver nonsense\nnameserver ::1\nsearch a.org b.org\n\
-                    options ndots:2 timeout:0 attempts:9 rotate\nnameserver 10.0.0.2\nnameserver 10.0.0.3\n";
+        let text = "# nameserver 9.9.9.9\nnameserver 10.0.0.1\nnameserver nonsense\nnameserver \
+                    ::1\nsearch a.org b.org\noptions ndots:2 timeout:0 attempts:9 \
+                    rotate\nnameserver 10.0.0.2\nnameserver 10.0.0.3\n";
         let resolver = Resolver::parse(text);
         let server = |text: &str| text.parse::<SocketAddr>().unwrap();
-        assert_eq!(resolver.servers, [server("10.0.0.1:53"), server("[::1]:53"), server("10.0.0.2:53")]);
-        assert_eq!((resolver.timeout, resolver.attempts, resolver.ndots), (Duration::from_secs(1), 5, 2));
+        assert_eq!(
+            resolver.servers,
+            [server("10.0.0.1:53"), server("[::1]:53"), server("10.0.0.2:53")]
+        );
+        assert_eq!(
+            (resolver.timeout, resolver.attempts, resolver.ndots),
+            (Duration::from_secs(1), 5, 2)
+        );
         assert_eq!(resolver.search_domains, ["a.org", "b.org"]);
         assert_eq!(Resolver::parse("").servers, [server("127.0.0.1:53")]);
     }

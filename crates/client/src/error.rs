@@ -33,7 +33,10 @@ pub enum Error {
 impl Error {
     /// Converts a standard etcd error to the form in which a server would return it.
     pub fn from_server_error(error: &api::Error) -> Error {
-        Error::Rpc { code: Code::from_i32(error.code() as i32), message: error.message().to_owned() }
+        Error::Rpc {
+            code: Code::from_i32(error.code() as i32),
+            message: error.message().to_owned(),
+        }
     }
 
     /// Returns the gRPC status code, if the error has one.
@@ -114,7 +117,9 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             // Standard etcd errors are printed bare. All others get grpc-go's `rpc error` prefix.
-            Error::Rpc { message, .. } if api::Error::TABLE.iter().any(|error| error.message() == message) => {
+            Error::Rpc { message, .. }
+                if api::Error::TABLE.iter().any(|error| error.message() == message) =>
+            {
                 f.write_str(message)
             }
             Error::Rpc { code, message } => f.write_str(&rpc_text(*code, message)),
@@ -126,7 +131,8 @@ impl std::fmt::Display for Error {
             Error::NoLeader => f.write_str("election: no leader"),
             Error::WatchCanceled(reason) => f.write_str(reason),
             Error::NoGreaterRevision => f.write_str(
-                "etcdclient: no cluster members have a revision higher than the previously received revision",
+                "etcdclient: no cluster members have a revision higher than the previously \
+                 received revision",
             ),
         }
     }

@@ -1,6 +1,9 @@
-//! Lease keep-alive. Sends a renewal every third of the TTL on one stream, and reopens the stream if it breaks or stalls.
+//! Lease keep-alive. Sends a renewal every third of the TTL on one stream, and reopens the stream
+//! if it breaks or stalls.
 //!
-//! The holder tracks expiry locally, because a client that cannot reach the cluster gets no notification. A lease does not expire for one TTL after its last acknowledged renewal was sent, because the server starts counting later than that.
+//! The holder tracks expiry locally, because a client that cannot reach the cluster gets no
+//! notification. A lease does not expire for one TTL after its last acknowledged renewal was sent,
+//! because the server starts counting later than that.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -15,13 +18,18 @@ use tonic::Code;
 const METHOD: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
 /// Delay before reopening a broken stream (clientv3's `retryConnWait`).
 const RECONNECT_WAIT: Duration = Duration::from_millis(500);
-/// Time allowed for the first keep-alive response, on top of the dial timeout, while the TTL is unknown (clientv3's `firstKeepAliveTimeout`).
+/// Time allowed for the first keep-alive response, on top of the dial timeout, while the TTL is
+/// unknown (clientv3's `firstKeepAliveTimeout`).
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether a new stream, possibly to another member, may succeed. This includes `Unknown`, because `not a primary lessor` has no code of its own.
+/// Returns whether a new stream, possibly to another member, may succeed. This includes `Unknown`,
+/// because `not a primary lessor` has no code of its own.
 fn is_transient(client: &Client, e: &Error) -> bool {
     client.can_avoid_learner(e)
-        || matches!(e.code(), Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled))
+        || matches!(
+            e.code(),
+            Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
+        )
 }
 
 impl Client {
@@ -37,7 +45,8 @@ impl Client {
         loop {
             let request = pb::LeaseKeepAliveRequest { id: lease };
             let outcome = async {
-                let mut stream = self.server_stream::<_, pb::LeaseKeepAliveResponse>(METHOD, request).await?;
+                let mut stream =
+                    self.server_stream::<_, pb::LeaseKeepAliveResponse>(METHOD, request).await?;
                 stream.next().await
             };
             match outcome.await {
@@ -50,14 +59,24 @@ impl Client {
         }
     }
 
-    /// Returns a handle that renews the lease for as long as the caller keeps calling `KeepAlive::next`.
+    /// Returns a handle that renews the lease for as long as the caller keeps calling
+    /// `KeepAlive::next`.
     pub fn keep_alive(&self, lease: i64) -> KeepAlive {
         let timeout = self.dial_timeout() + FIRST_RESPONSE_TIMEOUT;
         let logins = self.token_source.logins();
-        KeepAlive { client: self.clone(), lease, stream: None, next_renewal: None, timeout, valid_until: None, logins }
+        KeepAlive {
+            client: self.clone(),
+            lease,
+            stream: None,
+            next_renewal: None,
+            timeout,
+            valid_until: None,
+            logins,
+        }
     }
 
-    /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after the grant request was sent.
+    /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after
+    /// the grant request was sent.
     pub fn keep_alive_from(&self, lease: i64, valid_until: Instant) -> KeepAlive {
         let timeout = valid_until.saturating_duration_since(Instant::now()) / 3;
         KeepAlive { timeout, valid_until: Some(valid_until), ..self.keep_alive(lease) }
@@ -81,10 +100,12 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Waits until the next renewal is due, renews the lease and returns the response. Returns `None` if the lease is gone, or may have expired because no member responded within its TTL.
+    /// Waits until the next renewal is due, renews the lease and returns the response. Returns
+    /// `None` if the lease is gone, or may have expired because no member responded within its TTL.
     ///
     /// # Errors
-    /// The first renewal fails on any non-transient server error. Later renewals fail only if the password is rejected or the client's deadline expires.
+    /// The first renewal fails on any non-transient server error. Later renewals fail only if the
+    /// password is rejected or the client's deadline expires.
     pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         if let Some(at) = self.next_renewal {
             tokio::time::sleep_until(at).await;
@@ -103,8 +124,12 @@ impl KeepAlive {
                     self.valid_until = Some(sent + ttl);
                     return Ok(Some(response));
                 }
-                // As in clientv3, keep retrying while the lease is valid, because another member may renew it. This one may be a learner.
-                Some(Err(e)) if !is_transient(&self.client, &e) && (self.valid_until.is_none() || self.is_final(&e)) => {
+                // As in clientv3, keep retrying while the lease is valid, because another member
+                // may renew it. This one may be a learner.
+                Some(Err(e))
+                    if !is_transient(&self.client, &e)
+                        && (self.valid_until.is_none() || self.is_final(&e)) =>
+                {
                     return Err(e);
                 }
                 // The member is unreachable or the stream ended. Retry after a delay.
@@ -125,22 +150,27 @@ impl KeepAlive {
         self.valid_until.map_or(at, |until| until.min(at))
     }
 
-    /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known yet.
+    /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known
+    /// yet.
     pub fn valid_until(&self) -> Option<Instant> {
         self.valid_until
     }
 
-    /// Renews the lease, or refreshes the token if the server rejected it. Returns `None` if a new stream is needed.
+    /// Renews the lease, or refreshes the token if the server rejected it. Returns `None` if a new
+    /// stream is needed.
     async fn renew(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         match self.send_renewal().await {
-            Err(e) if self.client.token_source.should_refresh(&e) => self.client.refresh_token(self.logins).await.map(|()| None),
+            Err(e) if self.client.token_source.should_refresh(&e) => {
+                self.client.refresh_token(self.logins).await.map(|()| None)
+            }
             outcome => outcome,
         }
     }
 
     async fn send_renewal(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
-        // Take the stream and put it back only after the response, so that a late response is never attributed to the next renewal.
+        // Take the stream and put it back only after the response, so that a late response is never
+        // attributed to the next renewal.
         let (sender, mut stream) = match self.stream.take() {
             Some((sender, stream)) => match sender.send(request).await {
                 Ok(()) => (sender, stream),

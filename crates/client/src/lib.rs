@@ -1,4 +1,5 @@
-//! Async client for the etcd v3 API, with endpoint failover, safe retries, resumable watches and lease keep-alive.
+//! Async client for the etcd v3 API, with endpoint failover, safe retries, resumable watches and
+//! lease keep-alive.
 //!
 //! ```text
 //! Client (cheap to clone: connection pool, token, deadline)
@@ -20,7 +21,8 @@
 //!
 //! The invariants follow clientv3 (`client/v3/retry.go`, `retry_interceptor.go`):
 //! * A call waits for a connected endpoint until its deadline.
-//! * A read is retried on `Unavailable`. A write is retried only if no server accepted it, because otherwise it may already have been applied.
+//! * A read is retried on `Unavailable`. A write is retried only if no server accepted it, because
+//!   otherwise it may already have been applied.
 //! * A lease holder tracks locally when its lease may have expired.
 //! * Requests and responses are the protobuf messages of the `api` crate.
 //!
@@ -97,10 +99,10 @@ mod pool;
 mod probe;
 mod recipes;
 mod relay;
-mod status;
 pub mod snapshot;
-mod token;
+mod status;
 mod stm;
+mod token;
 mod watch;
 
 /// Errors returned by etcd servers.
@@ -110,7 +112,7 @@ pub use api::recipes::prefix_end;
 pub use call::{Attempt, Client, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
 pub use codec::Codec;
-pub use config::{Address, Config, TlsMode, Observer};
+pub use config::{Address, Config, Observer, TlsMode};
 pub use dial::connect_tcp;
 pub use error::Error;
 pub use lease::KeepAlive;

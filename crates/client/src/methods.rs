@@ -1,6 +1,7 @@
 //! One `Client` method for each RPC of the v3 API.
 //!
-//! Only reads are repeatable. This is clientv3's list (`client/v3/retry.go`) without its writes, because a repeated lease grant, for example, leaks a lease.
+//! Only reads are repeatable. This is clientv3's list (`client/v3/retry.go`) without its writes,
+//! because a repeated lease grant, for example, leaks a lease.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -24,7 +25,8 @@ macro_rules! methods {
     };
 }
 
-/// Defines methods whose requests and responses contain keys, and applies the client's [`Namespace`] to them.
+/// Defines methods whose requests and responses contain keys, and applies the client's
+/// [`Namespace`] to them.
 macro_rules! methods_with_keys {
     ($(
         $(#[$doc:meta])* $visible:vis $name:ident($request:ident) -> $response:ident = $path:literal, $repeatable:literal,
@@ -62,7 +64,8 @@ methods_with_keys! {
     pub txn(TxnRequest) -> TxnResponse = "KV/Txn", false, Namespace::prefix_txn, Namespace::unprefix_txn;
     /// Executes an idempotent transaction, which may be resent after a failure.
     pub(crate) repeatable_txn(TxnRequest) -> TxnResponse = "KV/Txn", true, Namespace::prefix_txn, Namespace::unprefix_txn;
-    /// Returns a lease's remaining TTL and attached keys. A namespaced client sees only the keys in its namespace.
+    /// Returns a lease's remaining TTL and attached keys. A namespaced client sees only the keys in
+    /// its namespace.
     pub lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
         |_, _| Ok(()), Namespace::unprefix_lease_keys;
 }
@@ -147,7 +150,10 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
-    pub async fn range_stream(&self, mut request: pb::RangeRequest) -> Result<Stream<pb::RangeStreamResponse>, Error> {
+    pub async fn range_stream(
+        &self,
+        mut request: pb::RangeRequest,
+    ) -> Result<Stream<pb::RangeStreamResponse>, Error> {
         self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.prefix_range(&mut request))?;
         let method = Method { path: "/etcdserverpb.KV/RangeStream", repeatable: true };
         let chunks = self.server_stream(method, request).await?;

@@ -1,4 +1,5 @@
-//! Key mirroring (clientv3's `mirror`). Reads all keys under a prefix at one revision, in pages, then watches from the next revision. No change is missed or duplicated.
+//! Key mirroring (clientv3's `mirror`). Reads all keys under a prefix at one revision, in pages,
+//! then watches from the next revision. No change is missed or duplicated.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -52,7 +53,8 @@ enum Page {
 }
 
 impl Client {
-    /// Mirrors the keys under `prefix`, as of the time the first page is read. An empty prefix selects all keys.
+    /// Mirrors the keys under `prefix`, as of the time the first page is read. An empty prefix
+    /// selects all keys.
     pub fn mirror(&self, prefix: impl Into<Bytes>) -> Mirror {
         let prefix = prefix.into();
         let page = Page::Next(range_of(&prefix).0, PAGE_KEYS_FIRST);
@@ -74,31 +76,49 @@ fn range_of(prefix: &Bytes) -> (Bytes, Bytes) {
 }
 
 impl Mirror {
-    /// Returns the revision at which pages are read and after which changes start, or 0 before the first page.
+    /// Returns the revision at which pages are read and after which changes start, or 0 before the
+    /// first page.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Returns the next page in key order, or `None` after the last. The call can be retried after an error.
+    /// Returns the next page in key order, or `None` after the last. The call can be retried after
+    /// an error.
     ///
     /// # Errors
-    /// Fails if the deadline expires or the server returns an error, for example because the revision was compacted.
+    /// Fails if the deadline expires or the server returns an error, for example because the
+    /// revision was compacted.
     pub async fn next_page(&mut self) -> Result<Option<pb::RangeResponse>, Error> {
         let Page::Next(key, limit) = &self.page else { return Ok(None) };
         let (key, limit) = (key.clone(), *limit);
         if self.revision == 0 {
-            // Any read returns the current revision. Read the prefix itself, because the user may have no other permission.
-            let readable = if self.prefix.is_empty() { Bytes::from_static(b"foo") } else { self.prefix.clone() };
-            let now = self.client.range(pb::RangeRequest { key: readable, ..Default::default() }).await?;
+            // Any read returns the current revision. Read the prefix itself, because the user may
+            // have no other permission.
+            let readable = if self.prefix.is_empty() {
+                Bytes::from_static(b"foo")
+            } else {
+                self.prefix.clone()
+            };
+            let now =
+                self.client.range(pb::RangeRequest { key: readable, ..Default::default() }).await?;
             self.revision = now.header.map_or(0, |header| header.revision);
         }
         let range_end = range_of(&self.prefix).1;
-        let request = pb::RangeRequest { key, range_end, revision: self.revision, limit, ..Default::default() };
+        let request = pb::RangeRequest {
+            key,
+            range_end,
+            revision: self.revision,
+            limit,
+            ..Default::default()
+        };
         let page = self.client.range(request).await?;
         self.page = match page.kvs.last().filter(|_| page.more) {
             Some(last) => {
                 let bytes = i64::try_from(page.encoded_len()).unwrap_or(i64::MAX).max(1);
-                Page::Next([&last.key[..], &[0]].concat().into(), next_page_limit(page.kvs.len() as i64, bytes))
+                Page::Next(
+                    [&last.key[..], &[0]].concat().into(),
+                    next_page_limit(page.kvs.len() as i64, bytes),
+                )
             }
             None => Page::Done,
         };
@@ -113,7 +133,12 @@ impl Mirror {
         assert!(self.revision > 0, "next_page must be called before changes");
         let (key, range_end) = range_of(&self.prefix);
         let start_revision = self.revision.saturating_add(1);
-        self.client.watch(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() })
+        self.client.watch(pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            ..Default::default()
+        })
     }
 }
 

@@ -1,6 +1,8 @@
 //! Transparent key prefixing (clientv3's `namespace`).
 //!
-//! The prefix is added to requests and stripped from responses. An empty key is rejected, as the server would reject it without a namespace, because it would otherwise address the prefix itself.
+//! The prefix is added to requests and stripped from responses. An empty key is rejected, as the
+//! server would reject it without a namespace, because it would otherwise address the prefix
+//! itself.
 
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
@@ -153,7 +155,8 @@ impl Namespace {
         }
     }
 
-    /// Drops a lease's attached keys that are outside the namespace, and strips the prefix from the rest.
+    /// Drops a lease's attached keys that are outside the namespace, and strips the prefix from the
+    /// rest.
     pub fn unprefix_lease_keys(&self, response: &mut pb::LeaseTimeToLiveResponse) {
         response.keys.retain(|key| key.starts_with(&self.prefix));
         for key in &mut response.keys {
@@ -169,7 +172,9 @@ mod tests {
     /// The expected ranges match clientv3's `namespace/util_test.go`.
     #[test]
     fn ranges_stay_in_their_namespace() {
-        let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| Namespace::new(prefix).prefix_interval(key, end);
+        let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| {
+            Namespace::new(prefix).prefix_interval(key, end)
+        };
         for (prefix, key, end, expected) in [
             (&b"pfx/"[..], &b"a"[..], &b""[..], (&b"pfx/a"[..], &b""[..])),
             (b"pfx/", b"abc", b"def", (b"pfx/abc", b"pfx/def")),
@@ -186,12 +191,19 @@ mod tests {
     fn all_txn_keys_are_prefixed() {
         let namespace = Namespace::new("p/");
         let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-        let get = pb::RangeRequest { key: "b".into(), range_end: "\0".into(), ..Default::default() };
+        let get =
+            pb::RangeRequest { key: "b".into(), range_end: "\0".into(), ..Default::default() };
         let operation = |request| pb::RequestOp { request: Some(request) };
-        let inner = pb::TxnRequest { failure: vec![operation(Request::RequestRange(get))], ..Default::default() };
+        let inner = pb::TxnRequest {
+            failure: vec![operation(Request::RequestRange(get))],
+            ..Default::default()
+        };
         let mut txn = pb::TxnRequest {
             compare: vec![pb::Compare { key: "c".into(), ..Default::default() }],
-            success: vec![operation(Request::RequestPut(put)), operation(Request::RequestTxn(inner))],
+            success: vec![
+                operation(Request::RequestPut(put)),
+                operation(Request::RequestTxn(inner)),
+            ],
             failure: Vec::new(),
         };
         namespace.prefix_txn(&mut txn).unwrap();
@@ -207,7 +219,8 @@ mod tests {
     fn prefix_is_stripped_from_responses() {
         let namespace = Namespace::new("p/");
         let kv = |key: &'static str| KeyValue { key: key.into(), ..Default::default() };
-        let mut response = pb::RangeResponse { kvs: vec![kv("p/a"), kv("p/")], ..Default::default() };
+        let mut response =
+            pb::RangeResponse { kvs: vec![kv("p/a"), kv("p/")], ..Default::default() };
         namespace.unprefix_range(&mut response);
         assert_eq!(response.kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [&b"a"[..], b""]);
         let keys = ["p/a", "q/b", "p"].map(Bytes::from).to_vec();

@@ -1,10 +1,13 @@
-//! Service discovery. Stores the addresses of a service under a target name, in the format of clientv3's `naming/endpoints` and etcd's gRPC resolver.
+//! Service discovery. Stores the addresses of a service under a target name, in the format of
+//! clientv3's `naming/endpoints` and etcd's gRPC resolver.
 //!
 //! ```text
 //! TARGET/NAME  =  {"Op":0,"Addr":"ADDRESS","Metadata":ANYTHING}     one key per instance, usually with a lease
 //! ```
 //!
-//! There are two differences from Go's endpoint manager. A value that stops being a valid endpoint is reported as a deletion. A watch survives compaction by reading all endpoints again and reporting the differences.
+//! There are two differences from Go's endpoint manager. A value that stops being a valid endpoint
+//! is reported as a deletion. A watch survives compaction by reading all endpoints again and
+//! reporting the differences.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -19,9 +22,11 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use tonic::Code;
 
-/// Maximum number of endpoints per target. Exceeding it is an error, because a partial list would look complete.
+/// Maximum number of endpoints per target. Exceeding it is an error, because a partial list would
+/// look complete.
 pub const ENDPOINTS_MAX: usize = 16 << 10;
-/// Maximum size of an encoded endpoint, in bytes. Larger values are rejected on write and ignored on read.
+/// Maximum size of an encoded endpoint, in bytes. Larger values are rejected on write and ignored
+/// on read.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 
 /// The address and metadata of a service instance.
@@ -56,13 +61,19 @@ impl Endpoint {
         Endpoint { addr: addr.into(), metadata: Value::Null }
     }
 
-    /// Encodes the endpoint as JSON. The bytes match Go's, except for the digits of floating-point numbers.
+    /// Encodes the endpoint as JSON. The bytes match Go's, except for the digits of floating-point
+    /// numbers.
     pub fn encode(&self) -> String {
         let metadata = escaped(&self.metadata.to_string());
-        format!("{{\"Op\":0,\"Addr\":{},\"Metadata\":{metadata}}}", gocompat::json_string(&self.addr))
+        format!(
+            "{{\"Op\":0,\"Addr\":{},\"Metadata\":{metadata}}}",
+            gocompat::json_string(&self.addr)
+        )
     }
 
-    /// Parses an endpoint as Go's `json.Unmarshal` does: field names are case-insensitive, and missing or `null` fields are empty. The value of `Op` is unused. Returns `None` if `value` is invalid or has neither address nor metadata.
+    /// Parses an endpoint as Go's `json.Unmarshal` does: field names are case-insensitive, and
+    /// missing or `null` fields are empty. The value of `Op` is unused. Returns `None` if `value`
+    /// is invalid or has neither address nor metadata.
     pub fn parse(value: &[u8]) -> Option<Endpoint> {
         if value.len() > VALUE_BYTES_MAX {
             return None;
@@ -72,7 +83,8 @@ impl Endpoint {
             let same = fields.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned();
             same.and_then(|key| fields.remove(&key)).unwrap_or_default()
         };
-        let is_op = |op: &Value| op.is_null() || op.as_u64().is_some_and(|op| op <= u64::from(u8::MAX));
+        let is_op =
+            |op: &Value| op.is_null() || op.as_u64().is_some_and(|op| op <= u64::from(u8::MAX));
         if !is_op(&field("Op")) {
             return None;
         }
@@ -86,12 +98,15 @@ impl Endpoint {
     }
 }
 
-/// Applies the HTML escaping of Go's `encoding/json`. The affected characters occur only inside JSON strings, where `\u` escapes are valid.
+/// Applies the HTML escaping of Go's `encoding/json`. The affected characters occur only inside
+/// JSON strings, where `\u` escapes are valid.
 fn escaped(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
         match c {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => out.push_str(&format!("\\u{:04x}", u32::from(c))),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                out.push_str(&format!("\\u{:04x}", u32::from(c)))
+            }
             c => out.push(c),
         }
     }
@@ -152,11 +167,18 @@ impl Naming {
         [&self.prefix[..], name.as_ref()].concat().into()
     }
 
-    /// Adds or replaces an endpoint. It is removed when `lease` expires, or stays until deleted if `lease` is 0.
+    /// Adds or replaces an endpoint. It is removed when `lease` expires, or stays until deleted if
+    /// `lease` is 0.
     ///
     /// # Errors
-    /// Fails if the value is too large or the server returns an error. If the response is lost, the endpoint may or may not have been added. Retrying is safe.
-    pub async fn add(&self, name: impl AsRef<[u8]>, endpoint: &Endpoint, lease: i64) -> Result<(), Error> {
+    /// Fails if the value is too large or the server returns an error. If the response is lost, the
+    /// endpoint may or may not have been added. Retrying is safe.
+    pub async fn add(
+        &self,
+        name: impl AsRef<[u8]>,
+        endpoint: &Endpoint,
+        lease: i64,
+    ) -> Result<(), Error> {
         let name = Bytes::copy_from_slice(name.as_ref());
         self.update(&[Update::Add { name, endpoint: endpoint.clone() }], lease).await
     }
@@ -169,12 +191,15 @@ impl Naming {
         self.update(&[Update::Delete { name: Bytes::copy_from_slice(name.as_ref()) }], 0).await
     }
 
-    /// Applies several updates atomically. All added endpoints are attached to `lease`, unless it is 0.
+    /// Applies several updates atomically. All added endpoints are attached to `lease`, unless it
+    /// is 0.
     ///
     /// # Errors
-    /// Fails if a value is too large or the server returns an error, for example for a duplicate name or too many operations in one transaction.
+    /// Fails if a value is too large or the server returns an error, for example for a duplicate
+    /// name or too many operations in one transaction.
     pub async fn update(&self, updates: &[Update], lease: i64) -> Result<(), Error> {
-        let success = updates.iter().map(|update| self.operation(update, lease)).collect::<Result<_, _>>()?;
+        let success =
+            updates.iter().map(|update| self.operation(update, lease)).collect::<Result<_, _>>()?;
         self.client.txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
     }
 
@@ -184,17 +209,26 @@ impl Naming {
                 let value = endpoint.encode();
                 if value.len() > VALUE_BYTES_MAX {
                     let size = value.len();
-                    return Err(invalid(format!("endpoint {name:?} takes {size} bytes, more than {VALUE_BYTES_MAX}")));
+                    return Err(invalid(format!(
+                        "endpoint {name:?} takes {size} bytes, more than {VALUE_BYTES_MAX}"
+                    )));
                 }
-                Op::RequestPut(pb::PutRequest { key: self.key(name), value: value.into(), lease, ..Default::default() })
+                Op::RequestPut(pb::PutRequest {
+                    key: self.key(name),
+                    value: value.into(),
+                    lease,
+                    ..Default::default()
+                })
             }
-            Update::Delete { name } => {
-                Op::RequestDeleteRange(pb::DeleteRangeRequest { key: self.key(name), ..Default::default() })
-            }
+            Update::Delete { name } => Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: self.key(name),
+                ..Default::default()
+            }),
         }))
     }
 
-    /// Returns all endpoints by name, skipping invalid values. The read is serializable, so it works without a quorum but may be stale.
+    /// Returns all endpoints by name, skipping invalid values. The read is serializable, so it
+    /// works without a quorum but may be stale.
     ///
     /// # Errors
     /// Fails if there are more than [`ENDPOINTS_MAX`] keys or the server returns an error.
@@ -225,14 +259,22 @@ impl Naming {
 
     fn too_many(&self) -> Error {
         let prefix = String::from_utf8_lossy(&self.prefix);
-        let message =
-            format!("endpoints: more than {ENDPOINTS_MAX} keys under {prefix}; check that the target holds only endpoints");
+        let message = format!(
+            "endpoints: more than {ENDPOINTS_MAX} keys under {prefix}; check that the target \
+             holds only endpoints"
+        );
         Error::Rpc { code: Code::ResourceExhausted, message }
     }
 
-    /// Returns a stream of all current endpoints, followed by every change. No request is sent before the first [`Updates::next`].
+    /// Returns a stream of all current endpoints, followed by every change. No request is sent
+    /// before the first [`Updates::next`].
     pub fn watch(&self) -> Updates {
-        Updates { naming: self.clone(), known: KnownEndpoints::default(), watch: None, initialized: false }
+        Updates {
+            naming: self.clone(),
+            known: KnownEndpoints::default(),
+            watch: None,
+            initialized: false,
+        }
     }
 }
 
@@ -253,12 +295,15 @@ pub struct Updates {
 }
 
 impl Updates {
-    /// Returns all endpoints on the first call, even if there are none, and the next changes on later calls.
+    /// Returns all endpoints on the first call, even if there are none, and the next changes on
+    /// later calls.
     ///
-    /// Broken connections are reestablished. If the history was compacted in the meantime, all endpoints are read again and the differences are returned. This method is cancel safe.
+    /// Broken connections are reestablished. If the history was compacted in the meantime, all
+    /// endpoints are read again and the differences are returned. This method is cancel safe.
     ///
     /// # Errors
-    /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The next call resumes from the last returned state.
+    /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The
+    /// next call resumes from the last returned state.
     pub async fn next(&mut self) -> Result<Vec<Update>, Error> {
         loop {
             let first = !self.initialized;
@@ -275,8 +320,12 @@ impl Updates {
         }
     }
 
-    /// Converts a watch response to updates. Drops the watch if it cannot continue, so that the next call reads all endpoints again.
-    fn handle_response(&mut self, response: Result<Option<pb::WatchResponse>, Error>) -> Result<Vec<Update>, Error> {
+    /// Converts a watch response to updates. Drops the watch if it cannot continue, so that the
+    /// next call reads all endpoints again.
+    fn handle_response(
+        &mut self,
+        response: Result<Option<pb::WatchResponse>, Error>,
+    ) -> Result<Vec<Update>, Error> {
         let watch = self.watch.take();
         match response? {
             Some(response) if response.canceled && response.compact_revision == 0 => {
@@ -292,14 +341,16 @@ impl Updates {
         }
     }
 
-    /// Reads all endpoints and starts a watch. Only the first read is serializable, because a lagging member could undo updates that were already reported.
+    /// Reads all endpoints and starts a watch. Only the first read is serializable, because a
+    /// lagging member could undo updates that were already reported.
     async fn read_all(&mut self) -> Result<Vec<Update>, Error> {
         let (found, revision) = self.naming.read(!self.initialized).await?;
         let request = pb::WatchCreateRequest {
             key: self.naming.prefix.clone(),
             range_end: prefix_end(&self.naming.prefix),
             start_revision: revision + 1,
-            // Progress notifications let the watch resume from a recent revision instead of the last change, which may have been compacted.
+            // Progress notifications let the watch resume from a recent revision instead of the
+            // last change, which may have been compacted.
             progress_notify: true,
             ..Default::default()
         };
@@ -320,18 +371,26 @@ impl KnownEndpoints {
         let gone = old.keys().filter(|name| !self.0.contains_key(*name));
         let deleted = gone.map(|name| Update::Delete { name: name.clone() });
         let fresh = self.0.iter().filter(|(name, endpoint)| old.get(*name) != Some(endpoint));
-        let added = fresh.map(|(name, endpoint)| Update::Add { name: name.clone(), endpoint: endpoint.clone() });
+        let added = fresh
+            .map(|(name, endpoint)| Update::Add { name: name.clone(), endpoint: endpoint.clone() });
         deleted.chain(added).collect()
     }
 
-    /// Applies watch events. Returns the updates, and `false` if it stopped early at `ENDPOINTS_MAX`.
+    /// Applies watch events. Returns the updates, and `false` if it stopped early at
+    /// `ENDPOINTS_MAX`.
     fn apply(&mut self, naming: &Naming, events: &[Event]) -> (Vec<Update>, bool) {
         let mut updates = Vec::new();
         for event in events {
-            let Some((kv, name)) = event.kv.as_ref().and_then(|kv| Some((kv, naming.name(&kv.key)?))) else { continue };
+            let Some((kv, name)) =
+                event.kv.as_ref().and_then(|kv| Some((kv, naming.name(&kv.key)?)))
+            else {
+                continue;
+            };
             let put = event.r#type() == EventType::Put;
             match Endpoint::parse(&kv.value).filter(|_| put) {
-                Some(_) if self.0.len() >= ENDPOINTS_MAX && !self.0.contains_key(&name) => return (updates, false),
+                Some(_) if self.0.len() >= ENDPOINTS_MAX && !self.0.contains_key(&name) => {
+                    return (updates, false);
+                }
                 Some(endpoint) => {
                     self.0.insert(name.clone(), endpoint.clone());
                     updates.push(Update::Add { name, endpoint });
@@ -375,7 +434,11 @@ mod tests {
         let all = json!({"b": ["<&>", 1, null], "a": {"x": true}});
         for (addr, metadata, value) in [
             ("127.0.0.1:1", Value::Null, r#"{"Op":0,"Addr":"127.0.0.1:1","Metadata":null}"#),
-            ("a", json!("{\"name\":\"h\"}"), r#"{"Op":0,"Addr":"a","Metadata":"{\"name\":\"h\"}"}"#),
+            (
+                "a",
+                json!("{\"name\":\"h\"}"),
+                r#"{"Op":0,"Addr":"a","Metadata":"{\"name\":\"h\"}"}"#,
+            ),
             (
                 "<é>",
                 all,
@@ -391,17 +454,28 @@ mod tests {
 
     #[test]
     fn parsing_matches_go() {
-        for value in
-            [r#"{"Addr":"a"}"#, r#"{"addr":"a","op":1,"more":[]}"#, r#" {"ADDR":"a","Op":null,"metadata":null} "#]
-        {
+        for value in [
+            r#"{"Addr":"a"}"#,
+            r#"{"addr":"a","op":1,"more":[]}"#,
+            r#" {"ADDR":"a","Op":null,"metadata":null} "#,
+        ] {
             assert_eq!(Endpoint::parse(value.as_bytes()), Some(Endpoint::new("a")), "{value}");
         }
-        for value in
-            ["", "null", "[]", "{}", "\"a\"", r#"{"Addr":1}"#, r#"{"Addr":"a","Op":-1}"#, r#"{"Addr":"a","Op":256}"#]
-        {
+        for value in [
+            "",
+            "null",
+            "[]",
+            "{}",
+            "\"a\"",
+            r#"{"Addr":1}"#,
+            r#"{"Addr":"a","Op":-1}"#,
+            r#"{"Addr":"a","Op":256}"#,
+        ] {
             assert_eq!(Endpoint::parse(value.as_bytes()), None, "{value}");
         }
-        let long = |size: usize| Endpoint::new("a".repeat(size - Endpoint::new("").encode().len())).encode();
+        let long = |size: usize| {
+            Endpoint::new("a".repeat(size - Endpoint::new("").encode().len())).encode()
+        };
         assert!(Endpoint::parse(long(VALUE_BYTES_MAX).as_bytes()).is_some());
         assert!(Endpoint::parse(long(VALUE_BYTES_MAX + 1).as_bytes()).is_none());
     }
@@ -412,13 +486,23 @@ mod tests {
         let value = |addr: &str| Endpoint::new(addr).encode();
         let mut known = KnownEndpoints::default();
         let all = |all: &[(&'static str, &str)]| {
-            all.iter().map(|(name, addr)| (Bytes::from(*name), Endpoint::new(*addr))).collect::<BTreeMap<_, _>>()
+            all.iter()
+                .map(|(name, addr)| (Bytes::from(*name), Endpoint::new(*addr)))
+                .collect::<BTreeMap<_, _>>()
         };
         assert_eq!(known.replace(all(&[("a", "1"), ("b", "2")])), [add("a", "1"), add("b", "2")]);
         let gone = Event { r#type: EventType::Delete as i32, ..put("svc/b", String::new()) };
-        let events =
-            [put("svc/c", value("3")), gone.clone(), gone, put("svc/a", "junk".into()), put("svc/d", "junk".into())];
-        assert_eq!(known.apply(&naming, &events), (vec![add("c", "3"), delete("b"), delete("a")], true));
+        let events = [
+            put("svc/c", value("3")),
+            gone.clone(),
+            gone,
+            put("svc/a", "junk".into()),
+            put("svc/d", "junk".into()),
+        ];
+        assert_eq!(
+            known.apply(&naming, &events),
+            (vec![add("c", "3"), delete("b"), delete("a")], true)
+        );
         // Read again after a compaction: c has another address, d is new.
         assert_eq!(known.replace(all(&[("c", "4"), ("d", "5")])), [add("c", "4"), add("d", "5")]);
         assert_eq!(known.replace(all(&[("d", "5")])), [delete("c")]);
@@ -430,7 +514,8 @@ mod tests {
         let many = (0..ENDPOINTS_MAX).map(|n| (Bytes::from(n.to_string()), Endpoint::new("x")));
         let mut known = KnownEndpoints(many.collect());
         let value = || Endpoint::new("y").encode();
-        let (updates, is_complete) = known.apply(&naming, &[put("svc/0", value()), put("svc/new", value())]);
+        let (updates, is_complete) =
+            known.apply(&naming, &[put("svc/0", value()), put("svc/new", value())]);
         assert_eq!((updates, is_complete), (vec![add("0", "y")], false));
         assert_eq!(known.0.len(), ENDPOINTS_MAX);
     }

@@ -1,4 +1,6 @@
-//! Monotonic reads (clientv3's `ordering`). A lagging member may serve a serializable read, so a response with an older revision than one already seen is discarded and the read is retried on another member.
+//! Monotonic reads (clientv3's `ordering`). A lagging member may serve a serializable read, so a
+//! response with an older revision than one already seen is discarded and the read is retried on
+//! another member.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -7,10 +9,13 @@ use pb::request_op::Request;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Number of attempts per endpoint before concluding that all members are stale. clientv3's `NewOrderViolationSwitchEndpointClosure` counts across all calls, whereas this limit is per call.
+/// Number of attempts per endpoint before concluding that all members are stale. clientv3's
+/// `NewOrderViolationSwitchEndpointClosure` counts across all calls, whereas this limit is per
+/// call.
 const ROUNDS_MAX: usize = 5;
 
-/// A client whose reads never return an older revision than earlier reads. Clones share the highest revision seen.
+/// A client whose reads never return an older revision than earlier reads. Clones share the highest
+/// revision seen.
 #[derive(Clone, Debug)]
 pub struct Ordered {
     client: Client,
@@ -22,7 +27,8 @@ pub struct Ordered {
 struct MaxRevision(Arc<AtomicI64>);
 
 impl MaxRevision {
-    /// Records a response's revision and returns whether it is at least `before`, the highest revision seen when the request was sent.
+    /// Records a response's revision and returns whether it is at least `before`, the highest
+    /// revision seen when the request was sent.
     fn observe(&self, before: i64, header: Option<&pb::ResponseHeader>) -> bool {
         let revision = header.map_or(0, |header| header.revision);
         self.0.fetch_max(revision, Ordering::AcqRel);
@@ -42,7 +48,8 @@ impl Client {
 }
 
 impl Ordered {
-    /// Returns a handle that shares the highest revision seen but uses another client of the same cluster, for example one with a different token.
+    /// Returns a handle that shares the highest revision seen but uses another client of the same
+    /// cluster, for example one with a different token.
     pub fn with_client(&self, client: Client) -> Ordered {
         Ordered { client, seen: self.seen.clone() }
     }
@@ -50,7 +57,8 @@ impl Ordered {
     /// Reads keys at the highest revision seen so far, or later.
     ///
     /// # Errors
-    /// Fails if the server returns an error, the deadline expires, or no member has reached that revision.
+    /// Fails if the server returns an error, the deadline expires, or no member has reached that
+    /// revision.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let before = self.seen.get();
         for _ in 0..self.attempts() {
@@ -62,10 +70,12 @@ impl Ordered {
         Err(Error::NoGreaterRevision)
     }
 
-    /// Executes a transaction. One that may write is never resent, because it always runs at the latest revision.
+    /// Executes a transaction. One that may write is never resent, because it always runs at the
+    /// latest revision.
     ///
     /// # Errors
-    /// Fails if the server returns an error, the deadline expires, or no member has reached the highest revision seen.
+    /// Fails if the server returns an error, the deadline expires, or no member has reached the
+    /// highest revision seen.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let before = self.seen.get();
         for _ in 0..self.attempts() {

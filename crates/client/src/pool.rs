@@ -1,4 +1,5 @@
-//! Connection pool. Endpoints are dialed on demand, used round-robin, and backed off after a failure.
+//! Connection pool. Endpoints are dialed on demand, used round-robin, and backed off after a
+//! failure.
 //!
 //! ```text
 //! Idle ─► Dialing ─► Up ─(connection closes)─► Idle
@@ -6,7 +7,9 @@
 //!            ▼  │ backoff has elapsed and a call needs a connection
 //!            Down
 //! ```
-//! Dialing runs in a background task, and a call waits for any endpoint to be ready. An unresponsive host therefore delays a call by at most [`HEAD_START`], and is marked as down once the dial fails.
+//! Dialing runs in a background task, and a call waits for any endpoint to be ready. An
+//! unresponsive host therefore delays a call by at most [`HEAD_START`], and is marked as down once
+//! the dial fails.
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
@@ -90,9 +93,15 @@ enum Readiness {
 
 impl Pool {
     pub fn new(config: &Config) -> Pool {
-        let slots = RwLock::new(config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
-        let setup = Setup { config: config.clone(), tls_client: config.tls_client(), dial_finished: Notify::new() };
-        // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl command would use the first.
+        let slots =
+            RwLock::new(config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
+        let setup = Setup {
+            config: config.clone(),
+            tls_client: config.tls_client(),
+            dial_finished: Notify::new(),
+        };
+        // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl
+        // command would use the first.
         let first = getrandom::u32().unwrap_or(0) as u16;
         Pool { slots, next: AtomicUsize::new(first.into()), setup: Arc::new(setup) }
     }
@@ -115,11 +124,16 @@ impl Pool {
         self.slots().len()
     }
 
-    /// Replaces the endpoints. Those that remain keep their connections, and in-flight calls continue.
+    /// Replaces the endpoints. Those that remain keep their connections, and in-flight calls
+    /// continue.
     pub fn replace(&self, endpoints: &[String]) {
         let before = self.slots();
-        let known = |endpoint: &String| before.iter().find(|slot| slot.endpoint == *endpoint).cloned();
-        let slots = endpoints.iter().map(|endpoint| known(endpoint).unwrap_or_else(|| Slot::new(endpoint))).collect();
+        let known =
+            |endpoint: &String| before.iter().find(|slot| slot.endpoint == *endpoint).cloned();
+        let slots = endpoints
+            .iter()
+            .map(|endpoint| known(endpoint).unwrap_or_else(|| Slot::new(endpoint)))
+            .collect();
         *self.slots.write().unwrap_or_else(PoisonError::into_inner) = slots;
     }
 
@@ -133,7 +147,8 @@ impl Pool {
         self.slots().first().map(|slot| slot.address.authority().to_owned()).unwrap_or_default()
     }
 
-    /// Waits for a connection to the next available endpoint. At the deadline, returns the latest dial error, even if another attempt is in progress.
+    /// Waits for a connection to the next available endpoint. At the deadline, returns the latest
+    /// dial error, even if another attempt is in progress.
     pub async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Connection>, String> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         loop {
@@ -145,13 +160,17 @@ impl Pool {
                 Err(retry_at) => retry_at,
             };
             let wake = [retry_at, deadline].into_iter().flatten().min();
-            if within(wake, dial_finished).await.is_none() && deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            if within(wake, dial_finished).await.is_none()
+                && deadline.is_some_and(|deadline| Instant::now() >= deadline)
+            {
                 return Err(self.deadline_error());
             }
         }
     }
 
-    /// Returns the first ready connection in round-robin order from index `first`, starting dials as needed. Otherwise returns the time at which to check again, unless a dial finishes earlier.
+    /// Returns the first ready connection in round-robin order from index `first`, starting dials
+    /// as needed. Otherwise returns the time at which to check again, unless a dial finishes
+    /// earlier.
     fn try_pick(&self, first: usize) -> Result<Arc<Connection>, Option<Instant>> {
         let (slots, now) = (self.slots(), Instant::now());
         let mut retry_at: Option<Instant> = None;
@@ -160,20 +179,26 @@ impl Pool {
                 Readiness::Ready(conn) => return Ok(conn),
                 Readiness::Connecting(until) if until > now => return Err(Some(until)),
                 Readiness::Connecting(_) => {}
-                Readiness::BackingOff(until) => retry_at = Some(retry_at.map_or(until, |at| at.min(until))),
+                Readiness::BackingOff(until) => {
+                    retry_at = Some(retry_at.map_or(until, |at| at.min(until)))
+                }
             }
         }
         Err(retry_at)
     }
 
-    /// Records a timeout for endpoints still being dialed when a call's deadline expires, and returns the latest dial error.
+    /// Records a timeout for endpoints still being dialed when a call's deadline expires, and
+    /// returns the latest dial error.
     fn deadline_error(&self) -> String {
         let config = self.config();
         let mut last: Option<(Instant, String)> = None;
         for slot in self.slots().iter() {
             let state = slot.state.lock();
             if matches!(state.phase, Phase::Dialing { .. }) {
-                config.failures.record_if_absent(&slot.endpoint, Cause::DialTimeout(attempt_timeout(config, false)));
+                config.failures.record_if_absent(
+                    &slot.endpoint,
+                    Cause::DialTimeout(attempt_timeout(config, false)),
+                );
             }
             last = last.max(state.failure.clone());
         }
@@ -194,7 +219,12 @@ impl Slot {
         Arc::new(Slot {
             endpoint: endpoint.to_owned(),
             address: Address::parse(endpoint),
-            state: Mutex::new(State { phase: Phase::Idle, backoff: BACKOFF_MIN, failure: None, has_timed_out: false }),
+            state: Mutex::new(State {
+                phase: Phase::Idle,
+                backoff: BACKOFF_MIN,
+                failure: None,
+                has_timed_out: false,
+            }),
         })
     }
 
@@ -204,12 +234,17 @@ impl Slot {
         let since = match &state.phase {
             Phase::Up(conn) if !conn.is_lost() => return Readiness::Ready(conn.clone()),
             Phase::Down { until } if *until > now => return Readiness::BackingOff(*until),
-            // A task that finished without updating the phase was dropped with its runtime, so dial again in that case.
+            // A task that finished without updating the phase was dropped with its runtime, so dial
+            // again in that case.
             Phase::Dialing { since, task } if !task.is_finished() => *since,
             _ => {
                 let timeout = attempt_timeout(&setup.config, state.has_timed_out);
-                let task =
-                    tokio::spawn(Slot::connect(Arc::downgrade(self), self.endpoint.clone(), setup.clone(), timeout));
+                let task = tokio::spawn(Slot::connect(
+                    Arc::downgrade(self),
+                    self.endpoint.clone(),
+                    setup.clone(),
+                    timeout,
+                ));
                 state.phase = Phase::Dialing { since: now, task };
                 now
             }
@@ -218,11 +253,14 @@ impl Slot {
         Readiness::Connecting(if state.failure.is_none() { since + HEAD_START } else { now })
     }
 
-    /// Makes one connection attempt and stores the result, unless the endpoint has been removed in the meantime.
+    /// Makes one connection attempt and stores the result, unless the endpoint has been removed in
+    /// the meantime.
     async fn connect(slot: Weak<Slot>, endpoint: String, setup: Arc<Setup>, timeout: Duration) {
         let result = match &setup.tls_client {
             Ok(tls_client) => dial(&endpoint, &setup.config, tls_client.as_ref(), timeout).await,
-            Err(reason) => Err(DialError { text: reason.clone(), cause: Cause::Other(reason.clone()) }),
+            Err(reason) => {
+                Err(DialError { text: reason.clone(), cause: Cause::Other(reason.clone()) })
+            }
         };
         let Some(slot) = slot.upgrade() else { return };
         match result {

@@ -22,7 +22,8 @@ pub enum Protocol {
     Unknown,
 }
 
-/// Detects an endpoint's protocol by trying plaintext first and then TLS. No certificate is verified or presented.
+/// Detects an endpoint's protocol by trying plaintext first and then TLS. No certificate is
+/// verified or presented.
 ///
 /// # Errors
 /// Fails if the connection fails or `timeout` expires.
@@ -37,7 +38,9 @@ pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Pro
         }
         Ok(if responds_to_tls(&address).await? { Protocol::Tls } else { Protocol::Unknown })
     };
-    tokio::time::timeout(timeout, probe).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(timeout, probe)
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// Sends the HTTP/2 preface and returns the first five response bytes, padded with zeros.
@@ -57,12 +60,15 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
 /// Returns whether the server responds to a TLS ClientHello with a handshake or an alert.
 async fn responds_to_tls(address: &Address) -> io::Result<bool> {
     let settings = tls::Settings { skip_verify: true, ..tls::Settings::default() };
-    let client =
-        tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"])).map_err(io::Error::other)?;
+    let client = tls::CertStore::open(settings)
+        .and_then(|live| tls::Client::new(live, &["h2"]))
+        .map_err(io::Error::other)?;
     let stream = connect(address).await?;
     Ok(match client.handshake(address.server_name(), stream).await {
         Ok(_) => true,
-        Err(failed) => matches!(failed.reason, tls::HandshakeErrorKind::Alert(_)) || failed.peer_cert.is_some(),
+        Err(failed) => {
+            matches!(failed.reason, tls::HandshakeErrorKind::Alert(_)) || failed.peer_cert.is_some()
+        }
     })
 }
 

@@ -1,4 +1,6 @@
-//! Sessions, locks and elections, built on plain KV requests like clientv3's `concurrency` package. The keys and comparisons are the same, so Go and Rust clients can contend for the same lock or election.
+//! Sessions, locks and elections, built on plain KV requests like clientv3's `concurrency` package.
+//! The keys and comparisons are the same, so Go and Rust clients can contend for the same lock or
+//! election.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -49,7 +51,8 @@ impl Session {
         self.lease
     }
 
-    /// Renews the lease while this future is polled. Returns when the lease is gone, or may have expired because the cluster was unreachable for a whole TTL.
+    /// Renews the lease while this future is polled. Returns when the lease is gone, or may have
+    /// expired because the cluster was unreachable for a whole TTL.
     pub async fn until_expired(&self) {
         let mut renewals = self.client.keep_alive_from(self.lease, self.valid_until());
         while let Ok(Some(_)) = renewals.next().await {
@@ -83,14 +86,24 @@ impl Session {
     }
 }
 
-/// Joins the queue for `name` by creating the session's key if it does not exist, and reads the head of the queue.
+/// Joins the queue for `name` by creating the session's key if it does not exist, and reads the
+/// head of the queue.
 async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePosition, Error> {
-    session.client.txn(recipes::enqueue_txn(name.as_bytes(), session.lease, value)).await.map(QueuePosition::from_response)
+    session
+        .client
+        .txn(recipes::enqueue_txn(name.as_bytes(), session.lease, value))
+        .await
+        .map(QueuePosition::from_response)
 }
 
-/// Waits until the session's key, created at `revision`, is the oldest below the name, and returns the revision of the read
-/// that confirmed it. Returns `None` as soon as that key is deleted, even if it has been created again.
-async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
+/// Waits until the session's key, created at `revision`, is the oldest below the name, and returns
+/// the revision of the read that confirmed it. Returns `None` as soon as that key is deleted, even
+/// if it has been created again.
+async fn wait_until_first(
+    session: &Session,
+    name: &str,
+    revision: i64,
+) -> Result<Option<i64>, Error> {
     let (client, key) = (&session.client, session.queue_key(name));
     let older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
     loop {
@@ -100,7 +113,8 @@ async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Resul
         if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
             return Ok(None);
         }
-        let [older_at, own_at] = [older.header, own.header].map(|header| header.map_or(0, |h| h.revision));
+        let [older_at, own_at] =
+            [older.header, own.header].map(|header| header.map_or(0, |h| h.revision));
         let Some(ahead) = older.kvs.first() else { return Ok(Some(own_at)) };
         tokio::select! {
             deleted = wait_for_deletion(client, ahead.key.clone(), older_at) => deleted?,
@@ -113,23 +127,33 @@ async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Resul
 async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
     let result = wait_until_first(session, name, revision).await;
     if result.is_err() {
-        // Report the original error. If the delete fails too, the key is removed when the lease expires.
+        // Report the original error. If the delete fails too, the key is removed when the lease
+        // expires.
         drop(session.leave(name).await);
     }
     result
 }
 
-/// Returns whether the watch was canceled by compaction, from which callers recover by reading again. Any other cancellation is an error.
+/// Returns whether the watch was canceled by compaction, from which callers recover by reading
+/// again. Any other cancellation is an error.
 fn is_compacted(response: &pb::WatchResponse) -> Result<bool, Error> {
     match response.canceled {
-        true if response.compact_revision == 0 => Err(Error::WatchCanceled(response.cancel_reason.clone())),
+        true if response.compact_revision == 0 => {
+            Err(Error::WatchCanceled(response.cancel_reason.clone()))
+        }
         canceled => Ok(canceled),
     }
 }
 
-/// Waits until `key` is deleted at or after `start_revision`. Also returns if that history was compacted, so callers must check the key again.
-pub(crate) async fn wait_for_deletion(client: &Client, key: Bytes, start_revision: i64) -> Result<(), Error> {
-    let mut watch = client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+/// Waits until `key` is deleted at or after `start_revision`. Also returns if that history was
+/// compacted, so callers must check the key again.
+pub(crate) async fn wait_for_deletion(
+    client: &Client,
+    key: Bytes,
+    start_revision: i64,
+) -> Result<(), Error> {
+    let mut watch =
+        client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(());
@@ -143,7 +167,8 @@ pub(crate) async fn wait_for_deletion(client: &Client, key: Bytes, start_revisio
 
 /// A named distributed lock.
 ///
-/// Dropping a pending [`Mutex::lock`] future leaves the session in the queue until [`Mutex::unlock`] is called or the session ends.
+/// Dropping a pending [`Mutex::lock`] future leaves the session in the queue until
+/// [`Mutex::unlock`] is called or the session ends.
 #[derive(Debug)]
 pub struct Mutex<'a> {
     session: &'a Session,
@@ -163,7 +188,9 @@ impl<'a> Mutex<'a> {
         self.session.queue_key(&self.name)
     }
 
-    /// Returns a comparison that is true while the session still holds the lock acquired by the last [`Mutex::lock`] or [`Mutex::try_lock`]. Use it to guard transactions against a lost lock (clientv3's `IsOwner`).
+    /// Returns a comparison that is true while the session still holds the lock acquired by the
+    /// last [`Mutex::lock`] or [`Mutex::try_lock`]. Use it to guard transactions against a lost
+    /// lock (clientv3's `IsOwner`).
     pub fn is_owner(&self) -> pb::Compare {
         recipes::created_at(&self.key(), self.create_revision.load(Ordering::Relaxed))
     }
@@ -177,17 +204,21 @@ impl<'a> Mutex<'a> {
     /// Waits for the lock and returns a revision at which it was held.
     ///
     /// # Errors
-    /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its lease expired. After any other
-    /// error the key is deleted if possible. If even the first request failed, the key may exist: lock again or close the session.
+    /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its
+    /// lease expired. After any other error the key is deleted if possible. If even the first
+    /// request failed, the key may exist: lock again or close the session.
     pub async fn lock(&self) -> Result<i64, Error> {
         let position = self.enqueue().await?;
         if position.is_first() {
             return Ok(position.header.map_or(0, |h| h.revision));
         }
-        wait_or_leave(self.session, &self.name, position.revision).await?.ok_or(Error::SessionExpired)
+        wait_or_leave(self.session, &self.name, position.revision)
+            .await?
+            .ok_or(Error::SessionExpired)
     }
 
-    /// Acquires the lock without waiting and returns the revision at which it was held, or `None` if another session holds it.
+    /// Acquires the lock without waiting and returns the revision at which it was held, or `None`
+    /// if another session holds it.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -212,7 +243,8 @@ impl<'a> Mutex<'a> {
 
 /// A named leader election.
 ///
-/// Dropping a pending [`Election::campaign`] future leaves the session a candidate until [`Election::resign`] is called or the session ends.
+/// Dropping a pending [`Election::campaign`] future leaves the session a candidate until
+/// [`Election::resign`] is called or the session ends.
 #[derive(Debug)]
 pub struct Election<'a> {
     session: &'a Session,
@@ -235,21 +267,31 @@ impl<'a> Election<'a> {
     /// Proposes a value and waits to be elected.
     ///
     /// # Errors
-    /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its lease expired. If the wait fails
-    /// for another reason, the key is deleted if possible.
+    /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its
+    /// lease expired. If the wait fails for another reason, the key is deleted if possible.
     pub async fn campaign(&self, value: Bytes) -> Result<(), Error> {
         let position = enqueue(self.session, &self.name, value.clone()).await?;
-        if position.existing.is_some_and(|old| old.value != value) && !self.set_value(position.revision, value).await? {
+        if position.existing.is_some_and(|old| old.value != value)
+            && !self.set_value(position.revision, value).await?
+        {
             return Err(Error::NotLeader);
         }
-        wait_or_leave(self.session, &self.name, position.revision).await?.ok_or(Error::NotLeader)?;
+        wait_or_leave(self.session, &self.name, position.revision)
+            .await?
+            .ok_or(Error::NotLeader)?;
         self.elected.store(position.revision, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Updates the candidate's key if it still has this create revision, and returns whether it did.
+    /// Updates the candidate's key if it still has this create revision, and returns whether it
+    /// did.
     async fn set_value(&self, revision: i64, value: Bytes) -> Result<bool, Error> {
-        let put = pb::PutRequest { key: self.key(), value, lease: self.session.lease, ..Default::default() };
+        let put = pb::PutRequest {
+            key: self.key(),
+            value,
+            lease: self.session.lease,
+            ..Default::default()
+        };
         let request = pb::TxnRequest {
             compare: vec![recipes::created_at(&self.key(), revision)],
             success: vec![recipes::op(Op::RequestPut(put))],
@@ -261,7 +303,8 @@ impl<'a> Election<'a> {
     /// Updates the leader's value without a new election.
     ///
     /// # Errors
-    /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its session. Also fails if the request fails.
+    /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its
+    /// session. Also fails if the request fails.
     pub async fn proclaim(&self, value: Bytes) -> Result<(), Error> {
         let elected = self.elected.load(Ordering::Relaxed);
         if elected == NO_REVISION {
@@ -294,7 +337,9 @@ impl<'a> Election<'a> {
         response.kvs.into_iter().next().ok_or(Error::NoLeader)
     }
 
-    /// Waits for a leader, then calls `on_change` for it and for each later change of leader or value, until `on_change` returns `false`. The argument has the form of a range response for the leader's key.
+    /// Waits for a leader, then calls `on_change` for it and for each later change of leader or
+    /// value, until `on_change` returns `false`. The argument has the form of a range response for
+    /// the leader's key.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -308,12 +353,19 @@ impl<'a> Election<'a> {
             let response = client.range(candidates.clone()).await?;
             let (header, leader) = match response.kvs.into_iter().next() {
                 Some(leader) => (response.header, leader),
-                None => match first_candidate(client, &candidates, response.header.map_or(0, |h| h.revision)).await? {
+                None => match first_candidate(
+                    client,
+                    &candidates,
+                    response.header.map_or(0, |h| h.revision),
+                )
+                .await?
+                {
                     Some(first) => first,
                     None => continue,
                 },
             };
-            // Watch from the revision of the read, because the leader's last update may have been compacted.
+            // Watch from the revision of the read, because the leader's last update may have been
+            // compacted.
             let from = header.map_or(leader.mod_revision, |h| h.revision) + 1;
             let key = leader.key.clone();
             if !on_change(pb::RangeResponse { header, kvs: vec![leader], ..Default::default() }) {
@@ -326,7 +378,8 @@ impl<'a> Election<'a> {
     }
 }
 
-/// Waits for the first put under the election prefix. Returns `None` if compaction may have hidden it.
+/// Waits for the first put under the election prefix. Returns `None` if compaction may have hidden
+/// it.
 async fn first_candidate(
     client: &Client,
     candidates: &pb::RangeRequest,
@@ -345,21 +398,25 @@ async fn first_candidate(
         }
         if let Some(kv) = response.events.into_iter().next().and_then(|event| event.kv) {
             // Use the event's revision, because the response may also contain later events.
-            let header = response.header.map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header });
+            let header = response
+                .header
+                .map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header });
             return Ok(Some((header, kv)));
         }
     }
     Err(Error::WatchCanceled("election: no leader".into()))
 }
 
-/// Passes each new value of the leader to `on_change` until its key is deleted. Returns whether to keep observing.
+/// Passes each new value of the leader to `on_change` until its key is deleted. Returns whether to
+/// keep observing.
 async fn watch_leader(
     client: &Client,
     key: Bytes,
     start_revision: i64,
     on_change: &mut impl FnMut(pb::RangeResponse) -> bool,
 ) -> Result<bool, Error> {
-    let mut watch = client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+    let mut watch =
+        client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(true);
@@ -367,7 +424,11 @@ async fn watch_leader(
         for event in response.events {
             let deleted = event.r#type() == mvccpb::event::EventType::Delete;
             let Some(kv) = event.kv.filter(|_| !deleted) else { return Ok(true) };
-            if !on_change(pb::RangeResponse { header: response.header, kvs: vec![kv], ..Default::default() }) {
+            if !on_change(pb::RangeResponse {
+                header: response.header,
+                kvs: vec![kv],
+                ..Default::default()
+            }) {
                 return Ok(false);
             }
         }

@@ -1,4 +1,5 @@
-//! Forwards gRPC calls to the cluster on behalf of a proxy. This module only picks the connection and does not decode requests or responses.
+//! Forwards gRPC calls to the cluster on behalf of a proxy. This module only picks the connection
+//! and does not decode requests or responses.
 
 use crate::call::Client;
 use crate::dial::Connection;
@@ -12,11 +13,15 @@ use tonic::body::Body;
 use tower_service::Service as _;
 
 impl Client {
-    /// Forwards a raw gRPC request to one endpoint and returns its response. If the connection breaks mid-response, the response ends with status `Unavailable`.
+    /// Forwards a raw gRPC request to one endpoint and returns its response. If the connection
+    /// breaks mid-response, the response ends with status `Unavailable`.
     ///
     /// # Errors
     /// Fails if no endpoint connects in time, or the connection breaks before the response starts.
-    pub async fn relay(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    pub async fn relay(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
         let conn = self.connection().await?;
         let mut channel = conn.channel.clone();
         let response = async {
@@ -24,7 +29,9 @@ impl Client {
             channel.call(request).await
         };
         match response.await {
-            Ok(response) => Ok(response.map(|body| Body::new(RelayedBody { body, conn, finished: false }))),
+            Ok(response) => {
+                Ok(response.map(|body| Body::new(RelayedBody { body, conn, finished: false })))
+            }
             Err(e) => {
                 conn.mark_lost();
                 Err(Status::unavailable(format!("error reading from server: {e}")))
@@ -44,7 +51,10 @@ impl http_body::Body for RelayedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
         let this = self.get_mut();
         if this.finished {
             return Poll::Ready(None);

@@ -1,4 +1,5 @@
-//! Downloads a database snapshot (clientv3's `snapshot`). The data is verified against its trailing checksum, and the file gets its final name only after it is fully on disk.
+//! Downloads a database snapshot (clientv3's `snapshot`). The data is verified against its trailing
+//! checksum, and the file gets its final name only after it is fully on disk.
 
 use crate::call::{Client, Stream};
 use crate::error::Error;
@@ -11,7 +12,8 @@ use std::path::Path;
 
 /// Size of the SHA-256 checksum at the end of the stream, in bytes.
 const CHECKSUM_BYTES: u64 = 32;
-/// Every database size is a multiple of this, so the total size shows whether a checksum is appended.
+/// Every database size is a multiple of this, so the total size shows whether a checksum is
+/// appended.
 const SECTOR_BYTES: u64 = 512;
 
 /// Size and storage version of a downloaded database snapshot.
@@ -45,10 +47,12 @@ impl std::fmt::Display for SaveError {
             SaveError::Rpc(e) => e.fmt(f),
             SaveError::Io(e) => f.write_str(&gocompat::format_os_error(e)),
             // Keep Go's text, because scripts match on it.
-            SaveError::MissingChecksum { bytes } => write!(f, "sha256 checksum not found [bytes: {bytes}]"),
-            SaveError::ChecksumMismatch => {
-                f.write_str("sha256 checksum mismatch: the snapshot was corrupted in transit; save it again")
+            SaveError::MissingChecksum { bytes } => {
+                write!(f, "sha256 checksum not found [bytes: {bytes}]")
             }
+            SaveError::ChecksumMismatch => f.write_str(
+                "sha256 checksum mismatch: the snapshot was corrupted in transit; save it again",
+            ),
         }
     }
 }
@@ -68,7 +72,8 @@ impl From<io::Error> for SaveError {
 }
 
 impl Client {
-    /// Saves a database snapshot to a file that only its owner can read. Select the member with `Client::with_endpoint`, because otherwise any endpoint may serve the request.
+    /// Saves a database snapshot to a file that only its owner can read. Select the member with
+    /// `Client::with_endpoint`, because otherwise any endpoint may serve the request.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -80,7 +85,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never creates or replaces the file at `path`.
+    /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never
+    /// creates or replaces the file at `path`.
     pub async fn save_snapshot(&self, path: &Path) -> Result<SavedSnapshot, SaveError> {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
@@ -90,7 +96,8 @@ impl Client {
             Ok(saved)
         });
         if outcome.is_err() {
-            // Remove the partial file. If that fails too, the original error is the more useful one.
+            // Remove the partial file. If that fails too, the original error is the more useful
+            // one.
             let _ = std::fs::remove_file(part);
         }
         let saved = outcome?;
@@ -123,7 +130,9 @@ pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// Writes a snapshot stream to `to` and verifies its trailing checksum. After each chunk, calls `progress` with the bytes received and the bytes remaining. The server's count of remaining bytes excludes the checksum.
+/// Writes a snapshot stream to `to` and verifies its trailing checksum. After each chunk, calls
+/// `progress` with the bytes received and the bytes remaining. The server's count of remaining
+/// bytes excludes the checksum.
 ///
 /// # Errors
 /// Fails like [`Client::save_snapshot`]. The data written so far is then not a valid snapshot.
@@ -180,7 +189,10 @@ mod tests {
     fn verify(chunks: &[&[u8]]) -> Result<SavedSnapshot, SaveError> {
         let mut verifier = Verifier::default();
         for chunk in chunks {
-            verifier.update(&pb::SnapshotResponse { blob: chunk.to_vec().into(), ..Default::default() });
+            verifier.update(&pb::SnapshotResponse {
+                blob: chunk.to_vec().into(),
+                ..Default::default()
+            });
         }
         verifier.finish()
     }
@@ -193,7 +205,10 @@ mod tests {
         assert_eq!(verify(&[&pages, &sum]).unwrap().size, 1056);
         assert_eq!(verify(&[&pages[..1], &pages[1..], &sum[..5], &sum[5..]]).unwrap().size, 1056);
         assert!(matches!(verify(&[&pages]), Err(SaveError::MissingChecksum { bytes: 1024 })));
-        assert!(matches!(verify(&[&pages, &sum[..31]]), Err(SaveError::MissingChecksum { bytes: 1055 })));
+        assert!(matches!(
+            verify(&[&pages, &sum[..31]]),
+            Err(SaveError::MissingChecksum { bytes: 1055 })
+        ));
         assert!(matches!(verify(&[]), Err(SaveError::MissingChecksum { bytes: 0 })));
         let mut damaged = pages.clone();
         damaged[100] ^= 1;

@@ -1,4 +1,5 @@
-//! Classifies failed attempts: whether the server or the transport failed, and whether the request may have been applied.
+//! Classifies failed attempts: whether the server or the transport failed, and whether the request
+//! may have been applied.
 
 use crate::cause::Cause;
 use crate::dial::{Connection, ConnectionClosed};
@@ -12,7 +13,8 @@ pub struct AttemptError {
     pub status: Status,
     /// The connection used, or `None` if none could be established.
     pub conn: Option<Arc<Connection>>,
-    /// Whether it is certain that no server processed the request, which makes even a write safe to resend.
+    /// Whether it is certain that no server processed the request, which makes even a write safe to
+    /// resend.
     pub unsent: bool,
     /// Whether the client's deadline expired.
     pub timed_out: bool,
@@ -21,7 +23,12 @@ pub struct AttemptError {
 impl AttemptError {
     /// Creates the error for an attempt that got no connection.
     pub fn unconnected(status: Status) -> AttemptError {
-        AttemptError { conn: None, unsent: true, timed_out: status.code() == Code::DeadlineExceeded, status }
+        AttemptError {
+            conn: None,
+            unsent: true,
+            timed_out: status.code() == Code::DeadlineExceeded,
+            status,
+        }
     }
 }
 
@@ -31,7 +38,9 @@ impl From<AttemptError> for crate::Error {
     }
 }
 
-/// Converts a tonic status to the one that grpc-go would return, and derives its cause. A status produced by the transport means that the connection broke, so the connection is marked as lost and the status becomes `Unavailable`.
+/// Converts a tonic status to the one that grpc-go would return, and derives its cause. A status
+/// produced by the transport means that the connection broke, so the connection is marked as lost
+/// and the status becomes `Unavailable`.
 pub fn classify(status: Status, conn: &Connection, request_bytes: usize) -> (Status, Cause) {
     let rejected = |status: Status| {
         let (code, message) = (status.code(), status.message().to_owned());
@@ -42,7 +51,9 @@ pub fn classify(status: Status, conn: &Connection, request_bytes: usize) -> (Sta
         (status, cause)
     };
     if let Some(sizes) = too_large(status.message()) {
-        return rejected(Status::resource_exhausted(format!("grpc: received message larger than max {sizes}")));
+        return rejected(Status::resource_exhausted(format!(
+            "grpc: received message larger than max {sizes}"
+        )));
     }
     if status.source().is_none() {
         return rejected(status);
@@ -52,14 +63,16 @@ pub fn classify(status: Status, conn: &Connection, request_bytes: usize) -> (Sta
     (Status::unavailable(format!("error reading from server: {}", status.message())), cause)
 }
 
-/// Extracts the sizes from tonic's error for an oversized response, in grpc-go's format: `(28 vs. 10)`.
+/// Extracts the sizes from tonic's error for an oversized response, in grpc-go's format:
+/// `(28 vs. 10)`.
 fn too_large(message: &str) -> Option<String> {
     let rest = message.strip_prefix("Error, decoded message length too large: found ")?;
     let (size, rest) = rest.split_once(" bytes, the limit is: ")?;
     Some(format!("({size} vs. {})", rest.strip_suffix(" bytes")?))
 }
 
-/// Returns whether the error proves that the request was never sent or never processed. Returns `false` when in doubt.
+/// Returns whether the error proves that the request was never sent or never processed. Returns
+/// `false` when in doubt.
 pub fn is_unsent(status: &Status) -> bool {
     std::iter::successors(status.source(), |&error| error.source()).any(|error| {
         // The connection closed before the request was submitted.
@@ -70,7 +83,9 @@ pub fn is_unsent(status: &Status) -> bool {
     })
 }
 
-/// Returns whether the server did not process the stream, because it refused the stream or sent a GOAWAY with a lower last stream ID (RFC 9113, section 8.7). Other streams fail with a closed connection instead.
+/// Returns whether the server did not process the stream, because it refused the stream or sent a
+/// GOAWAY with a lower last stream ID (RFC 9113, section 8.7). Other streams fail with a closed
+/// connection instead.
 fn is_refused(error: &h2::Error) -> bool {
     error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
 }

@@ -1,4 +1,6 @@
-//! Software transactional memory (clientv3's `concurrency/stm.go`). A closure reads and writes keys in any order. Its writes are committed as one etcd transaction, and the closure runs again if a key that it read has changed.
+//! Software transactional memory (clientv3's `concurrency/stm.go`). A closure reads and writes keys
+//! in any order. Its writes are committed as one etcd transaction, and the closure runs again if a
+//! key that it read has changed.
 //!
 //! ```text
 //! apply(stm) ──► get ──► store, at the revision of the first read        (read set)
@@ -9,13 +11,14 @@
 //! Invariants:
 //! * Nothing is written until the closure returns, and all writes get the same revision.
 //! * A closure that fails writes nothing.
-//! * The commit is sent only once. If its response is lost, the outcome is unknown and an error is returned.
+//! * The commit is sent only once. If its response is lost, the outcome is unknown and an error is
+//!   returned.
 
 use crate::call::Client;
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use api::recipes::{modified_before, modified_at, op};
+use api::recipes::{modified_at, modified_before, op};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pb::request_op::Request as Op;
@@ -30,12 +33,15 @@ const FETCHED_MAX: usize = 128;
 /// Isolation level of an STM transaction (clientv3's `concurrency.Isolation`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// All reads see one revision. The commit requires that no key read or written has changed since that revision.
+    /// All reads see one revision. The commit requires that no key read or written has changed
+    /// since that revision.
     #[default]
     SerializableSnapshot,
-    /// All reads see one revision. The commit requires that no key read has changed since that revision.
+    /// All reads see one revision. The commit requires that no key read has changed since that
+    /// revision.
     Serializable,
-    /// Repeated reads of a key return the same value, and the commit requires that no key read has changed. Different keys may be read at different revisions.
+    /// Repeated reads of a key return the same value, and the commit requires that no key read has
+    /// changed. Different keys may be read at different revisions.
     RepeatableReads,
     /// Reads return committed values, which may change before the commit.
     ReadCommitted,
@@ -46,7 +52,8 @@ pub enum Isolation {
 pub struct Committed<T> {
     /// Return value of the closure.
     pub value: T,
-    /// Revision of the transaction's writes. For a read-only transaction, the revision at which it was validated.
+    /// Revision of the transaction's writes. For a read-only transaction, the revision at which it
+    /// was validated.
     pub revision: i64,
     /// Number of times the closure ran, at least 1.
     pub runs: usize,
@@ -72,7 +79,8 @@ enum Write {
     Delete,
 }
 
-/// One attempt of an STM transaction, with its read set and buffered writes. Clones refer to the same attempt.
+/// One attempt of an STM transaction, with its read set and buffered writes. Clones refer to the
+/// same attempt.
 #[derive(Clone, Debug)]
 pub struct Stm {
     client: Client,
@@ -90,12 +98,15 @@ struct Run {
     pinned: Option<i64>,
     /// Whether the pinned revision was compacted, which makes further reads impossible.
     compacted: bool,
-    /// Set if the previous attempt's revision was compacted. The first read then bypasses caches such as a leasing proxy, which could return the same old revision again.
+    /// Set if the previous attempt's revision was compacted. The first read then bypasses caches
+    /// such as a leasing proxy, which could return the same old revision again.
     bypass_cache: bool,
 }
 
 impl Client {
-    /// Runs `apply` as one transaction with [`Isolation::SerializableSnapshot`], retrying on conflict until the client's deadline expires. Side effects of `apply` are repeated on every retry.
+    /// Runs `apply` as one transaction with [`Isolation::SerializableSnapshot`], retrying on
+    /// conflict until the client's deadline expires. Side effects of `apply` are repeated on every
+    /// retry.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), client::Error> {
@@ -118,7 +129,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns the closure's error, in which case nothing was written. Also fails if the server returns an error or the deadline expires. If the connection broke during the commit (`Unavailable`), the transaction may have been applied.
+    /// Returns the closure's error, in which case nothing was written. Also fails if the server
+    /// returns an error or the deadline expires. If the connection broke during the commit
+    /// (`Unavailable`), the transaction may have been applied.
     pub async fn transact<T, E: From<Error>, OpResponse: Future<Output = Result<T, E>>>(
         &self,
         apply: impl FnMut(Stm) -> OpResponse,
@@ -146,7 +159,9 @@ impl Client {
             }
             let value = outcome?;
             match stm.commit().await? {
-                CommitOutcome::OpResponse(revision) => return Ok(Committed { value, revision, runs }),
+                CommitOutcome::OpResponse(revision) => {
+                    return Ok(Committed { value, revision, runs });
+                }
                 CommitOutcome::Conflict(fetched) => run = Run { fetched, ..Run::default() },
             }
         }
@@ -163,10 +178,12 @@ enum CommitOutcome {
 }
 
 impl Stm {
-    /// Returns the value of a key, including this transaction's own writes, or `None` if it does not exist.
+    /// Returns the value of a key, including this transaction's own writes, or `None` if it does
+    /// not exist.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate
+    /// the error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
         match self.run.lock().writes.get(&key) {
@@ -177,10 +194,12 @@ impl Stm {
         Ok(self.read(key).await?.kv.map(|kv| kv.value))
     }
 
-    /// Returns the mod revision of a key, ignoring this transaction's own writes, or 0 if it does not exist.
+    /// Returns the mod revision of a key, ignoring this transaction's own writes, or 0 if it does
+    /// not exist.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate
+    /// the error.
     pub async fn revision(&self, key: impl Into<Bytes>) -> Result<i64, Error> {
         Ok(self.read(key.into()).await?.revision())
     }
@@ -188,8 +207,12 @@ impl Stm {
     /// Prefetches keys in batches, so that [`Stm::get`] needs no request for them.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
-    pub async fn fetch<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> Result<(), Error> {
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate
+    /// the error.
+    pub async fn fetch<K: Into<Bytes>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<(), Error> {
         let missing = self.missing(keys.into_iter().map(Into::into));
         for keys in missing.chunks(FETCHED_MAX) {
             while !self.try_fetch(keys).await? {}
@@ -197,7 +220,8 @@ impl Stm {
         Ok(())
     }
 
-    /// Adds `keys` to the read set. Returns `false` if a concurrent read pinned a different revision first, so the keys must be read again.
+    /// Adds `keys` to the read set. Returns `false` if a concurrent read pinned a different
+    /// revision first, so the keys must be read again.
     async fn try_fetch(&self, keys: &[Bytes]) -> Result<bool, Error> {
         let reads = match self.read_keys(keys).await {
             // Compaction only affects an attempt with a pinned revision.
@@ -217,12 +241,16 @@ impl Stm {
         Ok(true)
     }
 
-    /// Moves the prefetched values of `keys` into the read set and returns the keys that still need to be read.
+    /// Moves the prefetched values of `keys` into the read set and returns the keys that still need
+    /// to be read.
     fn missing(&self, keys: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
         let mut run = self.run.lock();
         let mut missing = Vec::new();
         for key in keys {
-            let fetched = run.fetched.remove(&key).filter(|read| run.is_consistent(read, self.pins_revision()));
+            let fetched = run
+                .fetched
+                .remove(&key)
+                .filter(|read| run.is_consistent(read, self.pins_revision()));
             match fetched {
                 Some(read) => run.record_read(key, read, self.pins_revision()),
                 None if !run.reads.contains_key(&key) => missing.push(key),
@@ -238,10 +266,15 @@ impl Stm {
 
     /// Buffers a put until the commit.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.put_request(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() });
+        self.put_request(pb::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        });
     }
 
-    /// Buffers a put with options, such as a lease. If the request sets `ignore_value`, [`Stm::get`] returns an empty value for the key.
+    /// Buffers a put with options, such as a lease. If the request sets `ignore_value`,
+    /// [`Stm::get`] returns an empty value for the key.
     pub fn put_request(&self, request: pb::PutRequest) {
         self.run.lock().writes.insert(request.key.clone(), Write::Put(request));
     }
@@ -262,11 +295,15 @@ impl Stm {
 
     /// Reads keys in one request, at the pinned revision if there is one.
     async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<Read>, Error> {
-        // The read that pins the revision is linearizable. Later reads name that revision, so any member can serve them.
+        // The read that pins the revision is linearizable. Later reads name that revision, so any
+        // member can serve them.
         let serializable = self.pinned().is_some() || !self.pins_revision();
         match self.send_reads(keys, serializable).await {
-            // The member lags behind the pinned revision. A linearizable read waits until it has caught up.
-            Err(e) if serializable && e.is(&api::Error::FutureRev) => self.send_reads(keys, false).await,
+            // The member lags behind the pinned revision. A linearizable read waits until it has
+            // caught up.
+            Err(e) if serializable && e.is(&api::Error::FutureRev) => {
+                self.send_reads(keys, false).await
+            }
             reads => reads,
         }
     }
@@ -275,7 +312,8 @@ impl Stm {
         let revision = self.pinned().unwrap_or(0);
         // Request the key as a one-key range, because leasing caches do not serve ranges.
         let is_range = revision == 0 && self.run.lock().bypass_cache;
-        let end = |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
+        let end =
+            |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
         let get = |key: &Bytes| pb::RangeRequest {
             key: key.clone(),
             range_end: end(key),
@@ -290,7 +328,10 @@ impl Stm {
             }
             keys => {
                 let success = keys.iter().map(|key| op(Op::RequestRange(get(key)))).collect();
-                let response = self.client.repeatable_txn(pb::TxnRequest { success, ..Default::default() }).await?;
+                let response = self
+                    .client
+                    .repeatable_txn(pb::TxnRequest { success, ..Default::default() })
+                    .await?;
                 (response.header, ranges_of(response))
             }
         };
@@ -298,7 +339,10 @@ impl Stm {
         let reads: Vec<Read> = reads_of(ranges, at).collect();
         match reads.len() == keys.len() {
             true => Ok(reads),
-            false => Err(Error::Rpc { code: Code::Internal, message: "response count does not match the request".into() }),
+            false => Err(Error::Rpc {
+                code: Code::Internal,
+                message: "response count does not match the request".into(),
+            }),
         }
     }
 
@@ -311,8 +355,11 @@ impl Stm {
             return Ok(CommitOutcome::OpResponse(first_read(&reads).unwrap_or(0)));
         }
         let keys: Vec<Bytes> = reads.into_keys().collect();
-        let get = |key: &Bytes| op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }));
-        // Without comparisons the failure branch never runs, but its reads would count against the server's operation limit.
+        let get = |key: &Bytes| {
+            op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }))
+        };
+        // Without comparisons the failure branch never runs, but its reads would count against the
+        // server's operation limit.
         let failure = if compare.is_empty() { Vec::new() } else { keys.iter().map(get).collect() };
         let success = writes.into_iter().map(write).collect();
         let response = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
@@ -320,11 +367,14 @@ impl Stm {
         if response.succeeded {
             return Ok(CommitOutcome::OpResponse(revision));
         }
-        // Without a pinned revision, the retry should read current values instead of prefetched ones.
+        // Without a pinned revision, the retry should read current values instead of prefetched
+        // ones.
         if !self.pins_revision() {
             return Ok(CommitOutcome::Conflict(BTreeMap::new()));
         }
-        Ok(CommitOutcome::Conflict(keys.into_iter().zip(reads_of(ranges_of(response), revision)).collect()))
+        Ok(CommitOutcome::Conflict(
+            keys.into_iter().zip(reads_of(ranges_of(response), revision)).collect(),
+        ))
     }
 }
 
@@ -349,7 +399,11 @@ fn first_read(reads: &Reads) -> Option<i64> {
 }
 
 /// Returns the comparisons that must hold for the commit to succeed.
-fn conflicts(isolation: Isolation, reads: &Reads, writes: &BTreeMap<Bytes, Write>) -> Vec<pb::Compare> {
+fn conflicts(
+    isolation: Isolation,
+    reads: &Reads,
+    writes: &BTreeMap<Bytes, Write>,
+) -> Vec<pb::Compare> {
     let unchanged = |(key, read): (&Bytes, &Read)| modified_at(key, read.revision());
     let mut all: Vec<pb::Compare> = match isolation {
         Isolation::ReadCommitted => Vec::new(),
@@ -366,7 +420,9 @@ fn conflicts(isolation: Isolation, reads: &Reads, writes: &BTreeMap<Bytes, Write
 fn write((key, write): (Bytes, Write)) -> pb::RequestOp {
     op(match write {
         Write::Put(put) => Op::RequestPut(put),
-        Write::Delete => Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+        Write::Delete => {
+            Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+        }
     })
 }
 

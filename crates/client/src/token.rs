@@ -1,4 +1,6 @@
-//! A client's credentials and auth token, and the rules for refreshing the token (clientv3's `shouldRefreshToken`). A refresh is needed when the token expires, when the member that stored it is gone, or when auth is enabled after the client was created.
+//! A client's credentials and auth token, and the rules for refreshing the token (clientv3's
+//! `shouldRefreshToken`). A refresh is needed when the token expires, when the member that stored
+//! it is gone, or when auth is enabled after the client was created.
 
 use crate::cause::Cause;
 use crate::error::{Error, rpc_text};
@@ -8,13 +10,17 @@ use tokio::sync::Mutex;
 use tonic::Code;
 
 /// Server errors after which the client should log in again.
-const STALE_TOKEN_ERRORS: [api::Error; 3] = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+const STALE_TOKEN_ERRORS: [api::Error; 3] =
+    [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
 
 impl Cause {
-    /// Returns whether a client with a user name and password would log in again and retry after this failure.
+    /// Returns whether a client with a user name and password would log in again and retry after
+    /// this failure.
     pub fn is_stale_login(&self) -> bool {
         let Cause::Rejected { code, message, .. } = self else { return false };
-        STALE_TOKEN_ERRORS.iter().any(|error| error.code() as i32 == *code as i32 && error.message() == message)
+        STALE_TOKEN_ERRORS
+            .iter()
+            .any(|error| error.code() as i32 == *code as i32 && error.message() == message)
     }
 }
 
@@ -25,7 +31,8 @@ pub struct TokenSource {
     pub user: Option<(String, String)>,
     token: RwLock<Option<String>>,
     logins: AtomicU64,
-    /// Serializes logins, because password checks are expensive for the server. Tasks that waited reuse the new token.
+    /// Serializes logins, because password checks are expensive for the server. Tasks that waited
+    /// reuse the new token.
     pub login_lock: Mutex<()>,
 }
 
@@ -38,7 +45,8 @@ impl TokenSource {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the number of tokens fetched so far. A rejected call logs in only if this has not changed since the call was sent.
+    /// Returns the number of tokens fetched so far. A rejected call logs in only if this has not
+    /// changed since the call was sent.
     pub fn logins(&self) -> u64 {
         self.logins.load(Ordering::Acquire)
     }
@@ -53,9 +61,13 @@ impl TokenSource {
         self.user.is_some() && STALE_TOKEN_ERRORS.iter().any(|error| rejection.is(error))
     }
 
-    /// Like `should_refresh`, for a watch, whose rejection arrives as the cancel reason of a response.
+    /// Like `should_refresh`, for a watch, whose rejection arrives as the cancel reason of a
+    /// response.
     pub fn should_refresh_for_watch(&self, reason: &str) -> bool {
-        let to_reason = |error: &api::Error| rpc_text(Code::from_i32(error.code() as i32), error.message());
-        self.user.is_some() && !reason.is_empty() && STALE_TOKEN_ERRORS.iter().any(|error| to_reason(error) == reason)
+        let to_reason =
+            |error: &api::Error| rpc_text(Code::from_i32(error.code() as i32), error.message());
+        self.user.is_some()
+            && !reason.is_empty()
+            && STALE_TOKEN_ERRORS.iter().any(|error| to_reason(error) == reason)
     }
 }

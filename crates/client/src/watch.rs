@@ -1,6 +1,7 @@
 //! A watch that survives reconnects by resuming after the last delivered revision.
 //!
-//! As in clientv3, fragmented responses are reassembled before delivery. Deliveries therefore always end at a revision boundary, and a disconnect between fragments loses no events.
+//! As in clientv3, fragmented responses are reassembled before delivery. Deliveries therefore
+//! always end at a revision boundary, and a disconnect between fragments loses no events.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -35,12 +36,20 @@ impl Client {
     /// Watches keys. Nothing is sent before the first [`Watch::next`].
     pub fn watch(&self, mut request: pb::WatchCreateRequest) -> Watch {
         self.namespace.iter().for_each(|namespace| namespace.prefix_watch(&mut request));
-        Watch { client: self.clone(), request, stream: None, partial: None, logins: 0, canceled: false }
+        Watch {
+            client: self.clone(),
+            request,
+            stream: None,
+            partial: None,
+            logins: 0,
+            canceled: false,
+        }
     }
 }
 
 impl Watch {
-    /// Returns the next response: creation, events, progress or cancellation. Returns `None` after a `canceled` response.
+    /// Returns the next response: creation, events, progress or cancellation. Returns `None` after
+    /// a `canceled` response.
     ///
     /// # Errors
     /// Fails if the server rejects the stream. Connection failures are retried.
@@ -55,7 +64,9 @@ impl Watch {
                 }
                 // The stream ended without an error. Resume on a new one.
                 Ok(None) => self.reopen_soon().await,
-                Err(e) if is_transient(&e) || self.client.can_avoid_learner(&e) => self.reopen_soon().await,
+                Err(e) if is_transient(&e) || self.client.can_avoid_learner(&e) => {
+                    self.reopen_soon().await
+                }
                 Err(e) => return Err(e),
             }
         }
@@ -67,12 +78,15 @@ impl Watch {
         tokio::time::sleep(RECONNECT_WAIT).await;
     }
 
-    /// Returns the next message, or `None` if a new stream is needed. Refreshes the token if the server rejected it.
+    /// Returns the next message, or `None` if a new stream is needed. Refreshes the token if the
+    /// server rejected it.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         let received = self.next_message().await;
         let token_source = &self.client.token_source;
         let should_refresh = match &received {
-            Ok(Some(response)) => response.created && token_source.should_refresh_for_watch(&response.cancel_reason),
+            Ok(Some(response)) => {
+                response.created && token_source.should_refresh_for_watch(&response.cancel_reason)
+            }
             Ok(None) => false,
             Err(e) => token_source.should_refresh(e),
         };
@@ -123,7 +137,10 @@ impl Watch {
         self.partial = None;
         self.logins = self.client.token_source.logins();
         let stream = self.client.stream(METHOD, ReceiverStream::new(receiver)).await?;
-        self.stream = Some((sender, stream.with_namespace(&self.client.namespace, Namespace::unprefix_watch)));
+        self.stream = Some((
+            sender,
+            stream.with_namespace(&self.client.namespace, Namespace::unprefix_watch),
+        ));
         Ok(())
     }
 
@@ -133,7 +150,9 @@ impl Watch {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) {
             self.request.start_revision = self.request.start_revision.max(last.mod_revision + 1);
-        } else if response.created && self.request.start_revision == 0 || !response.created && !response.canceled {
+        } else if response.created && self.request.start_revision == 0
+            || !response.created && !response.canceled
+        {
             self.request.start_revision = self.request.start_revision.max(revision + 1);
         }
     }

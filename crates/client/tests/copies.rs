@@ -23,7 +23,8 @@ async fn put(client: &Client, key: String, value: String) -> i64 {
 
 type KvMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Copies all pages, running `between` after the first. Then applies changes up to the revision that `between` returned.
+/// Copies all pages, running `between` after the first. Then applies changes up to the revision
+/// that `between` returned.
 async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> KvMap {
     let mut copy = KvMap::new();
     let mut between = Some(between);
@@ -73,7 +74,8 @@ async fn mirror_includes_changes_during_initial_copy() {
             put(&writer, key.into(), "new".into()).await;
         }
         let key = "m/100".into();
-        let request = pb::DeleteRangeRequest { key, range_end: "m/110".into(), ..Default::default() };
+        let request =
+            pb::DeleteRangeRequest { key, range_end: "m/110".into(), ..Default::default() };
         writer.delete_range(request).await.expect("a delete");
         put(&writer, "m/last".into(), "new".into()).await
     })
@@ -83,7 +85,9 @@ async fn mirror_includes_changes_during_initial_copy() {
 
     let from = put(&client, "m/before".into(), "not copied".into()).await;
     let last = put(&client, "m/behind".into(), "copied".into()).await;
-    let copy = run_mirror(client.mirror_from("m/", from), async || unreachable!("there are no pages")).await;
+    let copy =
+        run_mirror(client.mirror_from("m/", from), async || unreachable!("there are no pages"))
+            .await;
     assert!(copy.is_empty(), "mirror_from must not copy existing keys");
     let mut changes = client.mirror_from("m/", from).changes();
     let events = loop {

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// The listener closes the first connection before the handshake and never responds on later ones. The deadline expires during the second attempt, so the error must describe the first.
+/// The listener closes the first connection before the handshake and never responds on later ones.
+/// The deadline expires during the second attempt, so the error must describe the first.
 #[tokio::test]
 async fn deadline_during_dial_reports_previous_dial_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
@@ -21,7 +22,9 @@ async fn deadline_during_dial_reports_previous_dial_error() {
     let errors: Arc<Mutex<Vec<String>>> = Arc::default();
     let observer: Observer = {
         let errors = errors.clone();
-        Arc::new(move |attempt: &Attempt| errors.lock().expect("lock is not poisoned").extend(attempt.error.clone()))
+        Arc::new(move |attempt: &Attempt| {
+            errors.lock().expect("lock is not poisoned").extend(attempt.error.clone())
+        })
     };
     let config = Config {
         endpoints: vec![format!("https://127.0.0.1:{port}")],
@@ -29,9 +32,13 @@ async fn deadline_during_dial_reports_previous_dial_error() {
         observer: Some(observer),
         ..Config::default()
     };
-    let client = Client::connect(config).await.expect("create client").with_timeout(Duration::from_millis(600));
+    let client = Client::connect(config)
+        .await
+        .expect("create client")
+        .with_timeout(Duration::from_millis(600));
     let range = Method { path: "/etcdserverpb.KV/Range", repeatable: true };
-    let result: Result<pb::RangeResponse, _> = client.unary(range, pb::RangeRequest::default()).await;
+    let result: Result<pb::RangeResponse, _> =
+        client.unary(range, pb::RangeRequest::default()).await;
     server.abort();
     result.expect_err("the call must fail");
     let errors = errors.lock().expect("lock is not poisoned").clone();

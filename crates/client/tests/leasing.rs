@@ -1,6 +1,7 @@
 //! Tests what leasing clients may and may not cache.
 //!
-//! The tests pause the server with SIGSTOP. A read that completes during the pause was served from the cache.
+//! The tests pause the server with SIGSTOP. A read that completes during the pause was served from
+//! the cache.
 
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
@@ -27,7 +28,9 @@ struct Fixture {
 }
 
 async fn client_of(endpoint: String) -> Client {
-    Client::connect(Config { endpoints: vec![endpoint], ..Config::default() }).await.expect("an endpoint")
+    Client::connect(Config { endpoints: vec![endpoint], ..Config::default() })
+        .await
+        .expect("an endpoint")
 }
 
 impl Fixture {
@@ -68,7 +71,11 @@ async fn read(leasing: &Leasing, key: &str) -> Option<Bytes> {
 }
 
 async fn write(leasing: &Leasing, key: &str, value: &str) -> pb::PutResponse {
-    let request = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
+    let request = pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    };
     leasing.put(request).await.expect("a write")
 }
 
@@ -122,15 +129,23 @@ async fn deletes_and_txns_keep_caches_consistent() {
 
     let op = |request| pb::RequestOp { request: Some(request) };
     let put = |key: &'static str, value: &'static str| {
-        op(Op::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }))
+        op(Op::RequestPut(pb::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..Default::default()
+        }))
     };
     assert_eq!(read(&other, "y").await, None);
     let success = vec![put("x", "1"), put("y", "2"), op(Op::RequestRange(get("x")))];
     let response = one.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     assert_eq!((response.succeeded, response.responses.len()), (true, 3));
-    assert_eq!((read(&one, "x").await.unwrap(), read(&other, "y").await.unwrap()), ("1".into(), "2".into()));
+    assert_eq!(
+        (read(&one, "x").await.unwrap(), read(&other, "y").await.unwrap()),
+        ("1".into(), "2".into())
+    );
     // A transaction that reads only owned keys does not contact the server.
-    let read_only = pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
+    let read_only =
+        pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
     fixture.server.pause();
     let response = tokio::time::timeout(SHORT_TIMEOUT, one.txn(read_only)).await;
     fixture.server.signal(Signal::CONT);
@@ -142,8 +157,10 @@ async fn keys_with_leases_are_not_cached() {
     let fixture = Fixture::new("leasing-lease").await;
     let one = fixture.leasing().await;
     assert_eq!(read(&one, "a").await, None);
-    let lease = fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
-    let request = pb::PutRequest { key: "a".into(), value: "1".into(), lease, ..Default::default() };
+    let lease =
+        fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let request =
+        pb::PutRequest { key: "a".into(), value: "1".into(), lease, ..Default::default() };
     one.put(request).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&one, "a").await, None);
@@ -157,7 +174,9 @@ async fn lost_session_is_replaced() {
     let one = fixture.leasing().await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    let owner = || async { fixture.client.range(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease) };
+    let owner = || async {
+        fixture.client.range(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
+    };
     let first = owner().await;
     assert_ne!(first, 0);
     fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: first }).await.unwrap();
@@ -186,13 +205,15 @@ async fn keys_beyond_limit_are_released() {
 async fn write_waiting_for_owner_respects_deadline() {
     let fixture = Fixture::new("leasing-wait").await;
     // Simulate an unresponsive owner with a leasing key that no client watches.
-    let lease = fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let lease =
+        fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
     fixture.client.put(owned).await.unwrap();
     let one = fixture.leasing().await;
     let with_timeout = one.with_client(fixture.client.with_timeout(SHORT_TIMEOUT));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
-    // Check only the code, because the message depends on whether the client or the server times out first.
+    // Check only the code, because the message depends on whether the client or the server times
+    // out first.
     assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
     assert_eq!(fixture.client.range(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
@@ -201,7 +222,8 @@ async fn write_waiting_for_owner_respects_deadline() {
     assert_eq!(read(&one, "a").await.unwrap(), "1");
 }
 
-/// A read that starts after an acknowledged write sees that write or a later one, regardless of which client owns the key.
+/// A read that starts after an acknowledged write sees that write or a later one, regardless of
+/// which client owns the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_linearizable_while_owners_change() {
     let fixture = Fixture::new("leasing-linear").await;
@@ -227,7 +249,10 @@ async fn reads_are_linearizable_while_owners_change() {
                             ..Default::default()
                         };
                         let success = vec![pb::RequestOp { request: Some(Op::RequestPut(put)) }];
-                        leasing.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("a transaction");
+                        leasing
+                            .txn(pb::TxnRequest { success, ..Default::default() })
+                            .await
+                            .expect("a transaction");
                     }
                 }
                 written.store(*number, Ordering::SeqCst);
@@ -241,9 +266,9 @@ async fn reads_are_linearizable_while_owners_change() {
             let mut last = 0;
             while last < 180 {
                 let floor = written.load(Ordering::SeqCst).max(last);
-                let value = read(&leasing, "key")
-                    .await
-                    .map_or(0, |value| std::str::from_utf8(&value).expect("digits").parse::<u64>().expect("a number"));
+                let value = read(&leasing, "key").await.map_or(0, |value| {
+                    std::str::from_utf8(&value).expect("digits").parse::<u64>().expect("a number")
+                });
                 assert!(value >= floor, "stale read: got {value}, expected at least {floor}");
                 last = value;
                 tokio::task::yield_now().await;
@@ -262,15 +287,21 @@ async fn interoperates_with_go_leasing_proxy() {
     let fixture = Fixture::new("leasing-go").await;
     let endpoints = format!("--endpoints={}", fixture.server.client_address());
     let flags = [endpoints.as_str(), "--experimental-leasing-prefix=leases/"];
-    let go = Proxy::start(&reference.program("3.7", "etcd"), "grpc-proxy", &flags, "started gRPC proxy");
+    let go =
+        Proxy::start(&reference.program("3.7", "etcd"), "grpc-proxy", &flags, "started gRPC proxy");
     let go_client = client_of(go.address().to_owned()).await;
     let one = fixture.leasing().await;
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
-    let put = |value: &'static str| pb::PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
+    let put = |value: &'static str| pb::PutRequest {
+        key: "a".into(),
+        value: value.into(),
+        ..Default::default()
+    };
     go_client.put(put("theirs")).await.expect("the Rust client releases the key");
     assert_eq!(read(&one, "a").await.unwrap(), "theirs");
-    // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees the write.
+    // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees
+    // the write.
     go_client.range(get("b")).await.expect("the Go proxy acquires the key");
     assert_eq!(fixture.leased().await, ["leases/b"]);
     write(&one, "b", "ours").await;

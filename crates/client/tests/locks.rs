@@ -33,14 +33,16 @@ async fn wait_for_queue_len(client: &Client, name: &str, count: i64) {
 async fn guarded_put(client: &Client, mutex: &Mutex<'_>) -> bool {
     let put = pb::PutRequest { key: "mark".into(), ..Default::default() };
     let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
-    let request = pb::TxnRequest { compare: vec![mutex.is_owner()], success: vec![put], failure: Vec::new() };
+    let request =
+        pb::TxnRequest { compare: vec![mutex.is_owner()], success: vec![put], failure: Vec::new() };
     client.txn(request).await.expect("a transaction").succeeded
 }
 
 #[tokio::test]
 async fn try_lock_does_not_wait() {
     let (_dir, _server, client) = serve("try-lock").await;
-    let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (one, two) =
+        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
     assert!(!guarded_put(&client, &first).await, "the lock is not held yet");
     assert!(first.try_lock().await.unwrap().is_some());
@@ -58,7 +60,8 @@ async fn try_lock_does_not_wait() {
 #[tokio::test]
 async fn waiter_fails_when_its_session_ends() {
     let (_dir, _server, client) = serve("lock-expires").await;
-    let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (holder, waiter) =
+        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
     held.lock().await.unwrap();
@@ -80,7 +83,8 @@ async fn waiter_fails_when_its_session_ends() {
 #[tokio::test]
 async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let (_dir, _server, client) = serve("lock-deleted").await;
-    let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (holder, waiter) =
+        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
     held.lock().await.unwrap();
@@ -89,20 +93,33 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
     let recreate = async {
         for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
             wait_for_queue_len(&client, name, 2).await;
-            client.delete_range(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }).await.unwrap();
-            client.put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() }).await.unwrap();
+            client
+                .delete_range(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
+                .await
+                .unwrap();
+            client
+                .put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() })
+                .await
+                .unwrap();
         }
     };
-    let both = tokio::time::timeout(std::time::Duration::from_secs(120), async { tokio::join!(waits, recreate) });
+    let both = tokio::time::timeout(std::time::Duration::from_secs(120), async {
+        tokio::join!(waits, recreate)
+    });
     let (waited, ()) = both.await.expect("the waiters fail while the lock is still held");
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
-    assert_eq!((queue_len(&client, "l").await, queue_len(&client, "e").await), (2, 2), "the recreated keys must not be deleted");
+    assert_eq!(
+        (queue_len(&client, "l").await, queue_len(&client, "e").await),
+        (2, 2),
+        "the recreated keys must not be deleted"
+    );
 }
 
 #[tokio::test]
 async fn only_leader_can_proclaim() {
     let (_dir, _server, client) = serve("proclaim").await;
-    let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (one, two) =
+        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (first, second) = (Election::new(&one, "e"), Election::new(&two, "e"));
     assert_eq!(Election::leader(&client, "e").await, Err(Error::NoLeader));
     assert_eq!(first.proclaim("early".into()).await, Err(Error::NotLeader));
@@ -124,11 +141,13 @@ async fn only_leader_can_proclaim() {
     assert_eq!(second.proclaim("gone".into()).await, Err(Error::NotLeader));
 }
 
-/// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue position even if that revision was compacted.
+/// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue
+/// position even if that revision was compacted.
 #[tokio::test]
 async fn waiter_survives_compaction_and_restart() {
     let (_dir, server, client) = serve("lock-compacted").await;
-    let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (holder, waiter) =
+        (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
     held.lock().await.unwrap();
     let disrupt = async {
@@ -155,23 +174,33 @@ async fn waiter_survives_compaction_and_restart() {
 async fn namespaces_isolate_locks_ranges_and_watches() {
     let (_dir, _server, client) = serve("namespaces").await;
     let (red, blue) = (client.namespaced("red/"), client.namespaced("teams/").namespaced("blue/"));
-    let (one, two) = (Session::new(&red, 600).await.unwrap(), Session::new(&blue, 600).await.unwrap());
+    let (one, two) =
+        (Session::new(&red, 600).await.unwrap(), Session::new(&blue, 600).await.unwrap());
     let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
-    assert!(first.try_lock().await.unwrap().is_some() && second.try_lock().await.unwrap().is_some());
+    assert!(
+        first.try_lock().await.unwrap().is_some() && second.try_lock().await.unwrap().is_some()
+    );
     assert!(guarded_put(&red, &first).await && guarded_put(&blue, &second).await);
-    assert_eq!((queue_len(&client, "red/l").await, queue_len(&client, "teams/blue/l").await), (1, 1));
+    assert_eq!(
+        (queue_len(&client, "red/l").await, queue_len(&client, "teams/blue/l").await),
+        (1, 1)
+    );
     let attached = pb::LeaseTimeToLiveRequest { id: two.lease(), keys: true };
     assert_eq!(blue.lease_time_to_live(attached).await.unwrap().keys, [second.key()]);
 
-    let everything = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let everything =
+        pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let mut chunks = blue.range_stream(everything).await.unwrap();
     let mut keys = Vec::new();
     while let Some(chunk) = chunks.next().await.unwrap() {
         keys.extend(chunk.range_response.into_iter().flat_map(|chunk| chunk.kvs).map(|kv| kv.key));
     }
     assert_eq!(keys, [second.key(), "mark".into()]);
-    let mut watch =
-        blue.watch(pb::WatchCreateRequest { range_end: "\0".into(), start_revision: 1, ..Default::default() });
+    let mut watch = blue.watch(pb::WatchCreateRequest {
+        range_end: "\0".into(),
+        start_revision: 1,
+        ..Default::default()
+    });
     let mut seen = Vec::new();
     while seen.len() < keys.len() {
         let response = watch.next().await.unwrap().expect("watch is open");

@@ -15,17 +15,26 @@ use std::time::Duration;
 async fn write_is_not_retried_after_disconnect() {
     let fake = FakeServer::start(|_, _| Action::Disconnect).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
-    let raise = pb::AlarmRequest { action: pb::alarm_request::AlarmAction::Activate as i32, ..Default::default() };
+    let raise = pb::AlarmRequest {
+        action: pb::alarm_request::AlarmAction::Activate as i32,
+        ..Default::default()
+    };
     let outcomes = [
         ("KV/Put", client.put(pb::PutRequest::default()).await.map(drop)),
         ("KV/DeleteRange", client.delete_range(pb::DeleteRangeRequest::default()).await.map(drop)),
         ("KV/Txn", client.txn(pb::TxnRequest::default()).await.map(drop)),
         ("KV/Compact", client.compact(pb::CompactionRequest::default()).await.map(drop)),
         ("Lease/LeaseGrant", client.lease_grant(pb::LeaseGrantRequest::default()).await.map(drop)),
-        ("Lease/LeaseRevoke", client.lease_revoke(pb::LeaseRevokeRequest::default()).await.map(drop)),
+        (
+            "Lease/LeaseRevoke",
+            client.lease_revoke(pb::LeaseRevokeRequest::default()).await.map(drop),
+        ),
         ("Cluster/MemberAdd", client.member_add(pb::MemberAddRequest::default()).await.map(drop)),
         ("Maintenance/Alarm", client.alarm(raise).await.map(drop)),
-        ("Maintenance/MoveLeader", client.move_leader(pb::MoveLeaderRequest::default()).await.map(drop)),
+        (
+            "Maintenance/MoveLeader",
+            client.move_leader(pb::MoveLeaderRequest::default()).await.map(drop),
+        ),
         ("Auth/UserAdd", client.user_add(pb::AuthUserAddRequest::default()).await.map(drop)),
     ];
     for (method, outcome) in outcomes {
@@ -42,13 +51,17 @@ async fn read_is_retried_after_disconnect() {
     });
     let fake = fake.await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
-    assert_eq!(client.range(pb::RangeRequest::default()).await.map(|response| response.count), Ok(7));
+    assert_eq!(
+        client.range(pb::RangeRequest::default()).await.map(|response| response.count),
+        Ok(7)
+    );
     assert_eq!(fake.count("Range"), 6);
     // Listing alarms has no side effects, so it counts as a read.
     client.alarm(pb::AlarmRequest::default()).await.expect("list alarms");
 }
 
-/// A member that is shutting down finishes its calls but accepts no new ones. A write sent then must be retried on a new connection.
+/// A member that is shutting down finishes its calls but accepts no new ones. A write sent then
+/// must be retried on a new connection.
 #[tokio::test]
 async fn unprocessed_write_is_retried_after_goaway() {
     let fake = FakeServer::start(|(path, _), _| match path.as_str() {
@@ -73,16 +86,21 @@ async fn unprocessed_write_is_retried_after_goaway() {
 async fn a_write_that_fails_with_no_leader_is_not_retried() {
     let fake = FakeServer::start(|_, _| Action::Reject(api::Error::NoLeader)).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(60));
-    assert_eq!(client.put(pb::PutRequest::default()).await, Err(Error::from_server_error(&api::Error::NoLeader)));
+    assert_eq!(
+        client.put(pb::PutRequest::default()).await,
+        Err(Error::from_server_error(&api::Error::NoLeader))
+    );
     assert_eq!(fake.count("Put"), 1);
 }
 
 #[tokio::test]
 async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
-    let learner = FakeServer::start(|_, _| Action::Reject(api::Error::NotSupportedForLearner)).await;
+    let learner =
+        FakeServer::start(|_, _| Action::Reject(api::Error::NotSupportedForLearner)).await;
     let voter = FakeServer::start(|_, _| Action::message(&pb::PutResponse::default())).await;
     let endpoints = vec![learner.address.clone(), voter.address.clone()];
-    let client = Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
+    let client =
+        Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
     while learner.count("Put") == 0 {
         client.put(pb::PutRequest::default()).await.expect("a put");
     }
@@ -107,7 +125,8 @@ async fn new_clients_spread_their_first_call_over_the_endpoints() {
     let fakes = [start().await, start().await];
     for _ in 0..40 {
         let endpoints = fakes.iter().map(|fake| fake.address.clone()).collect();
-        let client = Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
+        let client =
+            Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
         client.put(pb::PutRequest::default()).await.expect("a put");
     }
     assert!(fakes.iter().all(|fake| fake.count("Put") > 0));
@@ -136,8 +155,10 @@ async fn unresponsive_endpoint_does_not_delay_calls() {
     let fake = FakeServer::start(|_, _| Action::message(&pb::RangeResponse::default())).await;
     let endpoints = vec![dead, fake.address.clone()];
     let config = Config { endpoints, dial_timeout: Duration::from_secs(60), ..Config::default() };
-    // All calls share one deadline. Round-robin picks the dead host for every second call, so waiting for it each time would exceed the deadline.
-    let client = Client::connect(config).await.expect("create client").with_timeout(Duration::from_secs(5));
+    // All calls share one deadline. Round-robin picks the dead host for every second call, so
+    // waiting for it each time would exceed the deadline.
+    let client =
+        Client::connect(config).await.expect("create client").with_timeout(Duration::from_secs(5));
     for _ in 0..80 {
         assert_eq!(
             client.range(pb::RangeRequest::default()).await.map_err(|e: Error| e.to_string()),
@@ -146,17 +167,21 @@ async fn unresponsive_endpoint_does_not_delay_calls() {
     }
 }
 
-/// A Go etcd member rejects a new token until it has applied the entry that issued it, so a client that logged in through another member can be rejected repeatedly.
+/// A Go etcd member rejects a new token until it has applied the entry that issued it, so a client
+/// that logged in through another member can be rejected repeatedly.
 #[tokio::test]
 async fn repeated_token_rejection_retries_login() {
     const REJECTIONS: usize = 3;
     for (method, always_reject) in [("Range", false), ("Snapshot", false), ("Range", true)] {
         let fake = FakeServer::start(move |(path, _), call_index| match path.as_str() {
-            "/etcdserverpb.Auth/Authenticate" => {
-                Action::message(&pb::AuthenticateResponse { token: format!("t.{call_index}"), ..Default::default() })
-            }
+            "/etcdserverpb.Auth/Authenticate" => Action::message(&pb::AuthenticateResponse {
+                token: format!("t.{call_index}"),
+                ..Default::default()
+            }),
             // Calls alternate between a rejected request and a login.
-            _ if always_reject || call_index <= 2 * (REJECTIONS - 1) => Action::Reject(api::Error::InvalidAuthToken),
+            _ if always_reject || call_index <= 2 * (REJECTIONS - 1) => {
+                Action::Reject(api::Error::InvalidAuthToken)
+            }
             _ => Action::Respond(vec!["".into()], Code::Ok),
         });
         let fake = fake.await;
@@ -169,7 +194,10 @@ async fn repeated_token_rejection_retries_login() {
         };
         let logins = fake.count("Authenticate");
         match always_reject {
-            true => assert_eq!((outcome.map_err(|e| e.code()), logins), (Err(Some(Code::Unauthenticated)), 6)),
+            true => assert_eq!(
+                (outcome.map_err(|e| e.code()), logins),
+                (Err(Some(Code::Unauthenticated)), 6)
+            ),
             false => assert_eq!((outcome, logins), (Ok(()), REJECTIONS), "{method}"),
         }
     }

@@ -21,7 +21,11 @@ async fn serve(label: &str) -> (TempDir, Server, Client) {
 }
 
 async fn put(client: &Client, key: &str, value: &str) -> i64 {
-    let request = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
+    let request = pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    };
     client.put(request).await.expect("a put").header.expect("a header").revision
 }
 
@@ -30,8 +34,13 @@ async fn get(client: &Client, key: &str) -> Option<Bytes> {
     client.range(request).await.expect("a read").kvs.pop().map(|kv| kv.value)
 }
 
-/// Runs a transaction that reads `a` and `b` and writes `c`, with a concurrent write to `key` before the first read of `b`. Returns the final value read for `b` and the number of runs.
-async fn run_with_conflict(client: &Client, isolation: Isolation, key: &str) -> (Option<Bytes>, usize) {
+/// Runs a transaction that reads `a` and `b` and writes `c`, with a concurrent write to `key`
+/// before the first read of `b`. Returns the final value read for `b` and the number of runs.
+async fn run_with_conflict(
+    client: &Client,
+    isolation: Isolation,
+    key: &str,
+) -> (Option<Bytes>, usize) {
     for name in ["a", "b", "c"] {
         put(client, name, "old").await;
     }
@@ -64,7 +73,8 @@ async fn isolation_levels_detect_different_conflicts() {
         (Serializable, "a", old(), 2),
         (RepeatableReads, "a", old(), 2),
         (ReadCommitted, "a", old(), 1),
-        // A key changes before it is read. With a pinned revision, the first run sees the old value and conflicts.
+        // A key changes before it is read. With a pinned revision, the first run sees the old value
+        // and conflicts.
         (SerializableSnapshot, "b", new(), 2),
         (Serializable, "b", new(), 2),
         (RepeatableReads, "b", new(), 1),
@@ -75,7 +85,11 @@ async fn isolation_levels_detect_different_conflicts() {
         (RepeatableReads, "c", old(), 1),
         (ReadCommitted, "c", old(), 1),
     ] {
-        assert_eq!(run_with_conflict(client, isolation, key).await, (value, runs), "{isolation:?}, {key}");
+        assert_eq!(
+            run_with_conflict(client, isolation, key).await,
+            (value, runs),
+            "{isolation:?}, {key}"
+        );
     }
 }
 
@@ -108,13 +122,17 @@ async fn txn_reads_own_writes_at_one_revision() {
     assert_eq!(get(client, "there").await.unwrap(), "3");
 }
 
-/// Two concurrent first reads return different revisions. The slower one must be repeated at the other's revision.
+/// Two concurrent first reads return different revisions. The slower one must be repeated at the
+/// other's revision.
 #[tokio::test]
 async fn concurrent_reads_use_one_revision() {
     let fake = FakeServer::start(|(path, _), before| match path.as_str() {
-        "/etcdserverpb.KV/Txn" => Action::message(&pb::TxnResponse { succeeded: true, ..Default::default() }),
+        "/etcdserverpb.KV/Txn" => {
+            Action::message(&pb::TxnResponse { succeeded: true, ..Default::default() })
+        }
         _ => {
-            let header = Some(pb::ResponseHeader { revision: 5 + before as i64, ..Default::default() });
+            let header =
+                Some(pb::ResponseHeader { revision: 5 + before as i64, ..Default::default() });
             Action::message(&pb::RangeResponse { header, ..Default::default() })
         }
     });
@@ -126,7 +144,8 @@ async fn concurrent_reads_use_one_revision() {
     };
     client.transact(apply).await.expect("transaction commits");
     let ranges = fake.calls().into_iter().filter(|(path, _)| path.ends_with("Range"));
-    let revisions: Vec<i64> = ranges.map(|(_, r)| pb::RangeRequest::decode(r).expect("a read").revision).collect();
+    let revisions: Vec<i64> =
+        ranges.map(|(_, r)| pb::RangeRequest::decode(r).expect("a read").revision).collect();
     assert!(matches!(revisions[..], [0, 0, 5 | 6]), "{revisions:?}");
 }
 
@@ -205,7 +224,9 @@ async fn transfers_preserve_total_balance() {
     const ACCOUNTS: u64 = 4;
     const EACH: i64 = 100;
     let (_dir, _server, ref client) = serve("stm-bank").await;
-    let number = |value: Option<Bytes>| -> i64 { std::str::from_utf8(&value.unwrap()).unwrap().parse().unwrap() };
+    let number = |value: Option<Bytes>| -> i64 {
+        std::str::from_utf8(&value.unwrap()).unwrap().parse().unwrap()
+    };
     for n in 0..ACCOUNTS {
         put(client, &n.to_string(), &EACH.to_string()).await;
     }

@@ -1,4 +1,5 @@
-//! Regenerates the documents that are derived from the flag table, for `xtask docs`. With `--check`, only reports stale files.
+//! Regenerates the documents that are derived from the flag table, for `xtask docs`. With
+//! `--check`, only reports stale files.
 
 use server::config::documents::DOCUMENTS;
 use std::path::Path;

@@ -22,7 +22,8 @@ fn go_name(arch: &'static str, little_endian: bool) -> &'static str {
     }
 }
 
-/// Checks that etcd may run on `arch`, given the value of `ETCD_UNSUPPORTED_ARCH`. Returns a log record if the architecture is allowed only because of that variable.
+/// Checks that etcd may run on `arch`, given the value of `ETCD_UNSUPPORTED_ARCH`. Returns a log
+/// record if the architecture is allowed only because of that variable.
 ///
 /// # Errors
 /// Returns the record to log if the architecture is unsupported and the variable does not name it.
@@ -34,7 +35,8 @@ pub fn check(arch: &str, variable: Option<&str>) -> Result<Option<LogRecord>, Lo
         let text = "running etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is set";
         return Ok(Some(LogRecord::new(Level::Info, text).with_str("arch", arch)));
     }
-    let text = "Refusing to run etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is not set";
+    let text =
+        "Refusing to run etcd on unsupported architecture since ETCD_UNSUPPORTED_ARCH is not set";
     Err(LogRecord::new(Level::Error, text).with_str("arch", arch))
 }
 

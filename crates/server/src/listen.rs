@@ -13,7 +13,9 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Binds a socket without listening, so connection attempts are still refused. Any wildcard address, including `0.0.0.0`, binds both IPv4 and IPv6 if the kernel supports IPv6 (Go's `favoriteAddrFamily`).
+/// Binds a socket without listening, so connection attempts are still refused. Any wildcard
+/// address, including `0.0.0.0`, binds both IPv4 and IPv6 if the kernel supports IPv6 (Go's
+/// `favoriteAddrFamily`).
 ///
 /// # Errors
 /// Returns the OS error from creating, configuring or binding the socket.
@@ -29,7 +31,8 @@ pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> 
         _ if ip.is_unspecified() => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         _ => (TcpSocket::new_v4()?, ip),
     };
-    // Go always sets `SO_REUSEADDR`, regardless of `--socket-reuse-address`, so that a restart need not wait for `TIME_WAIT`.
+    // Go always sets `SO_REUSEADDR`, regardless of `--socket-reuse-address`, so that a restart need
+    // not wait for `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     if reuse_port {
         socket.set_reuseport(true)?;

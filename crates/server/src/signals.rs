@@ -1,11 +1,13 @@
-//! Signal handling that matches the Go runtime. The driver takes over SIGTERM and SIGINT once the member is serving.
+//! Signal handling that matches the Go runtime. The runtime takes over SIGTERM and SIGINT once the
+//! member is serving.
 
 use rustix::process::Signal;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
-/// The Go runtime's exit code on SIGQUIT, and when another fatal signal fails to terminate the process.
+/// The Go runtime's exit code on SIGQUIT, and when another fatal signal fails to terminate the
+/// process.
 const EXIT_QUIT: i32 = 2;
 /// Signals that terminate a process by default, but that the Go runtime ignores.
 const IGNORED: [Signal; 9] = [
@@ -21,12 +23,14 @@ const IGNORED: [Signal; 9] = [
 ];
 /// Real-time signals, which the Go runtime also ignores. The C library reserves 32 to 34.
 const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
-/// The highest real-time signal. valgrind and qemu reserve it, so a failure to handle it is ignored, as in Go's
-/// runtime (`sysSigaction`).
+/// The highest real-time signal. valgrind and qemu reserve it, so a failure to handle it is
+/// ignored, as in Go's runtime (`sysSigaction`).
 const LAST: i32 = 64;
 
-/// Whether SIGTERM and SIGINT still exit immediately, because the driver has not installed its handlers yet.
-static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+/// Whether SIGTERM and SIGINT still exit immediately, because the runtime has not installed its
+/// handlers yet.
+static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
+    LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// Installs the process-wide signal handlers. They are never removed.
 ///
@@ -40,11 +44,20 @@ pub fn install() -> io::Result<()> {
             outcome => outcome.map(drop)?,
         }
     }
-    signal_hook::flag::register_conditional_shutdown(Signal::QUIT.as_raw(), EXIT_QUIT, Arc::new(AtomicBool::new(true)))?;
-    // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop the container.
+    signal_hook::flag::register_conditional_shutdown(
+        Signal::QUIT.as_raw(),
+        EXIT_QUIT,
+        Arc::new(AtomicBool::new(true)),
+    )?;
+    // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop
+    // the container.
     if std::process::id() == 1 {
         for signal in [Signal::TERM, Signal::INT] {
-            signal_hook::flag::register_conditional_shutdown(signal.as_raw(), EXIT_QUIT, EXIT_ON_SIGNAL.clone())?;
+            signal_hook::flag::register_conditional_shutdown(
+                signal.as_raw(),
+                EXIT_QUIT,
+                EXIT_ON_SIGNAL.clone(),
+            )?;
         }
     }
     Ok(())

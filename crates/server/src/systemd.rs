@@ -31,7 +31,9 @@ pub fn notify_init() {
     tracing::info!("notifying init daemon");
     match ready() {
         Ok(()) => tracing::info!("successfully notified init daemon"),
-        Err(e) => tracing::error!(error = %gocompat::format_os_error(&e), "failed to notify systemd for readiness"),
+        Err(e) => {
+            tracing::error!(error = %gocompat::format_os_error(&e), "failed to notify systemd for readiness")
+        }
     }
 }
 

@@ -16,13 +16,18 @@ pub struct ParsedArgs {
 }
 
 impl ParsedArgs {
-    /// Parses `argv` against `flags`. Fails with pflag's error text, or if a value is out of range for this tool.
-    pub fn parse(flags: impl Iterator<Item = &'static Flag>, argv: &[String]) -> Result<ParsedArgs, String> {
+    /// Parses `argv` against `flags`. Fails with pflag's error text, or if a value is out of range
+    /// for this tool.
+    pub fn parse(
+        flags: impl Iterator<Item = &'static Flag>,
+        argv: &[String],
+    ) -> Result<ParsedArgs, String> {
         let flags: Vec<&'static Flag> = flags.chain([HELP]).collect();
         let argv: Vec<OsString> = argv.iter().map(OsString::from).collect();
         let parsed = parse(&flags, &argv)?;
         flags.iter().try_for_each(|flag| check(flag, &parsed))?;
-        let args = parsed.args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
+        let args =
+            parsed.args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
         Ok(ParsedArgs { parsed, args })
     }
 
@@ -36,7 +41,8 @@ impl ParsedArgs {
         self.parsed.list(name)
     }
 
-    /// Returns the value of a string flag or the first value of a list flag, or an empty string if there is none.
+    /// Returns the value of a string flag or the first value of a list flag, or an empty string if
+    /// there is none.
     pub fn text(&self, name: &str) -> &str {
         self.list(name).first().map_or_else(|| self.parsed.text(name), String::as_str)
     }
@@ -75,13 +81,18 @@ impl ParsedArgs {
     }
 }
 
-/// Rejects negative durations, and unsigned values such as connection or thread counts that do not fit in 32 bits.
+/// Rejects negative durations, and unsigned values such as connection or thread counts that do not
+/// fit in 32 bits.
 fn check(flag: &Flag, parsed: &Parsed) -> Result<(), String> {
-    let invalid =
-        |value: &str, reason: String| Err(format!("invalid argument {value} for \"--{}\" flag: {reason}", flag.name));
+    let invalid = |value: &str, reason: String| {
+        Err(format!("invalid argument {value} for \"--{}\" flag: {reason}", flag.name))
+    };
     match parsed.value(flag.name) {
         Some(Value::Duration(ns)) if *ns < 0 => {
-            let time = format!("\"-{}\"", gocompat::format_duration(Duration::from_nanos(ns.unsigned_abs())));
+            let time = format!(
+                "\"-{}\"",
+                gocompat::format_duration(Duration::from_nanos(ns.unsigned_abs()))
+            );
             invalid(&time, format!("{time} is negative"))
         }
         Some(Value::Uint(n)) if *n > u64::from(u32::MAX) => {
@@ -108,14 +119,21 @@ mod tests {
     ];
 
     fn read(line: &str) -> Result<ParsedArgs, String> {
-        ParsedArgs::parse(FLAGS.iter(), &line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+        ParsedArgs::parse(
+            FLAGS.iter(),
+            &line.split_whitespace().map(str::to_owned).collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn parses_values_by_flag_type() {
-        let line = "--total=-5 --clients 7 key --sequential-keys --endpoints a,b --endpoints=c --run 1m30s end -- --x";
+        let line = "--total=-5 --clients 7 key --sequential-keys --endpoints a,b --endpoints=c \
+                    --run 1m30s end -- --x";
         let parsed = read(line).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!((parsed.int("total"), parsed.count("total"), parsed.size("clients")), (-5, 0, 7));
+        assert_eq!(
+            (parsed.int("total"), parsed.count("total"), parsed.size("clients")),
+            (-5, 0, 7)
+        );
         assert_eq!((parsed.float("rw-ratio"), parsed.is_true("sequential-keys")), (1.0, true));
         assert_eq!((parsed.text("consistency"), parsed.text("endpoints")), ("l", "a"));
         assert_eq!(parsed.list("endpoints"), ["a", "b", "c"]);
@@ -128,8 +146,8 @@ mod tests {
     fn rejects_negative_durations_and_oversized_counts() {
         let text = "invalid argument \"-5s\" for \"--run\" flag: \"-5s\" is negative";
         assert_eq!(read("--run=-5s").err().as_deref(), Some(text));
-        let text = "invalid argument \"4294967296\" for \"--clients\" flag: strconv.ParseUint: parsing \"4294967296\": \
-                    value out of range";
+        let text = "invalid argument \"4294967296\" for \"--clients\" flag: strconv.ParseUint: \
+                    parsing \"4294967296\": value out of range";
         assert_eq!(read("--clients=4294967296").err().as_deref(), Some(text));
         assert!(read("--clients=4294967295").is_ok());
     }

@@ -1,11 +1,14 @@
-//! Client-side load balancing. Like clientv3, it keeps one connection per endpoint and uses them round-robin.
+//! Client-side load balancing. Like clientv3, it keeps one connection per endpoint and uses them
+//! round-robin.
 //!
 //! ```text
 //! Conn (one per worker) ──► Pool (shared by clones) ──► one Channel per reachable endpoint
 //! ```
-//! Calls in flight on a broken connection fail. Later calls use the other endpoints, or wait for one to come back. Background tasks reconnect, so the only cost per call is a check of the pool's version.
+//! Calls in flight on a broken connection fail. Later calls use the other endpoints, or wait for
+//! one to come back. Background tasks reconnect, so the only cost per call is a check of the pool's
+//! version.
 
-use crate::wire::{Duplex, Failure, Channel, Rpc, Target, address, frame, receive_unary};
+use crate::wire::{Channel, Duplex, Failure, Rpc, Target, address, frame, receive_unary};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
@@ -16,7 +19,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
-/// How long a call waits when no endpoint is reachable. A server that restarts with a large database may need most of this time.
+/// How long a call waits when no endpoint is reachable. A server that restarts with a large
+/// database may need most of this time.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Initial delay before redialing an unreachable endpoint. It doubles up to `REDIAL_MAX`.
 const REDIAL: Duration = Duration::from_millis(250);
@@ -65,19 +69,23 @@ impl Conn {
         Ok(conns)
     }
 
-    /// Returns whether only one connection has ever been used, in which case response revisions must not decrease.
+    /// Returns whether only one connection has ever been used, in which case response revisions
+    /// must not decrease.
     pub fn has_single_channel(&self) -> bool {
         self.pool.dialed.get() <= 1
     }
 
-    /// Sends a unary request and returns the encoded response. If the auth token is rejected, logs in again and retries once.
+    /// Sends a unary request and returns the encoded response. If the auth token is rejected, logs
+    /// in again and retries once.
     pub async fn unary(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, Failure> {
         if self.pool.target.login.is_none() {
             return self.attempt(rpc, framed).await;
         }
         match self.attempt(rpc, framed.clone()).await {
             // Box the login future, so that it does not enlarge the future of every call.
-            Err(failure) if Box::pin(self.reauthenticate(&failure)).await => self.attempt(rpc, framed).await,
+            Err(failure) if Box::pin(self.reauthenticate(&failure)).await => {
+                self.attempt(rpc, framed).await
+            }
             response => response,
         }
     }
@@ -87,14 +95,22 @@ impl Conn {
     }
 
     /// Starts a call, sends its only request message, and returns the pending response.
-    pub async fn send_request(&mut self, rpc: Rpc, framed: Bytes) -> Result<h2::client::ResponseFuture, Failure> {
+    pub async fn send_request(
+        &mut self,
+        rpc: Rpc,
+        framed: Bytes,
+    ) -> Result<h2::client::ResponseFuture, Failure> {
         let (response, mut body) = self.next_channel().await?.start(rpc)?;
         body.send_data(framed, true)?;
         Ok(response)
     }
 
     /// Like [`Conn::unary`], but with typed messages. Used for requests that are not measured.
-    pub async fn call<Q: Message, A: Message + Default>(&mut self, rpc: Rpc, request: &Q) -> Result<A, Failure> {
+    pub async fn call<Q: Message, A: Message + Default>(
+        &mut self,
+        rpc: Rpc,
+        request: &Q,
+    ) -> Result<A, Failure> {
         decode(self.unary(rpc, frame(request)).await?)
     }
 
@@ -135,8 +151,12 @@ impl Conn {
         };
         let request = pb::AuthenticateRequest { name: login.name, password: login.password };
         match self.attempt(Rpc::Authenticate, frame(&request)).await {
-            Err(failure) if failure.has_message("etcdserver: authentication is not enabled") => Ok(None),
-            response => decode::<pb::AuthenticateResponse>(response?).map(|response| Some(response.token)),
+            Err(failure) if failure.has_message("etcdserver: authentication is not enabled") => {
+                Ok(None)
+            }
+            response => {
+                decode::<pb::AuthenticateResponse>(response?).map(|response| Some(response.token))
+            }
         }
     }
 
@@ -146,19 +166,23 @@ impl Conn {
         self.pool.set_token(token)
     }
 
-    /// Logs in again if `failure` is an auth token error. Returns whether the call should be retried.
+    /// Logs in again if `failure` is an auth token error. Returns whether the call should be
+    /// retried.
     pub async fn reauthenticate(&mut self, failure: &Failure) -> bool {
         const TOKEN_ERRORS: [&str; 3] = [
             "etcdserver: invalid auth token",
             "etcdserver: revision of auth store is old",
             "etcdserver: user name is empty",
         ];
-        if self.pool.target.login.is_none() || !TOKEN_ERRORS.iter().any(|text| failure.has_message(text)) {
+        if self.pool.target.login.is_none()
+            || !TOKEN_ERRORS.iter().any(|text| failure.has_message(text))
+        {
             return false;
         }
         let pool = self.pool.clone();
         let _login_guard = pool.login_lock.lock().await;
-        // Skip the login if the pool version changed, because another worker has already refreshed the token.
+        // Skip the login if the pool version changed, because another worker has already refreshed
+        // the token.
         self.version != pool.version.get() || self.log_in().await.is_ok()
     }
 }
@@ -172,7 +196,8 @@ async fn auto_sync(mut conn: Conn, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let request = pb::MemberListRequest { linearizable: true };
-        let response: Result<pb::MemberListResponse, Failure> = conn.call(Rpc::MemberList, &request).await;
+        let response: Result<pb::MemberListResponse, Failure> =
+            conn.call(Rpc::MemberList, &request).await;
         // Keep the previous endpoints if MemberList fails.
         if let Ok(list) = response {
             conn.pool.set_endpoints(endpoints(&list.members));
@@ -180,7 +205,8 @@ async fn auto_sync(mut conn: Conn, interval: Duration) {
     }
 }
 
-/// Returns the members' client addresses. Skips members without a name, which have not started, and learners, which reject most RPCs.
+/// Returns the members' client addresses. Skips members without a name, which have not started, and
+/// learners, which reject most RPCs.
 fn endpoints(members: &[pb::Member]) -> Vec<String> {
     let serving = members.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
     serving.flat_map(|member| &member.client_ur_ls).map(|url| address(url)).collect()
@@ -230,7 +256,12 @@ impl Pool {
 
     /// Waits until dialing has failed for every endpoint, and returns one of the errors.
     async fn all_dials_failed(&self) -> Failure {
-        while !self.addresses.borrow().iter().all(|address| self.dial_errors.borrow().contains_key(address)) {
+        while !self
+            .addresses
+            .borrow()
+            .iter()
+            .all(|address| self.dial_errors.borrow().contains_key(address))
+        {
             self.changed.notified().await;
         }
         self.first_dial_error()
@@ -250,9 +281,12 @@ impl Pool {
                 let token = pool.token.borrow().clone();
                 match Channel::dial(&pool.target, &address, token.as_deref()).await {
                     Ok(mut channel) => match channel.set_token(pool.token.borrow().as_deref()) {
-                        // The token was set again, because a worker may have logged in during the dial.
+                        // The token was set again, because a worker may have logged in during the
+                        // dial.
                         Ok(()) => return pool.add(channel),
-                        Err(failure) => pool.dial_errors.borrow_mut().insert(address.clone(), failure),
+                        Err(failure) => {
+                            pool.dial_errors.borrow_mut().insert(address.clone(), failure)
+                        }
                     },
                     Err(failure) => pool.dial_errors.borrow_mut().insert(address.clone(), failure),
                 };
@@ -284,9 +318,11 @@ impl Pool {
         self.changed.notify_waiters();
     }
 
-    /// Removes a broken connection and redials its endpoint, unless another worker has already done so.
+    /// Removes a broken connection and redials its endpoint, unless another worker has already done
+    /// so.
     fn replace(self: &Rc<Pool>, broken: &Channel) {
-        let found = self.channels.borrow().iter().position(|channel| channel.same_connection(broken));
+        let found =
+            self.channels.borrow().iter().position(|channel| channel.same_connection(broken));
         if let Some(index) = found {
             self.channels.borrow_mut().remove(index);
             self.notify_changed();
@@ -295,7 +331,10 @@ impl Pool {
     }
 
     fn set_token(&self, token: Option<String>) -> Result<(), Failure> {
-        self.channels.borrow_mut().iter_mut().try_for_each(|channel| channel.set_token(token.as_deref()))?;
+        self.channels
+            .borrow_mut()
+            .iter_mut()
+            .try_for_each(|channel| channel.set_token(token.as_deref()))?;
         self.token.replace(token);
         self.notify_changed();
         Ok(())
@@ -310,7 +349,10 @@ impl Pool {
         self.channels.borrow_mut().retain(|channel| self.has_endpoint(channel.address()));
         self.dial_errors.borrow_mut().retain(|address, _| addresses.contains(address));
         self.notify_changed();
-        addresses.iter().filter(|address| !before.contains(address)).for_each(|address| self.dial(address));
+        addresses
+            .iter()
+            .filter(|address| !before.contains(address))
+            .for_each(|address| self.dial(address));
     }
 }
 

@@ -38,7 +38,11 @@ impl Control {
     }
 
     /// Sends a unary request and blocks until the response arrives.
-    pub fn call<Q: Message, A: Message + Default>(&mut self, rpc: Rpc, request: &Q) -> Result<A, Failure> {
+    pub fn call<Q: Message, A: Message + Default>(
+        &mut self,
+        rpc: Rpc,
+        request: &Q,
+    ) -> Result<A, Failure> {
         let Control { runtime, local, conn } = self;
         let call = async { tokio::time::timeout(CALL_TIMEOUT, conn.call(rpc, request)).await };
         let timed_out = |_| Failure::Transport(format!("no response within {CALL_TIMEOUT:?}"));
@@ -47,12 +51,14 @@ impl Control {
 
     /// Returns the current revision, using a linearizable read.
     pub fn revision(&mut self) -> Result<i64, Failure> {
-        let request = pb::RangeRequest { key: "foo".into(), count_only: true, ..pb::RangeRequest::default() };
+        let request =
+            pb::RangeRequest { key: "foo".into(), count_only: true, ..pb::RangeRequest::default() };
         let response: pb::RangeResponse = self.call(Rpc::Range, &request)?;
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
-    /// Compacts the history up to `revision`. If `physical` is set, waits until the old revisions are removed from disk.
+    /// Compacts the history up to `revision`. If `physical` is set, waits until the old revisions
+    /// are removed from disk.
     pub fn compact(&mut self, revision: i64, physical: bool) -> Result<(), Failure> {
         let request = pb::CompactionRequest { revision, physical };
         self.call::<_, pb::CompactionResponse>(Rpc::Compact, &request).map(|_| ())
@@ -65,18 +71,25 @@ impl Control {
 
     /// Defragments the member's backend database.
     pub fn defragment(&mut self) -> Result<(), Failure> {
-        self.call::<_, pb::DefragmentResponse>(Rpc::Defragment, &pb::DefragmentRequest::default()).map(|_| ())
+        self.call::<_, pb::DefragmentResponse>(Rpc::Defragment, &pb::DefragmentRequest::default())
+            .map(|_| ())
     }
 
     /// Returns the total number of keys.
     pub fn count(&mut self) -> Result<i64, Failure> {
-        let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
-        let response: pb::RangeResponse = self.call(Rpc::Range, &pb::RangeRequest { count_only: true, ..all })?;
+        let all = pb::RangeRequest {
+            key: vec![0].into(),
+            range_end: vec![0].into(),
+            ..pb::RangeRequest::default()
+        };
+        let response: pb::RangeResponse =
+            self.call(Rpc::Range, &pb::RangeRequest { count_only: true, ..all })?;
         Ok(response.count)
     }
 }
 
-/// Polls until a linearizable read succeeds, and returns the time elapsed from `since`. Fails after `timeout` or when `alive` returns `false`.
+/// Polls until a linearizable read succeeds, and returns the time elapsed from `since`. Fails after
+/// `timeout` or when `alive` returns `false`.
 pub fn first_read(
     target: &Target,
     since: Instant,
@@ -88,7 +101,9 @@ pub fn first_read(
         match response {
             Ok(_) => return Ok(since.elapsed()),
             Err(error) if since.elapsed() > timeout => return Err(error),
-            Err(error) if !alive() => return Err(Failure::Transport(format!("the server exited: {error}"))),
+            Err(error) if !alive() => {
+                return Err(Failure::Transport(format!("the server exited: {error}")));
+            }
             Err(_) => std::thread::sleep(READY_POLL_INTERVAL),
         }
     }

@@ -5,9 +5,11 @@ use bytes::Bytes;
 /// Maximum length of a 64-bit varint, in bytes.
 const VARINT_MAX: usize = 10;
 
-/// Encodes a key like etcd's `benchmark` tool: a zigzag varint of the key number, padded with zeros to the key size.
+/// Encodes a key like etcd's `benchmark` tool: a zigzag varint of the key number, padded with zeros
+/// to the key size.
 ///
-/// That tool reuses its buffer, so bytes of an earlier, longer varint remain after a shorter one. `KeyEncoder::fresh` clears them, so that a key space of size n has exactly n keys.
+/// That tool reuses its buffer, so bytes of an earlier, longer varint remain after a shorter one.
+/// `KeyEncoder::fresh` clears them, so that a key space of size n has exactly n keys.
 #[derive(Clone, Debug)]
 pub struct KeyEncoder {
     buffer: Vec<u8>,
@@ -25,7 +27,8 @@ impl KeyEncoder {
         KeyEncoder { buffer: vec![0; size.max(1)], reuse: false }
     }
 
-    /// Returns the key for `number`, or `None` if its varint exceeds the key size (where etcd's `benchmark` tool panics).
+    /// Returns the key for `number`, or `None` if its varint exceeds the key size (where etcd's
+    /// `benchmark` tool panics).
     pub fn key(&mut self, number: i64) -> Option<&[u8]> {
         let (varint, len) = varint(number);
         if !self.reuse {
@@ -60,7 +63,8 @@ fn varint(number: i64) -> ([u8; VARINT_MAX], usize) {
 pub struct Random(u64);
 
 impl Random {
-    /// Creates a randomly seeded generator, so that workers, runs and processes all use different sequences.
+    /// Creates a randomly seeded generator, so that workers, runs and processes all use different
+    /// sequences.
     pub fn from_entropy() -> Random {
         use std::hash::{BuildHasher as _, Hasher as _, RandomState};
         Random::new(RandomState::new().build_hasher().finish())

@@ -1,4 +1,6 @@
-//! A load generator with the workloads and reports of etcd's `benchmark` tool. It can also compare two servers side by side and measure *floors*: the cost of HTTP/2, gRPC and group commit alone, without any etcd logic.
+//! A load generator with the workloads and reports of etcd's `benchmark` tool. It can also compare
+//! two servers side by side and measure *floors*: the cost of HTTP/2, gRPC and group commit alone,
+//! without any etcd logic.
 //!
 //! ```text
 //! commands ──► runner ── load threads: pacer → workloads → conn → wire ──► members
@@ -11,9 +13,13 @@
 //! * The tool uses less CPU per request than the server (see `wire` and `skim`).
 //! * Every response is validated and every error is counted.
 //! * In open-loop mode, latency is measured from a request's scheduled send time.
-#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
+#![cfg_attr(
+    not(test),
+    deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
+)]
 
-/// Like `print!`, but terminates the process with SIGPIPE on a closed pipe, and with exit code 1 on any other write error.
+/// Like `print!`, but terminates the process with SIGPIPE on a closed pipe, and with exit code 1 on
+/// any other write error.
 macro_rules! out {
     ($($arguments:tt)*) => {
         if cli::print(format!($($arguments)*)).is_err() {
@@ -39,12 +45,12 @@ macro_rules! errln {
 }
 
 pub mod affinity;
+pub mod args;
 pub mod commands;
 pub mod compare;
 pub mod conn;
 pub mod control;
 pub mod floors;
-pub mod args;
 pub mod keys;
 pub mod number;
 pub mod pacer;

@@ -6,13 +6,18 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// jemalloc options. Unlike the server, this tool never returns freed memory to the OS. A purging thread would compete with the measured requests for CPU, and reacquiring the memory would double the cost of a watch event.
-// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the string is NUL-terminated.
+/// jemalloc options. Unlike the server, this tool never returns freed memory to the OS. A purging
+/// thread would compete with the measured requests for CPU, and reacquiring the memory would double
+/// the cost of a watch event.
+// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the
+// string is NUL-terminated.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 63] = b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
+static ALLOCATOR_OPTIONS: &[u8; 63] =
+    b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
 
 fn main() -> ExitCode {
-    let args: Result<Vec<String>, _> = std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();
+    let args: Result<Vec<String>, _> =
+        std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();
     match args {
         Ok(args) => bench::commands::run(&args),
         Err(arg) => {

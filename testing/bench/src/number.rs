@@ -5,7 +5,8 @@ pub fn float(value: f64, precise: bool) -> String {
     if precise { shortest(value) } else { format!("{value:.4}") }
 }
 
-/// Formats `value` like Go's `%g`: the fewest digits that round-trip, with an exponent for values below 1e-4 or from 1e6 up.
+/// Formats `value` like Go's `%g`: the fewest digits that round-trip, with an exponent for values
+/// below 1e-4 or from 1e6 up.
 pub fn shortest(value: f64) -> String {
     let scientific = format!("{value:e}");
     let Some((digits, exponent)) = scientific.split_once('e') else {

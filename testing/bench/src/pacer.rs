@@ -1,10 +1,14 @@
 //! Controls when requests are sent.
 //!
-//! *Closed loop*: a worker sends its next request after the previous response. An optional rate limit is a token bucket (etcd's `benchmark` tool uses a burst of 1).
+//! *Closed loop*: a worker sends its next request after the previous response. An optional rate
+//! limit is a token bucket (etcd's `benchmark` tool uses a burst of 1).
 //!
-//! *Open loop*: at rate r, request k is due at start + k/r, regardless of the server's speed. A late worker takes the oldest due request, and latency is measured from its due time. A server stall therefore shows in every request that it delays, which avoids coordinated omission.
+//! *Open loop*: at rate r, request k is due at start + k/r, regardless of the server's speed. A
+//! late worker takes the oldest due request, and latency is measured from its due time. A server
+//! stall therefore shows in every request that it delays, which avoids coordinated omission.
 //!
-//! The pacer sleeps on a timerfd, because the 1 ms resolution of Tokio's timers is as long as an entire put.
+//! The pacer sleeps on a timerfd, because the 1 ms resolution of Tokio's timers is as long as an
+//! entire put.
 
 use rustix::fd::OwnedFd;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
@@ -15,7 +19,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Maximum number of permits released per tick. After a long delay, the rest are released on later ticks.
+/// Maximum number of permits released per tick. After a long delay, the rest are released on later
+/// ticks.
 const GRANT_MAX: u64 = 1 << 16;
 /// Interval for checking, at the end of a run, whether all due requests have been sent.
 const BACKLOG_CHECK: Duration = Duration::from_millis(1);
@@ -25,7 +30,8 @@ const BACKLOG_CHECK: Duration = Duration::from_millis(1);
 pub enum Pace {
     /// No rate limit. Each worker sends its next request as soon as it has a response.
     Unlimited,
-    /// A token bucket that allows `rate` requests per second and bursts of `burst`. Latency is measured from the actual send time.
+    /// A token bucket that allows `rate` requests per second and bursts of `burst`. Latency is
+    /// measured from the actual send time.
     TokenBucket { rate: f64, burst: u64 },
     /// Exactly `rate` requests per second. Latency is measured from the scheduled send time.
     OpenLoop { rate: f64 },
@@ -63,13 +69,16 @@ pub struct Pacer {
 impl Pacer {
     /// Creates a pacer whose first request is due at `start`.
     pub fn new(pace: Pace, start: Instant) -> Pacer {
-        // The token bucket starts full, as with Go's `rate.NewLimiter`. The first tick adds its last token.
-        let granted = if let Pace::TokenBucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
+        // The token bucket starts full, as with Go's `rate.NewLimiter`. The first tick adds its
+        // last token.
+        let granted =
+            if let Pace::TokenBucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
         let permits = Semaphore::new(granted as usize);
         Pacer { pace, start, permits, taken: Cell::new(0), granted: Cell::new(granted) }
     }
 
-    /// Waits for a send permit and returns the instant from which latency is measured. Returns `None` when the run is over.
+    /// Waits for a send permit and returns the instant from which latency is measured. Returns
+    /// `None` when the run is over.
     pub async fn acquire(&self) -> Option<Instant> {
         if self.pace == Pace::Unlimited {
             return (!self.permits.is_closed()).then(Instant::now);
@@ -91,7 +100,8 @@ impl Pacer {
         }
     }
 
-    /// Releases permits until `end`, or forever if it is `None`. Must be polled concurrently with the workers.
+    /// Releases permits until `end`, or forever if it is `None`. Must be polled concurrently with
+    /// the workers.
     pub async fn tick(&self, timer: &mut PreciseTimer, end: Option<Instant>) {
         let Some(rate) = self.pace.rate() else {
             if let Some(end) = end {
@@ -104,7 +114,8 @@ impl Pacer {
         let mut next = self.start;
         loop {
             if let Some(end) = end.filter(|end| next >= *end) {
-                // Give a waiting worker time to take the bucket's last permit before the semaphore closes.
+                // Give a waiting worker time to take the bucket's last permit before the semaphore
+                // closes.
                 if let Pace::TokenBucket { .. } = self.pace {
                     timer.sleep_until(end).await;
                 }
@@ -133,7 +144,8 @@ impl Pacer {
         next
     }
 
-    /// Adds the tokens that have accrued, up to the bucket's capacity `burst`, and returns when the next one is due.
+    /// Adds the tokens that have accrued, up to the bucket's capacity `burst`, and returns when the
+    /// next one is due.
     fn refill(&self, due: Instant, interval: Duration, burst: u64) -> Instant {
         let mut next = due;
         let now = Instant::now();
@@ -154,7 +166,8 @@ impl Pacer {
         self.permits.close();
     }
 
-    /// Waits until all requests that are already due have been sent, however late, and then stops issuing permits.
+    /// Waits until all requests that are already due have been sent, however late, and then stops
+    /// issuing permits.
     pub async fn finish(&self) {
         while self.backlog() > 0 {
             tokio::time::sleep(BACKLOG_CHECK).await;
@@ -185,7 +198,10 @@ impl PreciseTimer {
     pub fn timerfd() -> io::Result<PreciseTimer> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let fd = rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        #[expect(deprecated, reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here")]
+        #[expect(
+            deprecated,
+            reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here"
+        )]
         let fd = AsyncFd::new(fd)?;
         Ok(PreciseTimer::TimerFd(fd))
     }
@@ -225,13 +241,21 @@ mod tests {
     use std::rc::Rc;
     use tokio::task::LocalSet;
 
-    async fn collect_permits(pace: Pace, run: Duration, service: Duration) -> Vec<(Duration, Duration)> {
+    async fn collect_permits(
+        pace: Pace,
+        run: Duration,
+        service: Duration,
+    ) -> Vec<(Duration, Duration)> {
         let start = Instant::now();
         let pacer = Rc::new(Pacer::new(pace, start));
         let ticker = pacer.clone();
-        let tick = tokio::task::spawn_local(async move { ticker.tick(&mut PreciseTimer::Tokio, Some(start + run)).await });
+        let tick = tokio::task::spawn_local(async move {
+            ticker.tick(&mut PreciseTimer::Tokio, Some(start + run)).await
+        });
         let mut permits = Vec::new();
-        while let Ok(Some(origin)) = tokio::time::timeout(Duration::from_secs(60), pacer.acquire()).await {
+        while let Ok(Some(origin)) =
+            tokio::time::timeout(Duration::from_secs(60), pacer.acquire()).await
+        {
             permits.push((origin - start, Instant::now() - start));
             tokio::time::sleep(service).await;
         }
@@ -241,7 +265,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn open_loop_measures_from_due_time() {
-        // One worker that needs 30 ms per request cannot keep up with 100 per second. The measured latency must include that delay.
+        // One worker that needs 30 ms per request cannot keep up with 100 per second. The measured
+        // latency must include that delay.
         let ms = Duration::from_millis;
         let run = collect_permits(Pace::OpenLoop { rate: 100.0 }, ms(500), ms(30));
         let permits = LocalSet::new().run_until(run).await;
@@ -255,7 +280,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn open_loop_sends_on_schedule() {
         let ms = Duration::from_millis;
-        let permits = LocalSet::new().run_until(collect_permits(Pace::OpenLoop { rate: 100.0 }, ms(100), ms(1))).await;
+        let permits = LocalSet::new()
+            .run_until(collect_permits(Pace::OpenLoop { rate: 100.0 }, ms(100), ms(1)))
+            .await;
         assert_eq!(permits.len(), 10);
         assert!(permits.iter().all(|(due, sent)| due == sent), "{permits:?}");
     }
@@ -266,7 +293,10 @@ mod tests {
         let run = collect_permits(Pace::TokenBucket { rate: 100.0, burst: 1 }, ms(300), ms(30));
         let permits = LocalSet::new().run_until(run).await;
         assert!((9..=11).contains(&permits.len()), "{permits:?}");
-        assert!(permits.iter().all(|(origin, sent)| origin == sent), "latency should be measured from the send time");
+        assert!(
+            permits.iter().all(|(origin, sent)| origin == sent),
+            "latency should be measured from the send time"
+        );
     }
 
     #[tokio::test(start_paused = true)]

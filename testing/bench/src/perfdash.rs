@@ -6,9 +6,11 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Writes `EtcdAPI_benchmark_<operation>_<RFC 3339 time>.json` in `$ARTIFACTS` (default `_artifacts`) and returns its path.
+/// Writes `EtcdAPI_benchmark_<operation>_<RFC 3339 time>.json` in `$ARTIFACTS` (default
+/// `_artifacts`) and returns its path.
 pub fn write(operation: &str, samples: &Samples) -> io::Result<PathBuf> {
-    let dir = std::env::var_os("ARTIFACTS").map_or_else(|| PathBuf::from("_artifacts"), PathBuf::from);
+    let dir =
+        std::env::var_os("ARTIFACTS").map_or_else(|| PathBuf::from("_artifacts"), PathBuf::from);
     std::fs::create_dir_all(&dir)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let path = dir.join(format!("EtcdAPI_benchmark_{operation}_{}.json", rfc3339(now)));
@@ -32,17 +34,26 @@ fn millis(seconds: f64) -> f64 {
     (seconds * 1e7).round() / 1e4
 }
 
-/// Formats a Unix timestamp like `2026-11-21T11:19:08Z`, using the civil-from-days algorithm for the proleptic Gregorian calendar.
+/// Formats a Unix timestamp like `2026-11-21T11:19:08Z`, using the civil-from-days algorithm for
+/// the proleptic Gregorian calendar.
 fn rfc3339(unix: u64) -> String {
     let (days, second) = (unix / 86_400 + 719_468, unix % 86_400);
     let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted = (5 * day_of_year + 2) / 153;
-    let (day, month) =
-        (day_of_year - (153 * shifted + 2) / 5 + 1, if shifted < 10 { shifted + 3 } else { shifted - 9 });
+    let (day, month) = (
+        day_of_year - (153 * shifted + 2) / 5 + 1,
+        if shifted < 10 { shifted + 3 } else { shifted - 9 },
+    );
     let year = year_of_era + era * 400 + u64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", second / 3600, second / 60 % 60, second % 60)
+    format!(
+        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z",
+        second / 3600,
+        second / 60 % 60,
+        second % 60
+    )
 }
 
 #[cfg(test)]

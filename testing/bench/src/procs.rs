@@ -6,7 +6,8 @@ use std::time::Duration;
 /// CPU time and memory of a process, or of several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// User and system time of all threads, including exited ones. The resolution is one clock tick (10 ms).
+    /// User and system time of all threads, including exited ones. The resolution is one clock tick
+    /// (10 ms).
     pub cpu: Duration,
     /// Resident anonymous memory (heaps and stacks), in bytes.
     pub rss_anon: u64,
@@ -21,7 +22,8 @@ impl Usage {
     pub fn of(pid: u32) -> io::Result<Usage> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse /proc/{pid}"));
+        let malformed =
+            || io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse /proc/{pid}"));
         let ticks = cpu_ticks(&stat).ok_or_else(malformed)?;
         if has_exited(&stat) {
             return Err(io::Error::other(format!("process {pid} has exited")));
@@ -31,7 +33,8 @@ impl Usage {
         Ok(usage)
     }
 
-    /// Returns `before` and the current total usage of `pids`, or `None` if one of the processes has exited.
+    /// Returns `before` and the current total usage of `pids`, or `None` if one of the processes
+    /// has exited.
     pub fn since(before: Option<Usage>, pids: &[u32]) -> Option<[Usage; 2]> {
         Some([before?, Usage::of_all(pids).ok()?])
     }
@@ -56,12 +59,14 @@ pub fn own_cpu() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
-/// Returns the total CPU steal time, during which the hypervisor ran other guests, or `None` if the kernel does not report it.
+/// Returns the total CPU steal time, during which the hypervisor ran other guests, or `None` if the
+/// kernel does not report it.
 pub fn steal_time() -> Option<Duration> {
     steal_ticks(&std::fs::read_to_string("/proc/stat").ok()?).map(ticks_to_duration)
 }
 
-/// Parses the steal time from `/proc/stat`. It is the eighth number on the `cpu` line (proc_stat(5)).
+/// Parses the steal time from `/proc/stat`. It is the eighth number on the `cpu` line
+/// (proc_stat(5)).
 fn steal_ticks(stat: &str) -> Option<u64> {
     stat.lines().next()?.split_ascii_whitespace().nth(8)?.parse().ok()
 }
@@ -75,7 +80,8 @@ fn has_exited(stat: &str) -> bool {
     stat.rsplit_once(')').is_some_and(|(_, state)| state.trim_start().starts_with(['Z', 'X']))
 }
 
-/// Parses utime + stime from a `/proc/<pid>/stat` line. The command name in parentheses may itself contain spaces and parentheses.
+/// Parses utime + stime from a `/proc/<pid>/stat` line. The command name in parentheses may itself
+/// contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace();
@@ -85,7 +91,8 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(utime + stime)
 }
 
-/// Parses the memory fields of `/proc/<pid>/status`. Missing fields, as for kernel threads and zombies, count as zero.
+/// Parses the memory fields of `/proc/<pid>/status`. Missing fields, as for kernel threads and
+/// zombies, count as zero.
 fn memory(status: &str) -> Option<Usage> {
     let bytes = |name: &str| -> Option<u64> {
         let Some(line) = status.lines().find(|line| line.split(':').next() == Some(name)) else {
@@ -94,7 +101,12 @@ fn memory(status: &str) -> Option<Usage> {
         let kib: u64 = line.split_ascii_whitespace().nth(1)?.parse().ok()?;
         Some(kib * 1024)
     };
-    Some(Usage { cpu: Duration::ZERO, rss_anon: bytes("RssAnon")?, vm_rss: bytes("VmRSS")?, vm_hwm: bytes("VmHWM")? })
+    Some(Usage {
+        cpu: Duration::ZERO,
+        rss_anon: bytes("RssAnon")?,
+        vm_rss: bytes("VmRSS")?,
+        vm_hwm: bytes("VmHWM")?,
+    })
 }
 
 #[cfg(test)]
@@ -106,22 +118,32 @@ mod tests {
         let fields = "S 1 2 3 4 5 6 7 8 9 10 150 50 0 0 20 0 9 0 100";
         for name in ["etcd", "a b", "x) S 9 9", "((", ""] {
             assert_eq!(cpu_ticks(&format!("77 ({name}) {fields}")), Some(200), "{name}");
-            assert!(!has_exited(&format!("77 ({name}) {fields}")) && has_exited(&format!("77 ({name}) Z 1 2")), "{name}");
+            assert!(
+                !has_exited(&format!("77 ({name}) {fields}"))
+                    && has_exited(&format!("77 ({name}) Z 1 2")),
+                "{name}"
+            );
         }
-        for malformed in ["", "77 (etcd", "77 (etcd) S 1 2", "77 (etcd) S 1 2 3 4 5 6 7 8 9 10 x 50"] {
+        for malformed in
+            ["", "77 (etcd", "77 (etcd) S 1 2", "77 (etcd) S 1 2 3 4 5 6 7 8 9 10 x 50"]
+        {
             assert_eq!(cpu_ticks(malformed), None, "{malformed}");
         }
     }
 
     #[test]
     fn steal_time_is_summed_over_all_cpus() {
-        assert_eq!(steal_ticks("cpu  1 2 3 4 5 6 7 80 9 10\ncpu0 1 2 3 4 5 6 7 40 9 10\n"), Some(80));
+        assert_eq!(
+            steal_ticks("cpu  1 2 3 4 5 6 7 80 9 10\ncpu0 1 2 3 4 5 6 7 40 9 10\n"),
+            Some(80)
+        );
         assert_eq!(steal_ticks("cpu  1 2 3 4\ncpu0 1 2 3 4\n"), None);
     }
 
     #[test]
     fn parses_memory_fields() {
-        let status = "Name:\tVmRSS\nVmHWM:\t  2048 kB\nVmRSS:\t  1024 kB\nRssAnon:\t     512 kB\nRssFile:\t 512 kB\n";
+        let status = "Name:\tVmRSS\nVmHWM:\t  2048 kB\nVmRSS:\t  1024 kB\nRssAnon:\t     512 \
+                      kB\nRssFile:\t 512 kB\n";
         let usage = memory(status).unwrap_or_default();
         assert_eq!((usage.rss_anon, usage.vm_rss, usage.vm_hwm), (512 << 10, 1 << 20, 2 << 20));
         assert_eq!(memory("Name:\tkthreadd\n"), Some(Usage::default()));
@@ -131,7 +153,10 @@ mod tests {
     #[test]
     fn reads_usage_of_current_process() {
         let usage = Usage::of(std::process::id()).unwrap_or_default();
-        assert!(usage.vm_rss > 0 && usage.vm_hwm >= usage.vm_rss && usage.rss_anon > 0, "{usage:?}");
+        assert!(
+            usage.vm_rss > 0 && usage.vm_hwm >= usage.vm_rss && usage.rss_anon > 0,
+            "{usage:?}"
+        );
         assert!(own_cpu() > Duration::ZERO);
     }
 }

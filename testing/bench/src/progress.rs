@@ -1,4 +1,5 @@
-//! A progress bar on stderr. It is printed at the end of a run, and also updated live if stderr is a terminal.
+//! A progress bar on stderr. It is printed at the end of a run, and also updated live if stderr is
+//! a terminal.
 
 use std::io::IsTerminal;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +34,8 @@ fn draw(total: Option<u64>, counter: &AtomicU64, ended: &Receiver<()>) {
     err!("{CLEAR}");
 }
 
-/// Formats a progress bar like etcd's `benchmark` tool. Without a total, shows only the count and the rate.
+/// Formats a progress bar like etcd's `benchmark` tool. Without a total, shows only the count and
+/// the rate.
 pub fn line(count: u64, total: Option<u64>, rate: f64) -> String {
     let Some(total) = total else {
         return format!("{count} {rate:.0} p/s");

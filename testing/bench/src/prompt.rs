@@ -1,8 +1,11 @@
 //! Prompts for a password without echoing it.
 //!
-//! Line editing and signal keys are disabled while reading. Ctrl-C arrives as ordinary input, so it cannot kill the process and leave echo turned off.
+//! Line editing and signal keys are disabled while reading. Ctrl-C arrives as ordinary input, so it
+//! cannot kill the process and leave echo turned off.
 
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
+use rustix::termios::{
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
+};
 use std::io::{self, BufRead, Write};
 
 const INTERRUPT: u8 = 3;

@@ -20,7 +20,8 @@ pub struct Report<'a> {
     pub total: Duration,
     /// Whether to format numbers with Go's `%g` instead of `%4.4f`.
     pub precise: bool,
-    /// Number of operations that each request counts as in the rate. It is 1 except for `mvcc put --txn`.
+    /// Number of operations that each request counts as in the rate. It is 1 except for
+    /// `mvcc put --txn`.
     pub weight: f64,
 }
 
@@ -193,8 +194,13 @@ Latency distribution:
 
     #[test]
     fn precise_numbers_keep_all_digits() {
-        let text = Report::new(&samples_from_micros([1234, 1234]), Duration::from_millis(250), true).text();
-        assert!(text.contains("  Fastest:\t0.001234 secs.\n  Average:\t0.001234 secs.\n"), "{text}");
+        let text =
+            Report::new(&samples_from_micros([1234, 1234]), Duration::from_millis(250), true)
+                .text();
+        assert!(
+            text.contains("  Fastest:\t0.001234 secs.\n  Average:\t0.001234 secs.\n"),
+            "{text}"
+        );
         assert!(text.contains("Requests/sec:\t8\n"), "{text}");
     }
 

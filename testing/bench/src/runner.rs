@@ -1,7 +1,8 @@
-//! Runs a workload on load threads. Each thread has a single-threaded runtime and its own connections and workers.
+//! Runs a workload on load threads. Each thread has a single-threaded runtime and its own
+//! connections and workers.
 
 use crate::conn::Conn;
-use crate::pacer::{PreciseTimer, Pace, Pacer};
+use crate::pacer::{Pace, Pacer, PreciseTimer};
 use crate::procs::{self, Usage};
 use crate::samples::Samples;
 use crate::wire::{Failure, Target};
@@ -14,7 +15,8 @@ use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-/// How long outstanding and overdue requests may take after a timed run ends. A run without a duration is aborted after this long without any response.
+/// How long outstanding and overdue requests may take after a timed run ends. A run without a
+/// duration is aborted after this long without any response.
 const GRACE: Duration = Duration::from_secs(60);
 /// Interval for polling the external stop flag.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -47,7 +49,8 @@ pub trait Workload: Send + Sync + 'static {
     /// The state that each worker keeps between requests.
     type Worker: 'static;
 
-    /// Returns the number of separately reported sample series, for example one for reads and one for writes.
+    /// Returns the number of separately reported sample series, for example one for reads and one
+    /// for writes.
     fn series_count(&self) -> usize {
         1
     }
@@ -55,10 +58,17 @@ pub trait Workload: Send + Sync + 'static {
     /// Creates the state of worker `id`. This is not measured.
     async fn prepare(&self, id: usize, conn: &mut Conn) -> Result<Self::Worker, Failure>;
 
-    /// Sends request number `sequence` and validates the response. Returns the index of the sample series and the result.
-    async fn send_one(&self, worker: &mut Self::Worker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>);
+    /// Sends request number `sequence` and validates the response. Returns the index of the sample
+    /// series and the result.
+    async fn send_one(
+        &self,
+        worker: &mut Self::Worker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>);
 
-    /// Cleans up the worker's state on the server. This counts toward the run time, as in etcd's `benchmark` tool.
+    /// Cleans up the worker's state on the server. This counts toward the run time, as in etcd's
+    /// `benchmark` tool.
     async fn finish(&self, _worker: Self::Worker, _conn: &mut Conn) {}
 }
 
@@ -71,7 +81,8 @@ pub struct Outcome {
     pub elapsed: Duration,
     /// CPU time that the load generator used during the run.
     pub own_cpu: Duration,
-    /// Resource usage of the servers before the first request and after the last response, which excludes connection and worker setup. `None` if a server has exited.
+    /// Resource usage of the servers before the first request and after the last response, which
+    /// excludes connection and worker setup. `None` if a server has exited.
     pub servers: Option<[Usage; 2]>,
 }
 
@@ -101,14 +112,22 @@ pub fn run<W: Workload>(plan: &Plan, workload: &Arc<W>) -> io::Result<Outcome> {
     run_with_progress(plan, workload, &Arc::default())
 }
 
-/// Like [`run`], but counts the requests sent in `issued` so that other threads can observe progress. `issued` must start at 0.
-pub fn run_with_progress<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<AtomicU64>) -> io::Result<Outcome> {
+/// Like [`run`], but counts the requests sent in `issued` so that other threads can observe
+/// progress. `issued` must start at 0.
+pub fn run_with_progress<W: Workload>(
+    plan: &Plan,
+    workload: &Arc<W>,
+    issued: &Arc<AtomicU64>,
+) -> io::Result<Outcome> {
     let threads = plan.threads.clamp(1, plan.conns.max(1));
     let (issued, ready) = (issued.clone(), Barrier::new(threads));
-    let shared = Arc::new(Shared { plan: plan.clone(), workload: workload.clone(), issued, ready, threads });
+    let shared =
+        Arc::new(Shared { plan: plan.clone(), workload: workload.clone(), issued, ready, threads });
     let start = |thread| {
         let shared = shared.clone();
-        std::thread::Builder::new().name(format!("load-{thread}")).spawn(move || load_thread(&shared, thread))
+        std::thread::Builder::new()
+            .name(format!("load-{thread}"))
+            .spawn(move || load_thread(&shared, thread))
     };
     let handles: Vec<_> = (0..threads).map(start).collect::<io::Result<_>>()?;
     let finish = |handle: std::thread::JoinHandle<_>| {
@@ -117,8 +136,11 @@ pub fn run_with_progress<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &A
     let parts: Vec<ThreadOutcome> = handles.into_iter().map(finish).collect::<io::Result<_>>()?;
     let servers = Usage::since(parts.iter().find_map(|part| part.servers_before), &plan.servers);
     let mut outcome = Outcome { servers, ..merge_outcomes(parts, workload.series_count()) };
-    let unsent = plan.total.map_or(0, |total| total.saturating_sub(shared.issued.load(Ordering::Relaxed)));
-    if let Some(samples) = outcome.series.first_mut().filter(|_| unsent > 0 && plan.duration.is_none()) {
+    let unsent =
+        plan.total.map_or(0, |total| total.saturating_sub(shared.issued.load(Ordering::Relaxed)));
+    if let Some(samples) =
+        outcome.series.first_mut().filter(|_| unsent > 0 && plan.duration.is_none())
+    {
         samples.fail_many("not sent: the connections were lost".to_owned(), unsent);
     }
     Ok(outcome)
@@ -161,7 +183,8 @@ fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Resul
         let workers = runtime.block_on(local.run_until(prepare(shared, thread)))?;
         Ok((runtime, local, workers))
     });
-    // Start all threads together. A thread whose setup failed also reaches the barrier, so that the others do not hang.
+    // Start all threads together. A thread whose setup failed also reaches the barrier, so that the
+    // others do not hang.
     let reads_usage = shared.ready.wait().is_leader();
     let (runtime, local, workers) = prepared?;
     let servers_before = if reads_usage { Usage::of_all(&shared.plan.servers).ok() } else { None };
@@ -179,7 +202,9 @@ async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<P
     let mut workers = Vec::new();
     for id in 0..plan.clients {
         let number = id % plan.conns.max(1);
-        let Some(conn) = conns.get(number / shared.threads).filter(|_| number % shared.threads == thread) else {
+        let Some(conn) =
+            conns.get(number / shared.threads).filter(|_| number % shared.threads == thread)
+        else {
             continue;
         };
         let mut conn = conn.clone();
@@ -194,29 +219,53 @@ pub fn into_io_error(failure: Failure) -> io::Error {
     io::Error::other(failure.to_string())
 }
 
-async fn drive<W: Workload>(shared: &Arc<Shared<W>>, workers: PreparedWorkers<W>, thread: usize) -> io::Result<ThreadOutcome> {
+async fn drive<W: Workload>(
+    shared: &Arc<Shared<W>>,
+    workers: PreparedWorkers<W>,
+    thread: usize,
+) -> io::Result<ThreadOutcome> {
     let plan = &shared.plan;
     let mut timer = PreciseTimer::timerfd()?;
     let (cpu_before, start) = (procs::own_cpu(), Instant::now());
     // Offset each thread's schedule, so that the requests of all threads are evenly interleaved.
     let offset = if let Pace::OpenLoop { rate } = plan.pace { thread as f64 / rate } else { 0.0 };
-    let pacer = Rc::new(Pacer::new(plan.pace.shared_by(shared.threads), start + Duration::from_secs_f64(offset)));
+    let pacer = Rc::new(Pacer::new(
+        plan.pace.shared_by(shared.threads),
+        start + Duration::from_secs_f64(offset),
+    ));
     let recorder = Rc::new(Recorder::new(plan.sample, shared.workload.series_count()));
     let mut tasks = JoinSet::new();
     for (worker, conn) in workers {
-        tasks.spawn_local(run_worker(shared.clone(), worker, conn, pacer.clone(), recorder.clone()));
+        tasks.spawn_local(run_worker(
+            shared.clone(),
+            worker,
+            conn,
+            pacer.clone(),
+            recorder.clone(),
+        ));
     }
     let deadline = plan.duration.map(|duration| start + duration);
-    let completed = wait(&mut tasks, &pacer, &mut timer, deadline, plan.stop.as_deref(), &recorder).await;
+    let completed =
+        wait(&mut tasks, &pacer, &mut timer, deadline, plan.stop.as_deref(), &recorder).await;
     let end = Instant::now();
     let outstanding = tasks.len() as u64;
     tasks.shutdown().await;
     let mut series = recorder.series.take();
     if let Some(samples) = series.first_mut().filter(|_| !completed) {
         samples.fail_many("no response before the end of the run".to_owned(), outstanding);
-        samples.fail_many("request was due but not sent before the end of the run".to_owned(), pacer.backlog());
+        samples.fail_many(
+            "request was due but not sent before the end of the run".to_owned(),
+            pacer.backlog(),
+        );
     }
-    Ok(ThreadOutcome { series, start, end, cpu_before, cpu_after: procs::own_cpu(), servers_before: None })
+    Ok(ThreadOutcome {
+        series,
+        start,
+        end,
+        cpu_before,
+        cpu_after: procs::own_cpu(),
+        servers_before: None,
+    })
 }
 
 /// Drives the pacer until all workers finish. Returns `false` if the grace period expires first.
@@ -273,7 +322,8 @@ async fn run_worker<W: Workload>(
             pacer.close();
             break;
         }
-        let (series_index, result) = shared.workload.send_one(&mut worker, &mut conn, sequence).await;
+        let (series_index, result) =
+            shared.workload.send_one(&mut worker, &mut conn, sequence).await;
         let lost = result.as_ref().is_err_and(Failure::is_unreachable);
         recorder.record(series_index, start, result);
         if lost {
@@ -291,7 +341,10 @@ struct Recorder {
 
 impl Recorder {
     fn new(sample: bool, series_count: usize) -> Recorder {
-        Recorder { series: RefCell::new(vec![Samples::new(sample); series_count]), last_response: Cell::new(Instant::now()) }
+        Recorder {
+            series: RefCell::new(vec![Samples::new(sample); series_count]),
+            last_response: Cell::new(Instant::now()),
+        }
     }
 
     /// Completes when no response has arrived for the whole grace period.

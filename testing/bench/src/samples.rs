@@ -1,6 +1,8 @@
 //! Collects latencies in nanoseconds and counts errors by message.
 //!
-//! The first [`EXACT_MAX`] latencies are stored exactly. Later ones go into histogram buckets whose width is at most 1/512 of their value, so memory stays bounded and percentiles are accurate to 0.2%.
+//! The first [`EXACT_MAX`] latencies are stored exactly. Later ones go into histogram buckets whose
+//! width is at most 1/512 of their value, so memory stays bounded and percentiles are accurate to
+//! 0.2%.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,7 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub const EXACT_MAX: usize = 4 << 20;
 /// Base-2 logarithm of the number of histogram buckets per power of two.
 const STEPS_BITS: u32 = 9;
-/// Maximum number of distinct error messages. Further ones are counted together as "(other errors)".
+/// Maximum number of distinct error messages. Further ones are counted together as "(other
+/// errors)".
 const ERRORS_MAX: usize = 64;
 const OTHER_ERRORS: &str = "(other errors)";
 
@@ -25,7 +28,8 @@ pub struct Samples {
 }
 
 impl Samples {
-    /// Creates an empty set. If `per_second` is set (`--sample`), it also keeps per-second statistics.
+    /// Creates an empty set. If `per_second` is set (`--sample`), it also keeps per-second
+    /// statistics.
     pub fn new(per_second: bool) -> Samples {
         Samples { seconds: per_second.then(TimeSeries::default), ..Samples::default() }
     }
@@ -122,7 +126,11 @@ impl Samples {
     pub fn distribution(&self) -> Distribution {
         let mut sorted: Vec<(u64, u64)> = self.exact.iter().map(|nanos| (*nanos, 1)).collect();
         sorted.extend(
-            self.buckets.iter().enumerate().filter(|(_, count)| **count > 0).map(|(n, count)| (bucket_upper_bound(n), *count)),
+            self.buckets
+                .iter()
+                .enumerate()
+                .filter(|(_, count)| **count > 0)
+                .map(|(n, count)| (bucket_upper_bound(n), *count)),
         );
         sorted.sort_unstable();
         Distribution { sorted, len: self.len }
@@ -134,7 +142,8 @@ fn unix_second(ago: Duration) -> u64 {
     now.saturating_sub(ago).as_secs()
 }
 
-/// Returns the histogram bucket for `nanos`, formed from its ten most significant bits and the number of bits dropped.
+/// Returns the histogram bucket for `nanos`, formed from its ten most significant bits and the
+/// number of bits dropped.
 fn bucket(nanos: u64) -> usize {
     let bits = u64::BITS - nanos.leading_zeros();
     let shift = bits.saturating_sub(STEPS_BITS + 1);
@@ -185,7 +194,8 @@ impl Distribution {
         if self.len == 0 {
             return 0.0;
         }
-        self.sorted.iter().map(|(nanos, count)| seconds(*nanos) * *count as f64).sum::<f64>() / self.len as f64
+        self.sorted.iter().map(|(nanos, count)| seconds(*nanos) * *count as f64).sum::<f64>()
+            / self.len as f64
     }
 
     /// Returns the population standard deviation of the latency, in seconds.
@@ -194,11 +204,14 @@ impl Distribution {
             return 0.0;
         }
         let mean = self.average();
-        let squares = |(nanos, count): &(u64, u64)| (seconds(*nanos) - mean).powi(2) * *count as f64;
+        let squares =
+            |(nanos, count): &(u64, u64)| (seconds(*nanos) - mean).powi(2) * *count as f64;
         (self.sorted.iter().map(squares).sum::<f64>() / self.len as f64).sqrt()
     }
 
-    /// Returns percentiles computed as in etcd's `benchmark` tool. Percentile p is the sample at the first index i with 100·i/n ≥ p, and each index is used at most once. The result is zero if there are too few samples.
+    /// Returns percentiles computed as in etcd's `benchmark` tool. Percentile p is the sample at
+    /// the first index i with 100·i/n ≥ p, and each index is used at most once. The result is zero
+    /// if there are too few samples.
     pub fn percentiles<const N: usize>(&self, wanted: [f64; N]) -> [f64; N] {
         let mut found = [0.0; N];
         let mut earliest = 0;
@@ -238,7 +251,8 @@ impl Distribution {
     }
 }
 
-/// Returns the first index i with 100·i/`len` ≥ `percentile`, using the same floating-point arithmetic as etcd's `benchmark` tool.
+/// Returns the first index i with 100·i/`len` ≥ `percentile`, using the same floating-point
+/// arithmetic as etcd's `benchmark` tool.
 fn first_index(percentile: f64, len: u64) -> u64 {
     if len == 0 {
         return 0;
@@ -280,19 +294,27 @@ impl TimeSeries {
     }
 
     fn join(&mut self, second: u64, row: SecondStats) {
-        let current = self.rows.entry(second).or_insert(SecondStats { min: Duration::MAX, ..SecondStats::default() });
+        let current = self
+            .rows
+            .entry(second)
+            .or_insert(SecondStats { min: Duration::MAX, ..SecondStats::default() });
         current.min = current.min.min(row.min);
         current.max = current.max.max(row.max);
         current.sum += row.sum;
         current.count += row.count;
     }
 
-    /// Returns the statistics of every second from the first to the last. Seconds without requests are all zero.
+    /// Returns the statistics of every second from the first to the last. Seconds without requests
+    /// are all zero.
     pub fn rows(&self) -> Vec<(u64, SecondStats)> {
-        let (Some((first, _)), Some((last, _))) = (self.rows.first_key_value(), self.rows.last_key_value()) else {
+        let (Some((first, _)), Some((last, _))) =
+            (self.rows.first_key_value(), self.rows.last_key_value())
+        else {
             return Vec::new();
         };
-        (*first..=*last).map(|second| (second, self.rows.get(&second).copied().unwrap_or_default())).collect()
+        (*first..=*last)
+            .map(|second| (second, self.rows.get(&second).copied().unwrap_or_default()))
+            .collect()
     }
 }
 
@@ -308,7 +330,8 @@ mod tests {
 
     #[test]
     fn percentiles_match_go_benchmark() {
-        // etcd's pkg/report/report.go takes the first index i with 100·i/n ≥ p, so 100 samples have no p99.9.
+        // etcd's pkg/report/report.go takes the first index i with 100·i/n ≥ p, so 100 samples have
+        // no p99.9.
         let wanted = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
         let hundred = samples_from_millis(1..=100).distribution().percentiles(wanted);
         assert_eq!(hundred, [0.011, 0.026, 0.051, 0.076, 0.091, 0.096, 0.1, 0.0]);
@@ -316,7 +339,10 @@ mod tests {
         assert_eq!(thousand, [0.101, 0.251, 0.501, 0.751, 0.901, 0.951, 0.991, 1.0]);
         // Each sample index is used for at most one percentile.
         assert_eq!(samples_from_millis([5]).distribution().percentiles(wanted), [0.0; 8]);
-        assert_eq!(samples_from_millis([1, 2, 3]).distribution().percentiles(wanted)[..3], [0.002, 0.003, 0.0]);
+        assert_eq!(
+            samples_from_millis([1, 2, 3]).distribution().percentiles(wanted)[..3],
+            [0.002, 0.003, 0.0]
+        );
     }
 
     #[test]
@@ -331,7 +357,11 @@ mod tests {
                     next += 1;
                 }
             }
-            assert_eq!(samples_from_millis(1..=len).distribution().percentiles(wanted), naive, "with {len} samples");
+            assert_eq!(
+                samples_from_millis(1..=len).distribution().percentiles(wanted),
+                naive,
+                "with {len} samples"
+            );
         }
     }
 
@@ -344,9 +374,13 @@ mod tests {
     #[test]
     fn bucket_width_is_at_most_one_512th_of_value() {
         for shift in 0..60 {
-            for value in [(1u64 << shift), (1 << shift) + 1, (3 << shift) / 2, (1 << shift) * 2 - 1] {
+            for value in [(1u64 << shift), (1 << shift) + 1, (3 << shift) / 2, (1 << shift) * 2 - 1]
+            {
                 let top = bucket_upper_bound(bucket(value));
-                assert!(top >= value && (top - value) as f64 <= value as f64 / 512.0, "value {value} fell into a bucket with upper bound {top}");
+                assert!(
+                    top >= value && (top - value) as f64 <= value as f64 / 512.0,
+                    "value {value} fell into a bucket with upper bound {top}"
+                );
             }
         }
     }

@@ -1,6 +1,8 @@
-//! Extracts only the fields needed for validation from encoded responses, because the load generator must use less CPU than the server.
+//! Extracts only the fields needed for validation from encoded responses, because the load
+//! generator must use less CPU than the server.
 //!
-//! Protobuf fields are read in place, without allocating. A truncated field or an unknown wire type makes the whole response invalid.
+//! Protobuf fields are read in place, without allocating. A truncated field or an unknown wire type
+//! makes the whole response invalid.
 
 /// The value of a protobuf field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +29,8 @@ impl<'a> Value<'a> {
     }
 }
 
-/// An iterator over the fields of an encoded protobuf message. It yields `Some(None)` for a malformed field.
+/// An iterator over the fields of an encoded protobuf message. It yields `Some(None)` for a
+/// malformed field.
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     rest: &'a [u8],
@@ -41,7 +44,8 @@ impl<'a> Fields<'a> {
 
     #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
-        // Fast path for varints of up to three bytes, which covers all tags, most lengths, and the first two million revisions.
+        // Fast path for varints of up to three bytes, which covers all tags, most lengths, and the
+        // first two million revisions.
         let bits = |byte: &u8, position: u32| u64::from(byte & 0x7f) << (7 * position);
         let (value, rest) = match self.rest {
             [a @ ..0x80, rest @ ..] => (bits(a, 0), rest),
@@ -87,7 +91,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Returns the size of a fixed-width wire type, which etcd's messages do not use. Kept out of line so that the hot path needs no jump table.
+/// Returns the size of a fixed-width wire type, which etcd's messages do not use. Kept out of line
+/// so that the hot path needs no jump table.
 #[cold]
 #[inline(never)]
 fn fixed_len(wire_type: u64) -> Option<usize> {
@@ -123,7 +128,8 @@ pub fn complete_fields_len(prefix: &[u8]) -> usize {
     complete
 }
 
-/// Returns the encoded length of the first field in `prefix`, or `None` if more bytes are needed or the field is malformed.
+/// Returns the encoded length of the first field in `prefix`, or `None` if more bytes are needed or
+/// the field is malformed.
 pub fn field_len(prefix: &[u8]) -> Option<usize> {
     let mut fields = Fields::new(prefix);
     let value = match fields.varint()? & 7 {
@@ -134,7 +140,8 @@ pub fn field_len(prefix: &[u8]) -> Option<usize> {
     value.checked_add(prefix.len() - fields.rest.len())
 }
 
-/// Returns the revision in the header (field 1) of any etcd response, or `None` if the header is missing or malformed.
+/// Returns the revision in the header (field 1) of any etcd response, or `None` if the header is
+/// missing or malformed.
 pub fn revision(response: &[u8]) -> Option<i64> {
     let (tag, header) = Fields::new(response).next()??;
     if tag == 1 { header_revision(header.bytes()) } else { None }
@@ -224,8 +231,13 @@ pub struct Watch<'a> {
     pub cancel_reason: &'a [u8],
 }
 
-/// Parses a `WatchResponse` and calls `event` for each event's key-value pair, in order. The callback also gets the fields parsed so far. These include the watch ID, because fields are encoded in tag order.
-pub fn watch<'a>(response: &'a [u8], mut event: impl FnMut(&Watch<'a>, Pair<'a>)) -> Option<Watch<'a>> {
+/// Parses a `WatchResponse` and calls `event` for each event's key-value pair, in order. The
+/// callback also gets the fields parsed so far. These include the watch ID, because fields are
+/// encoded in tag order.
+pub fn watch<'a>(
+    response: &'a [u8],
+    mut event: impl FnMut(&Watch<'a>, Pair<'a>),
+) -> Option<Watch<'a>> {
     let mut summary = Watch::default();
     for field in Fields::new(response) {
         match field? {
@@ -253,7 +265,8 @@ fn event_pair(event: &[u8]) -> Option<Pair<'_>> {
     Some(found)
 }
 
-/// The fields of a `TxnResponse` that the workloads validate: the revision, the comparison result, the number of operation responses, and the first range response.
+/// The fields of a `TxnResponse` that the workloads validate: the revision, the comparison result,
+/// the number of operation responses, and the first range response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Txn<'a> {
     pub revision: i64,
@@ -314,7 +327,14 @@ mod tests {
     }
 
     fn kv(key: &'static [u8], mod_revision: i64, value: &'static [u8]) -> KeyValue {
-        KeyValue { key: key.into(), value: value.into(), mod_revision, create_revision: 1, version: 2, lease: 0 }
+        KeyValue {
+            key: key.into(),
+            value: value.into(),
+            mod_revision,
+            create_revision: 1,
+            version: 2,
+            lease: 0,
+        }
     }
 
     #[test]
@@ -341,7 +361,8 @@ mod tests {
     #[test]
     fn range_response_splits_at_field_boundary_for_any_prefix() {
         let kvs = vec![kv(b"a", 4, &[7; 200]), kv(b"b", 7, b"yy")];
-        let response = pb::RangeResponse { header: header(9), kvs, more: false, count: 70_000 }.encode_to_vec();
+        let response = pb::RangeResponse { header: header(9), kvs, more: false, count: 70_000 }
+            .encode_to_vec();
         for cut in 0..=response.len() {
             let (first, second) = response.split_at(complete_fields_len(&response[..cut]));
             assert_eq!(range(first).unwrap().kvs + range(second).unwrap().kvs, 2, "cut at {cut}");
@@ -361,8 +382,10 @@ mod tests {
         };
         let bytes = response.encode_to_vec();
         let mut events = Vec::new();
-        let summary = watch(&bytes, |_, pair| events.push((pair.key, pair.mod_revision, pair.value)));
-        let expected = Watch { revision: 12, watch_id: 3, cancel_reason: b"gone", ..Watch::default() };
+        let summary =
+            watch(&bytes, |_, pair| events.push((pair.key, pair.mod_revision, pair.value)));
+        let expected =
+            Watch { revision: 12, watch_id: 3, cancel_reason: b"gone", ..Watch::default() };
         assert_eq!(summary, Some(expected));
         assert_eq!(events, [(&b"a"[..], 11, &b"v"[..]), (b"b", 12, b"v")]);
     }
@@ -371,7 +394,8 @@ mod tests {
     fn txn_parser_counts_responses_and_finds_range() {
         let inner = pb::RangeResponse { count: 5, ..pb::RangeResponse::default() };
         let op = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(inner)) };
-        let response = pb::TxnResponse { header: header(8), succeeded: true, responses: vec![op.clone(), op] };
+        let response =
+            pb::TxnResponse { header: header(8), succeeded: true, responses: vec![op.clone(), op] };
         let bytes = response.encode_to_vec();
         let summary = txn(&bytes).unwrap_or_default();
         assert_eq!((summary.revision, summary.succeeded, summary.responses), (8, true, 2));
@@ -388,7 +412,12 @@ mod tests {
 
     #[test]
     fn rejects_truncated_responses() {
-        let response = pb::RangeResponse { header: header(9), kvs: vec![kv(b"a", 4, b"x")], more: false, count: 1 };
+        let response = pb::RangeResponse {
+            header: header(9),
+            kvs: vec![kv(b"a", 4, b"x")],
+            more: false,
+            count: 1,
+        };
         let bytes = response.encode_to_vec();
         assert_eq!(revision(&bytes), Some(9));
         assert_eq!(range(&bytes[..bytes.len() - 1]), None);

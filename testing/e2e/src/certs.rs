@@ -1,8 +1,9 @@
 //! Generates CA, certificate, key and CRL files for tests.
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber,
 };
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,8 @@ pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// The file paths of an issued certificate and its private key, and the certificate's serial number.
+/// The file paths of an issued certificate and its private key, and the certificate's serial
+/// number.
 #[derive(Clone, Debug)]
 pub struct CertPair {
     pub cert: PathBuf,
@@ -54,7 +56,15 @@ pub struct CertSpec<'a> {
 impl<'a> CertSpec<'a> {
     /// Describes a certificate that is valid for both server and client authentication.
     pub fn both(name: &'a str, common_name: &'a str, hosts: &'a [&'a str]) -> CertSpec<'a> {
-        CertSpec { name, common_name, hosts, purpose: CertUsage::Both, expired: false, days: None, is_ca: false }
+        CertSpec {
+            name,
+            common_name,
+            hosts,
+            purpose: CertUsage::Both,
+            expired: false,
+            days: None,
+            is_ca: false,
+        }
     }
 
     /// Describes a certificate that is valid for client authentication only.
@@ -100,22 +110,29 @@ impl TestCa {
         if spec.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         }
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.key_usages =
+            vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = match spec.purpose {
             CertUsage::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
             CertUsage::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
-            CertUsage::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
+            CertUsage::Both => {
+                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth]
+            }
         };
         let key_pair = KeyPair::generate().expect("failed to generate a key pair");
-        let signed = params.signed_by(&key_pair, &self.issuer).expect("failed to sign the certificate");
-        let (cert, key) =
-            (self.dir.join(format!("{}.crt", spec.name)), self.dir.join(format!("{}.key", spec.name)));
+        let signed =
+            params.signed_by(&key_pair, &self.issuer).expect("failed to sign the certificate");
+        let (cert, key) = (
+            self.dir.join(format!("{}.crt", spec.name)),
+            self.dir.join(format!("{}.key", spec.name)),
+        );
         write_atomically(&key, key_pair.serialize_pem().as_bytes());
         write_atomically(&cert, signed.pem().as_bytes());
         CertPair { cert, key, serial }
     }
 
-    /// Writes a certificate revocation list to `<name>.crl`, replacing an existing file. Uses DER, the only encoding that Go etcd reads.
+    /// Writes a certificate revocation list to `<name>.crl`, replacing an existing file. Uses DER,
+    /// the only encoding that Go etcd reads.
     pub fn revoke(&self, name: &str, revoked: &[&CertPair]) -> PathBuf {
         let to_entry = |pair: &&CertPair| RevokedCertParams {
             serial_number: SerialNumber::from(pair.serial),
@@ -132,7 +149,10 @@ impl TestCa {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let file = self.dir.join(format!("{name}.crl"));
-        write_atomically(&file, list.signed_by(&self.issuer).expect("failed to sign the CRL").der());
+        write_atomically(
+            &file,
+            list.signed_by(&self.issuer).expect("failed to sign the CRL").der(),
+        );
         file
     }
 }
@@ -146,7 +166,8 @@ impl CertPair {
 
 fn base_params(common_name: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let mut params = CertificateParams::new(hosts).expect("hosts should be DNS names or IP addresses");
+    let mut params =
+        CertificateParams::new(hosts).expect("hosts should be DNS names or IP addresses");
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = (SystemTime::now() - 2 * DAY).into();

@@ -1,9 +1,11 @@
 //! Multi-member test clusters. Members are named m1, m2 and so on.
 //!
-//! [`Cluster`] has a fixed set of members. In [`TestCluster`], members can be stopped, restarted, added and removed. Each member is identified by an index and keeps its name, addresses and data directory across restarts, although its binary may change.
+//! [`Cluster`] has a fixed set of members. In [`TestCluster`], members can be stopped, restarted,
+//! added and removed. Each member is identified by an index and keeps its name, addresses and data
+//! directory across restarts, although its binary may change.
 
+use crate::process::{Launch, Server, StartFailure, free_port};
 use crate::request;
-use crate::process::{Launch, StartFailure, Server, free_port};
 use crate::wire::Wire;
 use api::pb::etcdserverpb as pb;
 use std::collections::BTreeSet;
@@ -18,7 +20,8 @@ pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(120);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between polls while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const LEARNER_BEHIND: &str = "etcdserver: can only promote a learner member which is in sync with leader";
+const LEARNER_BEHIND: &str =
+    "etcdserver: can only promote a learner member which is in sync with leader";
 /// Text that a Go etcd member logs once the cluster has agreed on its version.
 const VERSION_KNOWN: &str = "\"updated storage version\",\"new-storage-version\":\"3.7.0\"";
 
@@ -28,14 +31,22 @@ pub struct Cluster {
     pub members: Vec<Server>,
 }
 
-/// Returns a launch configuration for each member of a new cluster, with data directories under `dir`.
+/// Returns a launch configuration for each member of a new cluster, with data directories under
+/// `dir`.
 pub fn plan(binary: &Path, dir: &Path, count: usize) -> Vec<Launch> {
     plan_with(&vec![binary.to_owned(); count], dir, |_, launch| launch)
 }
 
-/// Like [`plan`], but takes a binary per member and lets `configure` change each member's addresses.
-pub fn plan_with(binaries: &[PathBuf], dir: &Path, configure: impl Fn(usize, Launch) -> Launch) -> Vec<Launch> {
-    let launch = |(n, binary): (usize, &PathBuf)| configure(n, Launch::new(binary, &dir.join(format!("m{}", n + 1))));
+/// Like [`plan`], but takes a binary per member and lets `configure` change each member's
+/// addresses.
+pub fn plan_with(
+    binaries: &[PathBuf],
+    dir: &Path,
+    configure: impl Fn(usize, Launch) -> Launch,
+) -> Vec<Launch> {
+    let launch = |(n, binary): (usize, &PathBuf)| {
+        configure(n, Launch::new(binary, &dir.join(format!("m{}", n + 1))))
+    };
     let launches: Vec<Launch> = binaries.iter().enumerate().map(launch).collect();
     let all = initial_cluster(&launches);
     let named = |(n, launch): (usize, Launch)| {
@@ -70,7 +81,11 @@ impl Cluster {
     /// Waits until every member has logged `text`.
     pub fn wait_for_log(&self, text: &str) {
         for member in &self.members {
-            assert!(member.wait_for_log(text, CLUSTER_TIMEOUT), "{text} not found in log:\n{}", member.log());
+            assert!(
+                member.wait_for_log(text, CLUSTER_TIMEOUT),
+                "{text} not found in log:\n{}",
+                member.log()
+            );
         }
     }
 
@@ -82,8 +97,12 @@ impl Cluster {
 
 fn start_all(launches: &[Launch]) -> Result<Vec<Server>, StartFailure> {
     std::thread::scope(|scope| {
-        let starts: Vec<_> = launches.iter().map(|launch| scope.spawn(|| launch.try_start())).collect();
-        starts.into_iter().map(|start| start.join().expect("member startup thread panicked")).collect()
+        let starts: Vec<_> =
+            launches.iter().map(|launch| scope.spawn(|| launch.try_start())).collect();
+        starts
+            .into_iter()
+            .map(|start| start.join().expect("member startup thread panicked"))
+            .collect()
     })
 }
 
@@ -94,7 +113,8 @@ fn start_on_free_ports(dir: &Path, plan: impl Fn() -> Vec<Launch>) -> (Vec<Launc
         match start_all(&launches) {
             Ok(members) => return (launches, members),
             Err(error) if error.log.contains("address already in use") => {
-                // Wipe the data, because members that did start have persisted their peers' old ports.
+                // Wipe the data, because members that did start have persisted their peers' old
+                // ports.
                 std::fs::remove_dir_all(dir).expect("failed to remove the test directory");
                 std::fs::create_dir_all(dir).expect("failed to create the test directory");
             }
@@ -110,13 +130,20 @@ pub async fn with_learner(binary: &Path, dir: &Path) -> (Server, Server) {
     let launch = Launch::new(binary, &dir.join("learner"));
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: true };
     let wire = Wire::connect(&voter.client_url()).await;
-    let _: pb::MemberAddResponse = wire.unary(request::MEMBER_ADD, &request).await.expect("failed to add a learner");
-    let cluster = format!("--initial-cluster=default={},learner={}", voter.launch().peer_url(), launch.peer_url());
-    let launch = launch.with_flags(&["--name=learner", "--initial-cluster-state=existing", &cluster]);
+    let _: pb::MemberAddResponse =
+        wire.unary(request::MEMBER_ADD, &request).await.expect("failed to add a learner");
+    let cluster = format!(
+        "--initial-cluster=default={},learner={}",
+        voter.launch().peer_url(),
+        launch.peer_url()
+    );
+    let launch =
+        launch.with_flags(&["--name=learner", "--initial-cluster-state=existing", &cluster]);
     (voter, launch.try_start().unwrap_or_else(|error| panic!("{error}")))
 }
 
-/// A cluster whose members can be stopped, restarted, added and removed by index. Running members are killed on drop.
+/// A cluster whose members can be stopped, restarted, added and removed by index. Running members
+/// are killed on drop.
 #[derive(Debug)]
 pub struct TestCluster {
     launches: Vec<Launch>,
@@ -129,11 +156,17 @@ impl TestCluster {
         TestCluster::bootstrap_with(binaries, dir, |_, launch| launch.with_flags(flags))
     }
 
-    /// Like [`TestCluster::bootstrap`], but lets `configure` change each member's launch configuration.
-    pub fn bootstrap_with(binaries: &[PathBuf], dir: &Path, configure: impl Fn(usize, Launch) -> Launch) -> TestCluster {
+    /// Like [`TestCluster::bootstrap`], but lets `configure` change each member's launch
+    /// configuration.
+    pub fn bootstrap_with(
+        binaries: &[PathBuf],
+        dir: &Path,
+        configure: impl Fn(usize, Launch) -> Launch,
+    ) -> TestCluster {
         let data = dir.join("members");
         std::fs::create_dir_all(&data).expect("failed to create the test directory");
-        let (launches, servers) = start_on_free_ports(&data, || plan_with(binaries, &data, &configure));
+        let (launches, servers) =
+            start_on_free_ports(&data, || plan_with(binaries, &data, &configure));
         TestCluster { launches, running: servers.into_iter().map(Some).collect() }
     }
 
@@ -205,7 +238,8 @@ impl TestCluster {
         }
     }
 
-    /// Adds a voter via member `via` and starts it with the flags that `etcdctl member add` prints. Returns the new member's index.
+    /// Adds a voter via member `via` and starts it with the flags that `etcdctl member add` prints.
+    /// Returns the new member's index.
     pub async fn join(&mut self, via: usize, launch: Launch) -> usize {
         self.join_as(via, launch, false).await
     }
@@ -213,20 +247,29 @@ impl TestCluster {
     /// Like [`TestCluster::join`], but adds a learner if `is_learner` is true.
     pub async fn join_as(&mut self, via: usize, launch: Launch, is_learner: bool) -> usize {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner };
-        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
+        let added: pb::MemberAddResponse =
+            self.reconfigure(via, request::MEMBER_ADD, &request).await;
         self.start_added(launch, &added.members).await
     }
 
-    /// Adds a learner with a mistyped peer URL (one extra digit), corrects the URL, and starts the learner. Returns its index.
+    /// Adds a learner with a mistyped peer URL (one extra digit), corrects the URL, and starts the
+    /// learner. Returns its index.
     pub async fn join_after_url_typo(&mut self, via: usize, launch: Launch) -> usize {
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("{}0", launch.peer_url())], is_learner: true };
-        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
+        let request = pb::MemberAddRequest {
+            peer_ur_ls: vec![format!("{}0", launch.peer_url())],
+            is_learner: true,
+        };
+        let added: pb::MemberAddResponse =
+            self.reconfigure(via, request::MEMBER_ADD, &request).await;
         self.wait_for_member_count_on_all(added.members.len()).await;
         let id = added.member.expect("MemberAdd should return the new member").id;
         let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![launch.peer_url()] };
-        let updated: pb::MemberUpdateResponse = self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
-        // The new member may fetch the member list from any peer, and exits if that peer still has the mistyped URL.
-        let is_corrected = |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
+        let updated: pb::MemberUpdateResponse =
+            self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
+        // The new member may fetch the member list from any peer, and exits if that peer still has
+        // the mistyped URL.
+        let is_corrected =
+            |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
         for n in self.running() {
             self.wait_for_member_list(n, |members| members.iter().any(is_corrected)).await;
         }
@@ -240,7 +283,8 @@ impl TestCluster {
             member.peer_ur_ls.iter().map(|url| format!("{own}={url}")).collect::<Vec<_>>().join(",")
         };
         let initial: Vec<String> = members.iter().map(named).collect();
-        // The new member may fetch the member list from any peer, and exits if it is not yet on that peer's list.
+        // The new member may fetch the member list from any peer, and exits if it is not yet on
+        // that peer's list.
         self.wait_for_member_count_on_all(members.len()).await;
         self.launches.push(launch.with_flags(&[
             &format!("--name={name}"),
@@ -261,60 +305,89 @@ impl TestCluster {
         let (wire, deadline) = (self.wire(n), Instant::now() + CLUSTER_TIMEOUT);
         loop {
             let request = pb::MemberListRequest { linearizable: false };
-            let list: Result<pb::MemberListResponse, Status> = wire.unary(request::MEMBER_LIST, &request).await;
+            let list: Result<pb::MemberListResponse, Status> =
+                wire.unary(request::MEMBER_LIST, &request).await;
             if list.as_ref().is_ok_and(|list| condition(&list.members)) {
                 return;
             }
-            assert!(Instant::now() < deadline, "member {n} did not apply the membership change: {list:?}\n{}", self.logs());
+            assert!(
+                Instant::now() < deadline,
+                "member {n} did not apply the membership change: {list:?}\n{}",
+                self.logs()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Removes member `n` via member `via` and waits for it to exit with status 0. Returns the removed member's log.
+    /// Removes member `n` via member `via` and waits for it to exit with status 0. Returns the
+    /// removed member's log.
     pub async fn remove(&mut self, n: usize, via: usize) -> String {
         let request = pb::MemberRemoveRequest { id: self.id(n).await };
-        let _: pb::MemberRemoveResponse = self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
+        let _: pb::MemberRemoveResponse =
+            self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
         let mut server = self.take_server(n);
         let status = server.wait_for_exit();
         let log = server.log();
-        assert!(status.code() == Some(0) && log.contains("permanently removed from the cluster"), "{status}: {log}");
+        assert!(
+            status.code() == Some(0) && log.contains("permanently removed from the cluster"),
+            "{status}: {log}"
+        );
         log
     }
 
     /// Promotes learner `n` to a voter by sending the request to member `via`.
     pub async fn promote(&self, n: usize, via: usize) {
         let request = pb::MemberPromoteRequest { id: self.id(n).await };
-        let promoted: pb::MemberPromoteResponse = self.reconfigure(via, request::MEMBER_PROMOTE, &request).await;
-        assert!(promoted.members.iter().any(|member| member.id == request.id && !member.is_learner), "{promoted:?}");
+        let promoted: pb::MemberPromoteResponse =
+            self.reconfigure(via, request::MEMBER_PROMOTE, &request).await;
+        assert!(
+            promoted.members.iter().any(|member| member.id == request.id && !member.is_learner),
+            "{promoted:?}"
+        );
     }
 
-    /// Adds a second peer URL to member `n` and removes it again, waiting for all running members to apply each change.
+    /// Adds a second peer URL to member `n` and removes it again, waiting for all running members
+    /// to apply each change.
     pub async fn cycle_peer_urls(&self, n: usize, via: usize) {
         let (id, own) = (self.id(n).await, self.launches[n].peer_url());
-        for urls in [vec![format!("http://127.0.0.1:{}", free_port()), own.clone()], vec![own.clone()]] {
+        for urls in
+            [vec![format!("http://127.0.0.1:{}", free_port()), own.clone()], vec![own.clone()]]
+        {
             let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls.clone() };
-            let _: pb::MemberUpdateResponse = self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
+            let _: pb::MemberUpdateResponse =
+                self.reconfigure(via, request::MEMBER_UPDATE, &request).await;
             for member in self.running() {
-                let is_updated = |member: &pb::Member| member.id == id && member.peer_ur_ls.len() == urls.len();
+                let is_updated =
+                    |member: &pb::Member| member.id == id && member.peer_ur_ls.len() == urls.len();
                 self.wait_for_member_list(member, |members| members.iter().any(is_updated)).await;
             }
         }
     }
 
-    /// Adds a learner that is never started and removes it again, both via member `via`. Waits for all running members to apply each change.
+    /// Adds a learner that is never started and removes it again, both via member `via`. Waits for
+    /// all running members to apply each change.
     pub async fn change_members(&self, via: usize) {
         let added = self.add_unstarted_member(via, true).await;
-        let request = pb::MemberRemoveRequest { id: added.member.expect("MemberAdd should return the new member").id };
-        let _: pb::MemberRemoveResponse = self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
+        let request = pb::MemberRemoveRequest {
+            id: added.member.expect("MemberAdd should return the new member").id,
+        };
+        let _: pb::MemberRemoveResponse =
+            self.reconfigure(via, request::MEMBER_REMOVE, &request).await;
         self.wait_for_member_count_on_all(added.members.len() - 1).await;
     }
 
     /// Adds a member that is never started, and waits for all running members to list it.
-    pub async fn add_unstarted_member(&self, via: usize, is_learner: bool) -> pb::MemberAddResponse {
-        // Use a fresh URL, because member IDs are derived from the URL and the current second, and a removed ID cannot be reused.
+    pub async fn add_unstarted_member(
+        &self,
+        via: usize,
+        is_learner: bool,
+    ) -> pb::MemberAddResponse {
+        // Use a fresh URL, because member IDs are derived from the URL and the current second, and
+        // a removed ID cannot be reused.
         let url = format!("http://127.0.0.1:{}", free_port());
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner };
-        let added: pb::MemberAddResponse = self.reconfigure(via, request::MEMBER_ADD, &request).await;
+        let added: pb::MemberAddResponse =
+            self.reconfigure(via, request::MEMBER_ADD, &request).await;
         self.wait_for_member_count_on_all(added.members.len()).await;
         added
     }
@@ -325,20 +398,27 @@ impl TestCluster {
         }
     }
 
-    /// Sends a membership change, with retries because the server rejects it until peers have been connected for 5 s.
+    /// Sends a membership change, with retries because the server rejects it until peers have been
+    /// connected for 5 s.
     async fn reconfigure<A: prost::Message + Default>(
         &self,
         via: usize,
         path: &'static str,
         request: &impl prost::Message,
     ) -> A {
-        let (wire, deadline) = (Wire::lazy(&self.url(via), CLUSTER_TIMEOUT), Instant::now() + CLUSTER_TIMEOUT);
+        let (wire, deadline) =
+            (Wire::lazy(&self.url(via), CLUSTER_TIMEOUT), Instant::now() + CLUSTER_TIMEOUT);
         loop {
             match wire.unary(path, request).await {
                 Ok(response) => return response,
                 Err(e) => {
-                    let retryable = ["etcdserver: unhealthy cluster", LEARNER_BEHIND].contains(&e.message());
-                    assert!(retryable && Instant::now() < deadline, "{path} via member {via} failed: {e}\n{}", self.logs());
+                    let retryable =
+                        ["etcdserver: unhealthy cluster", LEARNER_BEHIND].contains(&e.message());
+                    assert!(
+                        retryable && Instant::now() < deadline,
+                        "{path} via member {via} failed: {e}\n{}",
+                        self.logs()
+                    );
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -365,11 +445,17 @@ impl TestCluster {
 
     /// Returns the member ID of member `n`.
     pub async fn id(&self, n: usize) -> u64 {
-        let status: Result<pb::StatusResponse, Status> = self.retrying(n).unary(request::STATUS, &pb::StatusRequest {}).await;
-        status.unwrap_or_else(|e| panic!("member {n}: {e}")).header.expect("response should have a header").member_id
+        let status: Result<pb::StatusResponse, Status> =
+            self.retrying(n).unary(request::STATUS, &pb::StatusRequest {}).await;
+        status
+            .unwrap_or_else(|e| panic!("member {n}: {e}"))
+            .header
+            .expect("response should have a header")
+            .member_id
     }
 
-    /// Waits until all running members agree on the leader and term, and returns the leader's index.
+    /// Waits until all running members agree on the leader and term, and returns the leader's
+    /// index.
     pub async fn leader(&self) -> usize {
         let running = self.running();
         self.leader_among(&running).await
@@ -378,13 +464,19 @@ impl TestCluster {
     /// Returns the term of the leader that all running members follow.
     pub async fn term(&self) -> u64 {
         let wire = self.retrying(self.leader().await);
-        let status: pb::StatusResponse = wire.unary(request::STATUS, &pb::StatusRequest {}).await.expect("Status request to the leader failed");
+        let status: pb::StatusResponse = wire
+            .unary(request::STATUS, &pb::StatusRequest {})
+            .await
+            .expect("Status request to the leader failed");
         status.raft_term
     }
 
     /// Makes member `n` the leader, transferring leadership if necessary.
     pub async fn ensure_leader(&self, n: usize) {
-        let (request, deadline) = (pb::MoveLeaderRequest { target_id: self.id(n).await }, Instant::now() + CLUSTER_TIMEOUT);
+        let (request, deadline) = (
+            pb::MoveLeaderRequest { target_id: self.id(n).await },
+            Instant::now() + CLUSTER_TIMEOUT,
+        );
         loop {
             let leader = self.leader().await;
             if leader == n {
@@ -393,7 +485,11 @@ impl TestCluster {
             // Retry, because a slow disk can delay a vote until the leadership transfer times out.
             let moved: Result<pb::MoveLeaderResponse, Status> =
                 self.wire(leader).unary(request::MOVE_LEADER, &request).await;
-            assert!(moved.is_ok() || Instant::now() < deadline, "member {leader} did not transfer leadership: {moved:?}\n{}", self.logs());
+            assert!(
+                moved.is_ok() || Instant::now() < deadline,
+                "member {leader} did not transfer leadership: {moved:?}\n{}",
+                self.logs()
+            );
         }
     }
 
@@ -405,13 +501,19 @@ impl TestCluster {
             for n in indexes {
                 seen.extend(self.status(*n).await.ok().map(|status| (*n, status)));
             }
-            let views: BTreeSet<_> = seen.iter().map(|(_, status)| (status.leader, status.raft_term)).collect();
-            let own = |status: &pb::StatusResponse| status.header.as_ref().map(|header| header.member_id);
+            let views: BTreeSet<_> =
+                seen.iter().map(|(_, status)| (status.leader, status.raft_term)).collect();
+            let own =
+                |status: &pb::StatusResponse| status.header.as_ref().map(|header| header.member_id);
             let leader = seen.iter().find(|(_, status)| own(status) == Some(status.leader));
             if let (Some((n, _)), 1, true) = (leader, views.len(), seen.len() == indexes.len()) {
                 return *n;
             }
-            assert!(Instant::now() < deadline, "members did not agree on a leader: {views:?}\n{}", self.logs());
+            assert!(
+                Instant::now() < deadline,
+                "members did not agree on a leader: {views:?}\n{}",
+                self.logs()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -430,16 +532,24 @@ impl TestCluster {
     pub async fn put_with_retry(&self, n: usize, key: &str) -> i64 {
         let (wire, deadline) = (self.wire(n), Instant::now() + CLUSTER_TIMEOUT);
         loop {
-            let response: Result<pb::PutResponse, Status> = wire.unary(request::PUT, &request::put(key, "v")).await;
+            let response: Result<pb::PutResponse, Status> =
+                wire.unary(request::PUT, &request::put(key, "v")).await;
             match response {
-                Ok(response) => return response.header.expect("response should have a header").revision,
-                Err(e) => assert!(Instant::now() < deadline, "put of {key} via member {n} failed: {e}\n{}", self.logs()),
+                Ok(response) => {
+                    return response.header.expect("response should have a header").revision;
+                }
+                Err(e) => assert!(
+                    Instant::now() < deadline,
+                    "put of {key} via member {n} failed: {e}\n{}",
+                    self.logs()
+                ),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Writes a key via each running member, waits until all members have applied the writes, and asserts that their KV hashes match.
+    /// Writes a key via each running member, waits until all members have applied the writes, and
+    /// asserts that their KV hashes match.
     pub async fn assert_consistent(&self) {
         let mut revision = 0;
         for n in self.running() {
@@ -448,7 +558,8 @@ impl TestCluster {
         self.assert_consistent_at(revision).await;
     }
 
-    /// Waits until all running members have applied `revision`, and asserts that their KV hashes at that revision match.
+    /// Waits until all running members have applied `revision`, and asserts that their KV hashes at
+    /// that revision match.
     pub async fn assert_consistent_at(&self, revision: i64) {
         let mut hashes = BTreeSet::new();
         for n in self.running() {
@@ -460,7 +571,12 @@ impl TestCluster {
             assert!([0, revision].contains(&hash.hash_revision), "{hash:?}");
             hashes.insert((hash.hash, hash.compact_revision));
         }
-        assert_eq!(hashes.len(), 1, "member hashes differ at revision {revision}: {hashes:?}\n{}", self.logs());
+        assert_eq!(
+            hashes.len(),
+            1,
+            "member hashes differ at revision {revision}: {hashes:?}\n{}",
+            self.logs()
+        );
     }
 
     /// Waits until a member has applied a revision.
@@ -468,11 +584,16 @@ impl TestCluster {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
             let status = self.status(n).await;
-            let reached = status.as_ref().ok().and_then(|s| s.header.as_ref()).map(|header| header.revision);
+            let reached =
+                status.as_ref().ok().and_then(|s| s.header.as_ref()).map(|header| header.revision);
             if reached >= Some(revision) {
                 return;
             }
-            assert!(Instant::now() < deadline, "member {n} did not reach revision {revision}: {status:?}\n{}", self.logs());
+            assert!(
+                Instant::now() < deadline,
+                "member {n} did not reach revision {revision}: {status:?}\n{}",
+                self.logs()
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -1,4 +1,5 @@
-//! A TCP proxy that can simulate an outage by closing existing connections and immediately closing new ones.
+//! A TCP proxy that can simulate an outage by closing existing connections and immediately closing
+//! new ones.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -86,7 +87,8 @@ fn forward(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
     if !is_cut {
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
             std::thread::spawn(move || {
-                // Close both directions when either ends, because no test client half-closes its connection.
+                // Close both directions when either ends, because no test client half-closes its
+                // connection.
                 drop(io::copy(&mut from, &mut to));
                 drop(to.shutdown(Shutdown::Both));
                 drop(from.shutdown(Shutdown::Both));

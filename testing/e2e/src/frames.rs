@@ -54,9 +54,15 @@ pub fn ping() -> Vec<u8> {
     frame(6, 0, 0, &[7; 8])
 }
 
-/// Encodes an HPACK literal header field without indexing (RFC 7541 section 6.2.2). The name and value must each be shorter than 127 bytes.
+/// Encodes an HPACK literal header field without indexing (RFC 7541 section 6.2.2). The name and
+/// value must each be shorter than 127 bytes.
 pub fn field(name: &str, value: &str) -> Vec<u8> {
-    let length = |text: &str| u8::try_from(text.len()).ok().filter(|n| *n < 127).expect("header name and value should be shorter than 127 bytes");
+    let length = |text: &str| {
+        u8::try_from(text.len())
+            .ok()
+            .filter(|n| *n < 127)
+            .expect("header name and value should be shorter than 127 bytes")
+    };
     [&[0, length(name)], name.as_bytes(), &[length(value)], value.as_bytes()].concat()
 }
 
@@ -70,11 +76,16 @@ pub fn call(stream: u32, path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> 
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    let block: Vec<u8> = standard_headers.iter().chain(extra_headers).flat_map(|(name, value)| field(name, value)).collect();
+    let block: Vec<u8> = standard_headers
+        .iter()
+        .chain(extra_headers)
+        .flat_map(|(name, value)| field(name, value))
+        .collect();
     frame(1, 4, stream, &block)
 }
 
-/// How a server reacted on a connection: whether it sent GOAWAY and whether it closed the connection.
+/// How a server reacted on a connection: whether it sent GOAWAY and whether it closed the
+/// connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionOutcome {
     /// Error code and debug data of the last GOAWAY.
@@ -82,13 +93,15 @@ pub struct ConnectionOutcome {
     pub closed: bool,
 }
 
-/// Sends `bytes` on a new connection and reads until the server closes it or is silent for `timeout`.
+/// Sends `bytes` on a new connection and reads until the server closes it or is silent for
+/// `timeout`.
 pub fn send_and_observe(address: &str, bytes: &[u8], timeout: Duration) -> ConnectionOutcome {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(timeout)).expect("a nonzero timeout is valid");
     let mut writer = stream.try_clone().expect("failed to clone the socket");
     let bytes = bytes.to_vec();
-    // Ignore write errors, because the server may legitimately close the connection before it has read everything.
+    // Ignore write errors, because the server may legitimately close the connection before it has
+    // read everything.
     let writing = std::thread::spawn(move || drop(writer.write_all(&bytes)));
     let mut received = Vec::new();
     let closed = match stream.read_to_end(&mut received) {
@@ -143,7 +156,10 @@ pub fn message_frames(stream: u32, is_compressed: bool, message: &[u8], is_last:
     let bytes = [&[u8::from(is_compressed)], &length.to_be_bytes()[..], message].concat();
     let chunks = bytes.chunks(16 << 10);
     let last = chunks.len() - 1;
-    chunks.enumerate().flat_map(|(n, chunk)| frame(DATA, u8::from(is_last && n == last), stream, chunk)).collect()
+    chunks
+        .enumerate()
+        .flat_map(|(n, chunk)| frame(DATA, u8::from(is_last && n == last), stream, chunk))
+        .collect()
 }
 
 /// Returns a SETTINGS frame that sets the flow-control window of all streams to `bytes`.
@@ -151,7 +167,8 @@ pub fn stream_window(bytes: u32) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &[&[0, 4], &bytes.to_be_bytes()[..]].concat())
 }
 
-/// An HTTP/2 connection on which the test sends and receives individual frames. It never acknowledges pings.
+/// An HTTP/2 connection on which the test sends and receives individual frames. It never
+/// acknowledges pings.
 #[derive(Debug)]
 pub struct RawConnection(TcpStream);
 
@@ -159,19 +176,25 @@ impl RawConnection {
     /// The largest flow-control window, in bytes.
     pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-    /// Connects with the largest flow-control windows and waits until the server has acknowledged the settings.
+    /// Connects with the largest flow-control windows and waits until the server has acknowledged
+    /// the settings.
     pub fn open(address: &str) -> RawConnection {
         let stream = TcpStream::connect(address).expect("failed to connect to the server");
-        stream.set_read_timeout(Some(Duration::from_secs(120))).expect("a nonzero timeout is valid");
+        stream
+            .set_read_timeout(Some(Duration::from_secs(120)))
+            .expect("a nonzero timeout is valid");
         let mut connection = RawConnection(stream);
         let increment = (Self::WINDOW_MAX - 65_535).to_be_bytes();
-        connection.send(&[&PREFACE[..], &stream_window(Self::WINDOW_MAX), &frame(8, 0, 0, &increment)].concat());
+        connection.send(
+            &[&PREFACE[..], &stream_window(Self::WINDOW_MAX), &frame(8, 0, 0, &increment)].concat(),
+        );
         connection.until(|frame| frame.kind == SETTINGS && frame.flags == 1);
         connection.send(&frame(SETTINGS, 1, 0, &[]));
         connection
     }
 
-    /// Sends `bytes`. Errors are ignored, because reading reveals why the server closed the connection.
+    /// Sends `bytes`. Errors are ignored, because reading reveals why the server closed the
+    /// connection.
     pub fn send(&mut self, bytes: &[u8]) {
         drop(self.0.write_all(bytes));
     }

@@ -1,14 +1,17 @@
-//! A write workload with a model of the store, which tracks acknowledged writes and writes with an unknown outcome.
+//! A write workload with a model of the store, which tracks acknowledged writes and writes with an
+//! unknown outcome.
 //!
-//! Workers write concurrently to disjoint keys and record every acknowledgment. Afterwards, the server's history is read back with a watch and verified:
+//! Workers write concurrently to disjoint keys and record every acknowledgment. Afterwards, the
+//! server's history is read back with a watch and verified:
 //!
 //! * Every acknowledged write is present with the right content, at the revision in its response.
-//! * Every event belongs to a write that was sent. A write without a response may or may not have been applied.
+//! * Every event belongs to a write that was sent. A write without a response may or may not have
+//!   been applied.
 //! * All keys, with their revisions, versions and leases, match a model that replayed the events.
 //! * HashKV matches the hash computed from the model's records.
 
-use crate::request::{self, Op};
 use crate::process::Server;
+use crate::request::{self, Op};
 use crate::rng::Rng;
 use crate::wire::Wire;
 use api::pb::etcdserverpb as pb;
@@ -22,12 +25,15 @@ use tonic::Status;
 
 /// Number of keys per worker.
 const KEYS: u64 = 12;
-/// A key that is never deleted. Without any live key, HashKV does not filter out compacted revisions, so the hash would depend on timing.
+/// A key that is never deleted. Without any live key, HashKV does not filter out compacted
+/// revisions, so the hash would depend on timing.
 const ANCHOR: &str = "anchor";
-/// Number of leases that workers attach keys to. They are granted once, with a TTL longer than any test.
+/// Number of leases that workers attach keys to. They are granted once, with a TTL longer than any
+/// test.
 const LEASES: i64 = 3;
 
-/// A write sent by a worker, as the key changes it causes if applied. A value of `None` is a delete.
+/// A write sent by a worker, as the key changes it causes if applied. A value of `None` is a
+/// delete.
 #[derive(Clone, Debug)]
 struct Write {
     changes: Vec<(Bytes, Option<Bytes>)>,
@@ -51,7 +57,8 @@ pub struct History {
     /// The latest verified revision.
     pub revision: i64,
     live: BTreeMap<Bytes, KeyValue>,
-    /// Every MVCC record ever written. Maps (main revision, sub revision) to the tombstone flag and the key-value pair.
+    /// Every MVCC record ever written. Maps (main revision, sub revision) to the tombstone flag and
+    /// the key-value pair.
     records: BTreeMap<(i64, i64), (bool, KeyValue)>,
     journal: Arc<Mutex<Journal>>,
     seed: u64,
@@ -66,7 +73,8 @@ impl History {
         History { revision: 1, seed, ..History::default() }
     }
 
-    /// Writes the key that is never deleted, grants the leases, and verifies the server. Call once, on a fresh server.
+    /// Writes the key that is never deleted, grants the leases, and verifies the server. Call once,
+    /// on a fresh server.
     pub async fn init(&mut self, server: &Server) {
         self.init_keys(server).await;
         self.verify(server).await;
@@ -80,18 +88,26 @@ impl History {
                 wire.unary(request::GRANT, &request::grant(id, 100_000)).await;
             granted.expect("LeaseGrant failed on a fresh server");
         }
-        let put: Result<pb::PutResponse, Status> = wire.unary(request::PUT, &request::put(ANCHOR, "holds")).await;
+        let put: Result<pb::PutResponse, Status> =
+            wire.unary(request::PUT, &request::put(ANCHOR, "holds")).await;
         put.expect("Put failed on a fresh server");
     }
 
-    /// Starts `workers` tasks that write until they are stopped or the server fails. Another task randomly requests compactions, database snapshots and defragmentations.
+    /// Starts `workers` tasks that write until they are stopped or the server fails. Another task
+    /// randomly requests compactions, database snapshots and defragmentations.
     pub fn load(&mut self, server: &Server, workers: u64) -> Load {
         self.rounds += 1;
         let (stop, stopped) = watch::channel(false);
         let mut tasks = tokio::task::JoinSet::new();
         for worker in 0..workers {
             let rng = Rng::new(self.seed ^ (self.rounds << 32) ^ (worker << 16));
-            tasks.spawn(run_worker(server.client_url(), worker, rng, self.journal.clone(), stopped.clone()));
+            tasks.spawn(run_worker(
+                server.client_url(),
+                worker,
+                rng,
+                self.journal.clone(),
+                stopped.clone(),
+            ));
         }
         let rng = Rng::new(self.seed ^ (self.rounds << 32) ^ 0xffff);
         tasks.spawn(run_maintenance(server.client_url(), rng, self.journal.clone(), stopped));
@@ -106,7 +122,8 @@ impl History {
         self.compare_hash(&wire).await;
     }
 
-    /// Like [`History::verify`], but skips HashKV, because older etcd versions compute the hash differently.
+    /// Like [`History::verify`], but skips HashKV, because older etcd versions compute the hash
+    /// differently.
     pub async fn verify_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         let current_revision = revision(&wire).await;
@@ -114,7 +131,11 @@ impl History {
     }
 
     async fn verify_data(&mut self, wire: &Wire, current_revision: i64) {
-        assert!(current_revision >= self.revision, "revision {current_revision} is behind {}, which was seen before", self.revision);
+        assert!(
+            current_revision >= self.revision,
+            "revision {current_revision} is behind {}, which was seen before",
+            self.revision
+        );
         self.replay(wire, current_revision).await;
         self.compare_journal(current_revision);
         self.compare_keys(wire).await;
@@ -123,7 +144,8 @@ impl History {
         self.revision = current_revision;
     }
 
-    /// Returns the expected HashKV at `revision` for a store compacted at `compacted` (-1 if never compacted).
+    /// Returns the expected HashKV at `revision` for a store compacted at `compacted` (-1 if never
+    /// compacted).
     pub fn hash(&self, revision: i64, compacted: i64) -> u32 {
         let mut newest: BTreeMap<&Bytes, ((i64, i64), bool)> = BTreeMap::new();
         for (at, (tombstone, kv)) in self.records.range(..=(revision, i64::MAX)) {
@@ -154,13 +176,23 @@ impl History {
             return;
         }
         let start_revision = self.revision + 1;
-        let request = pb::WatchCreateRequest { start_revision, ..request::watch(request::FROM, request::FROM) };
-        let mut stream = wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
+        let request = pb::WatchCreateRequest {
+            start_revision,
+            ..request::watch(request::FROM, request::FROM)
+        };
+        let mut stream =
+            wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
         let mut seen = self.revision;
         while seen < current_revision {
-            let response: pb::WatchResponse =
-                stream.next().await.expect("watch stream failed").expect("watch stream ended early");
-            assert!(!response.canceled, "watch from revision {start_revision} was canceled: {response:?}");
+            let response: pb::WatchResponse = stream
+                .next()
+                .await
+                .expect("watch stream failed")
+                .expect("watch stream ended early");
+            assert!(
+                !response.canceled,
+                "watch from revision {start_revision} was canceled: {response:?}"
+            );
             for event in response.events {
                 let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
                 assert!(main >= seen, "event revision decreased from {seen} to {main}");
@@ -169,7 +201,10 @@ impl History {
                 self.apply(event, i64::try_from(sub).unwrap_or(i64::MAX));
             }
         }
-        assert_eq!(seen, current_revision, "the last event should be at the store's current revision");
+        assert_eq!(
+            seen, current_revision,
+            "the last event should be at the store's current revision"
+        );
     }
 
     fn apply(&mut self, event: Event, sub: i64) {
@@ -186,7 +221,11 @@ impl History {
         }
         let create_revision = before.map_or(kv.mod_revision, |b| b.create_revision);
         let version = before.map_or(1, |b| b.version + 1);
-        assert_eq!((kv.create_revision, kv.version), (create_revision, version), "{kv:?} after {before:?}");
+        assert_eq!(
+            (kv.create_revision, kv.version),
+            (create_revision, version),
+            "{kv:?} after {before:?}"
+        );
         self.live.insert(kv.key.clone(), kv.clone());
         self.records.insert(at, (false, kv));
     }
@@ -200,16 +239,26 @@ impl History {
             if acknowledged.contains_key(&main) || self.changes_at(main) == anchor() {
                 continue;
             }
-            // An unacknowledged write is valid if a worker sent it and it was applied exactly once and completely.
+            // An unacknowledged write is valid if a worker sent it and it was applied exactly once
+            // and completely.
             let found = self.changes_at(main);
             let at = indeterminate.iter().position(|write| matches_write(&found, &write.changes));
-            let at = at.unwrap_or_else(|| panic!("revision {main} contains changes that no worker requested: {found:?}"));
+            let at = at.unwrap_or_else(|| {
+                panic!("revision {main} contains changes that no worker requested: {found:?}")
+            });
             indeterminate.swap_remove(at);
         }
         for (main, write) in acknowledged {
-            assert!(main <= current_revision, "write acknowledged at revision {main} was lost, the store is at revision {current_revision}: {write:?}");
+            assert!(
+                main <= current_revision,
+                "write acknowledged at revision {main} was lost, the store is at revision \
+                 {current_revision}: {write:?}"
+            );
             let found = self.changes_at(main);
-            assert_eq!(found, write.changes, "stored changes differ from the write acknowledged at revision {main}");
+            assert_eq!(
+                found, write.changes,
+                "stored changes differ from the write acknowledged at revision {main}"
+            );
             self.verified += 1;
         }
     }
@@ -217,20 +266,28 @@ impl History {
     /// Returns the key changes at revision `main`, in order.
     fn changes_at(&self, main: i64) -> Vec<(Bytes, Option<Bytes>)> {
         let records = self.records.range((main, 0)..=(main, i64::MAX));
-        records.map(|(_, (tombstone, kv))| (kv.key.clone(), (!tombstone).then(|| kv.value.clone()))).collect()
+        records
+            .map(|(_, (tombstone, kv))| (kv.key.clone(), (!tombstone).then(|| kv.value.clone())))
+            .collect()
     }
 
     async fn compare_keys(&self, wire: &Wire) {
-        let actual: pb::RangeResponse = wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
+        let actual: pb::RangeResponse =
+            wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
         let model: Vec<&KeyValue> = self.live.values().collect();
         let actual: Vec<&KeyValue> = actual.kvs.iter().collect();
         assert_eq!(actual, model, "the server's keys differ from the model");
     }
 
     async fn compare_hash(&self, wire: &Wire) {
-        let response: pb::HashKvResponse = wire.unary(request::HASH_KV, &request::hash_kv(0)).await.expect("HashKV failed");
+        let response: pb::HashKvResponse =
+            wire.unary(request::HASH_KV, &request::hash_kv(0)).await.expect("HashKV failed");
         let model = self.hash(response.hash_revision, response.compact_revision);
-        assert_eq!(response.hash, model, "HashKV differs from the model at revision {} (compacted at {})", response.hash_revision, response.compact_revision);
+        assert_eq!(
+            response.hash, model,
+            "HashKV differs from the model at revision {} (compacted at {})",
+            response.hash_revision, response.compact_revision
+        );
     }
 }
 
@@ -238,15 +295,18 @@ fn anchor() -> Vec<(Bytes, Option<Bytes>)> {
     vec![(Bytes::from_static(ANCHOR.as_bytes()), Some(Bytes::from_static(b"holds")))]
 }
 
-/// Returns whether `found` contains exactly the `requested` changes. Deletes may be missing, because deleting a nonexistent key produces no event.
+/// Returns whether `found` contains exactly the `requested` changes. Deletes may be missing,
+/// because deleting a nonexistent key produces no event.
 fn matches_write(found: &[(Bytes, Option<Bytes>)], requested: &[(Bytes, Option<Bytes>)]) -> bool {
-    let puts =
-        |changes: &[(Bytes, Option<Bytes>)]| changes.iter().filter(|c| c.1.is_some()).cloned().collect::<Vec<_>>();
+    let puts = |changes: &[(Bytes, Option<Bytes>)]| {
+        changes.iter().filter(|c| c.1.is_some()).cloned().collect::<Vec<_>>()
+    };
     puts(found) == puts(requested) && found.iter().all(|c| requested.contains(c))
 }
 
 async fn revision(wire: &Wire) -> i64 {
-    let response: pb::RangeResponse = wire.unary(request::RANGE, &request::get(ANCHOR)).await.expect("Range failed");
+    let response: pb::RangeResponse =
+        wire.unary(request::RANGE, &request::get(ANCHOR)).await.expect("Range failed");
     response.header.expect("response should have a header").revision
 }
 
@@ -266,7 +326,13 @@ impl Load {
     }
 }
 
-async fn run_worker(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
+async fn run_worker(
+    url: String,
+    worker: u64,
+    mut rng: Rng,
+    journal: Arc<Mutex<Journal>>,
+    stopped: watch::Receiver<bool>,
+) {
     let wire = Wire::connect(&url).await;
     let mut count = 0u64;
     while !*stopped.borrow() {
@@ -281,7 +347,11 @@ async fn run_worker(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<J
                     Some(pb::response_op::Response::ResponseDeleteRange(d)) if d.deleted == 0)
                 });
                 let write = Write {
-                    changes: write.changes.into_iter().filter(|(_, value)| value.is_some() || !deleted).collect(),
+                    changes: write
+                        .changes
+                        .into_iter()
+                        .filter(|(_, value)| value.is_some() || !deleted)
+                        .collect(),
                 };
                 if !write.changes.is_empty() {
                     journal.acknowledged.insert(response.header.map_or(0, |h| h.revision), write);
@@ -322,7 +392,12 @@ fn next_write(worker: u64, rng: &mut Rng, count: u64) -> (pb::TxnRequest, Write)
 }
 
 /// Requests compactions, defragmentations and database snapshots at random while the workers write.
-async fn run_maintenance(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
+async fn run_maintenance(
+    url: String,
+    mut rng: Rng,
+    journal: Arc<Mutex<Journal>>,
+    stopped: watch::Receiver<bool>,
+) {
     let wire = Wire::connect(&url).await;
     while !*stopped.borrow() {
         let pause = std::time::Duration::from_millis(1 + rng.below(40));
@@ -333,12 +408,15 @@ async fn run_maintenance(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>
                     let journal = journal.lock().expect("journal mutex poisoned");
                     (journal.compacted, journal.compactable)
                 };
-                let target = from + i64::try_from(rng.below(u64::try_from(to - from).unwrap_or(0) + 1)).unwrap_or(0);
+                let target = from
+                    + i64::try_from(rng.below(u64::try_from(to - from).unwrap_or(0) + 1))
+                        .unwrap_or(0);
                 if target <= from {
                     continue;
                 }
                 let request = pb::CompactionRequest { revision: target, physical: rng.one_in(2) };
-                let result: Result<pb::CompactionResponse, Status> = wire.unary(request::COMPACT, &request).await;
+                let result: Result<pb::CompactionResponse, Status> =
+                    wire.unary(request::COMPACT, &request).await;
                 // The compaction may have been applied even if the request failed.
                 journal.lock().expect("journal mutex poisoned").compacted = target;
                 if result.is_err_and(|e| e.code() != tonic::Code::OutOfRange) {
@@ -353,7 +431,9 @@ async fn run_maintenance(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>
                 }
             }
             _ => {
-                let (_, end) = wire.collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {}).await;
+                let (_, end) = wire
+                    .collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {})
+                    .await;
                 if end.is_err() {
                     return;
                 }

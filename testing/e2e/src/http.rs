@@ -7,10 +7,14 @@ use bytes::Bytes;
 
 /// Sends `GET path` over HTTP/1.1 and returns the status line and the body.
 pub fn get(address: &str, path: &str) -> (String, String) {
-    exchange(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"))
+    exchange(
+        address,
+        &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"),
+    )
 }
 
-/// Sends `request` verbatim and reads until the server closes the connection. Returns the status line and the body.
+/// Sends `request` verbatim and reads until the server closes the connection. Returns the status
+/// line and the body.
 pub fn exchange(address: &str, request: &str) -> (String, String) {
     exchange_bytes(address, request.as_bytes())
 }
@@ -31,23 +35,35 @@ pub fn exchange_bytes(address: &str, request: &[u8]) -> (String, String) {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct H2Response {
     pub status: u16,
-    /// The `content-type`, `grpc-status`, `grpc-message` and `grpc-encoding` fields found in the headers and trailers.
+    /// The `content-type`, `grpc-status`, `grpc-message` and `grpc-encoding` fields found in the
+    /// headers and trailers.
     pub fields: Vec<(String, String)>,
     /// First byte of the body (the gRPC compression flag), or `None` if the body is empty.
     pub body: Option<u8>,
 }
 
 /// Sends a POST request over cleartext HTTP/2 with exactly the given headers and body.
-pub async fn post(address: &str, path: &str, headers: &[(&str, &str)], body: Bytes) -> Result<H2Response, String> {
+pub async fn post(
+    address: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: Bytes,
+) -> Result<H2Response, String> {
     let call = async {
-        let tcp = tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-        let (client, connection) = h2::client::handshake(tcp).await.map_err(|error| error.to_string())?;
+        let tcp =
+            tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())?;
+        let (client, connection) =
+            h2::client::handshake(tcp).await.map_err(|error| error.to_string())?;
         let driver = tokio::spawn(connection);
-        let response = round_trip(client, address, path, headers, body).await.map_err(|error| error.to_string());
+        let response = round_trip(client, address, path, headers, body)
+            .await
+            .map_err(|error| error.to_string());
         driver.abort();
         response
     };
-    tokio::time::timeout(crate::wire::RPC_TIMEOUT, call).await.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
+    tokio::time::timeout(crate::wire::RPC_TIMEOUT, call)
+        .await
+        .unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
 }
 
 async fn round_trip(
@@ -82,10 +98,14 @@ async fn round_trip(
 impl H2Response {
     fn record_fields(&mut self, headers: &http::HeaderMap) {
         for name in ["content-type", "grpc-status", "grpc-message", "grpc-encoding"] {
-            // Skip empty values, because grpc-go sends an empty `grpc-message` where other servers omit it.
+            // Skip empty values, because grpc-go sends an empty `grpc-message` where other servers
+            // omit it.
             if let Some(value) = headers.get(name).filter(|v| !v.is_empty()) {
-                // Servers differ in which characters they percent-encode, so compare the decoded text.
-                let text = String::from_utf8_lossy(value.as_bytes()).replace("%20", " ").replace("%22", "\"");
+                // Servers differ in which characters they percent-encode, so compare the decoded
+                // text.
+                let text = String::from_utf8_lossy(value.as_bytes())
+                    .replace("%20", " ")
+                    .replace("%22", "\"");
                 self.fields.push((name.to_owned(), text));
             }
         }

@@ -1,4 +1,5 @@
-//! Compares the put latency of a well-behaved client before and while other clients misbehave. The two measurements run back to back, so unrelated load on the machine affects both.
+//! Compares the put latency of a well-behaved client before and while other clients misbehave. The
+//! two measurements run back to back, so unrelated load on the machine affects both.
 
 use crate::request;
 use crate::wire::Wire;
@@ -6,7 +7,8 @@ use api::pb::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Number of batches of puts per measurement. Using the median batch tolerates a brief stall of the machine.
+/// Number of batches of puts per measurement. Using the median batch tolerates a brief stall of the
+/// machine.
 const BATCHES: usize = 7;
 const PUTS_PER_BATCH: usize = 100;
 /// Maximum number of measurement attempts. One passing attempt is enough.
@@ -23,7 +25,8 @@ async fn p99(wire: &Wire) -> Duration {
         let mut latencies = Vec::new();
         for n in 0..PUTS_PER_BATCH {
             let start = Instant::now();
-            let put: Result<pb::PutResponse, Status> = wire.unary(request::PUT, &request::put("pace", &n.to_string())).await;
+            let put: Result<pb::PutResponse, Status> =
+                wire.unary(request::PUT, &request::put("pace", &n.to_string())).await;
             put.expect("put from the well-behaved client failed");
             latencies.push(start.elapsed());
         }
@@ -34,9 +37,11 @@ async fn p99(wire: &Wire) -> Duration {
     results[BATCHES / 2]
 }
 
-/// Asserts that put latency stays within the limit while the clients created by `misbehave` exist, and returns those clients.
+/// Asserts that put latency stays within the limit while the clients created by `misbehave` exist,
+/// and returns those clients.
 ///
-/// A concurrent test can saturate the CPU, so a failed attempt is repeated with a new baseline and new clients.
+/// A concurrent test can saturate the CPU, so a failed attempt is repeated with a new baseline and
+/// new clients.
 pub async fn assert_unaffected<T>(wire: &Wire, mut misbehave: impl FnMut() -> T) -> T {
     let mut results = Vec::new();
     for _ in 0..ROUNDS {
@@ -50,5 +55,8 @@ pub async fn assert_unaffected<T>(wire: &Wire, mut misbehave: impl FnMut() -> T)
         }
         results.push((baseline, during));
     }
-    panic!("put p99 exceeded the limit in every attempt (baseline, with misbehaving clients): {results:?}")
+    panic!(
+        "put p99 exceeded the limit in every attempt (baseline, with misbehaving clients): \
+         {results:?}"
+    )
 }

@@ -1,21 +1,32 @@
-//! Black-box test harness. It starts real server processes, sends them requests over the network, and compares the responses with those of Go etcd.
+//! Black-box test harness. It starts real server processes, sends them requests over the network,
+//! and compares the responses with those of Go etcd.
 //!
-//! * [`script`] contains the request sequences that run against both servers, and [`request`] has the request builders.
+//! * [`script`] contains the request sequences that run against both servers, and [`request`] has
+//!   the request builders.
 //! * [`history`] generates seeded workloads and a model of the expected store contents.
 //! * [`paths`] locates the oxetcd and Go etcd binaries, and [`temp`] manages temporary directories.
-//! * [`process`] starts, stops and kills servers and runs command-line tools. [`cluster`] manages several members.
-//! * [`program`] runs an interactive child process, and [`forwarder`] is a TCP proxy that can simulate an outage.
-//! * [`net`] puts members in separate network namespaces. [`recorder`] runs a workload and records its responses, and [`linear`] checks them for linearizability.
-//! * [`latency`] measures the latency that well-behaved clients see while another client misbehaves.
-//! * [`wire`] is a raw gRPC client that takes a method path and bytes, so tests control message order, can send malformed requests, and see exact error texts. [`http`] does the same at the HTTP level.
+//! * [`process`] starts, stops and kills servers and runs command-line tools. [`cluster`] manages
+//!   several members.
+//! * [`program`] runs an interactive child process, and [`forwarder`] is a TCP proxy that can
+//!   simulate an outage.
+//! * [`net`] puts members in separate network namespaces. [`recorder`] runs a workload and records
+//!   its responses, and [`linear`] checks them for linearizability.
+//! * [`latency`] measures the latency that well-behaved clients see while another client
+//!   misbehaves.
+//! * [`wire`] is a raw gRPC client that takes a method path and bytes, so tests control message
+//!   order, can send malformed requests, and see exact error texts. [`http`] does the same at the
+//!   HTTP level.
 //! * [`web`] is an HTTP/1.1 client that behaves like curl.
 //! * [`scrape`] parses Prometheus metrics.
 //! * [`frames`] builds raw HTTP/2 frames, including ones that no conforming client sends.
-//! * [`record`] records a server's responses with IDs and times normalized, and compares two such transcripts.
+//! * [`record`] records a server's responses with IDs and times normalized, and compares two such
+//!   transcripts.
 //!
-//! Invariants: tests need no fixed ports, sleeps or machine-specific paths. Every process that a test starts is killed by PID when the test ends.
+//! Invariants: tests need no fixed ports, sleeps or machine-specific paths. Every process that a
+//! test starts is killed by PID when the test ends.
 
-/// Reports why a test is skipped. Writes directly to stderr, because the test runner hides the `println!` output of passing tests.
+/// Reports why a test is skipped. Writes directly to stderr, because the test runner hides the
+/// `println!` output of passing tests.
 #[macro_export]
 macro_rules! skipped {
     ($($why:tt)*) => {{
@@ -24,22 +35,22 @@ macro_rules! skipped {
     }};
 }
 
-pub mod request;
 pub mod certs;
 pub mod cluster;
 pub mod forwarder;
 pub mod frames;
 pub mod history;
 pub mod http;
+pub mod latency;
 pub mod linear;
 pub mod mount;
 pub mod net;
-pub mod latency;
 pub mod paths;
 pub mod process;
 pub mod program;
 pub mod record;
 pub mod recorder;
+pub mod request;
 pub mod rng;
 pub mod scrape;
 pub mod script;

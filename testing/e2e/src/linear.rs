@@ -1,12 +1,22 @@
 //! Linearizability checker for key-value histories.
 //!
-//! A history is a list of concurrent [`Operation`]s on registers. [`check`] verifies each key separately, because linearizability is a local property (Herlihy and Wing, 1990). It uses the search of Wing and Gong with Lowe's improvements: when an operation returns, it must have taken effect in some order of the operations in flight. The search keeps a set of configurations (the register value and the in-flight operations that have taken effect) and visits each one once.
+//! A history is a list of concurrent [`Operation`]s on registers. [`check`] verifies each key
+//! separately, because linearizability is a local property (Herlihy and Wing, 1990). It uses the
+//! search of Wing and Gong with Lowe's improvements: when an operation returns, it must have taken
+//! effect in some order of the operations in flight. The search keeps a set of configurations (the
+//! register value and the in-flight operations that have taken effect) and visits each one once.
 //!
-//! Every write uses a unique value, so a write with an unknown outcome can be resolved before the search:
-//! * If its value was observed, it took effect between its invocation and the return of the first operation that observed it.
-//! * Otherwise it affects no response and is dropped. A failed compare-and-swap reports the current value and counts as a read, so no read lies between an unobserved write and the next write.
+//! Every write uses a unique value, so a write with an unknown outcome can be resolved before the
+//! search:
+//! * If its value was observed, it took effect between its invocation and the return of the first
+//!   operation that observed it.
+//! * Otherwise it affects no response and is dropped. A failed compare-and-swap reports the current
+//!   value and counts as a read, so no read lies between an unobserved write and the next write.
 //!
-//! [`check`] also verifies etcd's revisions. Each value has one revision (otherwise a write was applied twice), and each revision belongs to one write. Across all keys, an operation that starts after another has returned must not have a lower revision. [`check_log`] compares a history with the events in the store.
+//! [`check`] also verifies etcd's revisions. Each value has one revision (otherwise a write was
+//! applied twice), and each revision belongs to one write. Across all keys, an operation that
+//! starts after another has returned must not have a lower revision. [`check_log`] compares a
+//! history with the events in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -51,7 +61,8 @@ pub enum Outcome {
     Read { found: Option<Content>, revision: i64 },
 }
 
-/// A request on one key and its outcome. `start` is taken before sending and `end` after the response, on a clock that all clients share.
+/// A request on one key and its outcome. `start` is taken before sending and `end` after the
+/// response, on a clock that all clients share.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub key: String,
@@ -98,7 +109,9 @@ pub fn check(history: &[Operation]) -> Result<CheckStats, String> {
         let register = Register::new(&operations).map_err(|e| format!("key {key}: {e}"))?;
         for (value, revision) in &register.revisions {
             if let Some(other) = writers.insert(*revision, *value) {
-                return Err(format!("key {key}: revision {revision} is shared by values {value} and {other}"));
+                return Err(format!(
+                    "key {key}: revision {revision} is shared by values {value} and {other}"
+                ));
             }
         }
         stats.unknown_seen += register.unknown_seen;
@@ -109,27 +122,40 @@ pub fn check(history: &[Operation]) -> Result<CheckStats, String> {
     Ok(stats)
 }
 
-/// Compares the acknowledged writes with all events in the store, given as `(revision, key, value)`.
+/// Compares the acknowledged writes with all events in the store, given as
+/// `(revision, key, value)`.
 ///
 /// # Errors
 /// Fails if an acknowledged write is missing, or if an event was never requested or occurs twice.
 pub fn check_log(history: &[Operation], events: &[(i64, String, u64)]) -> Result<(), String> {
-    let requested: BTreeSet<(&str, u64)> =
-        history.iter().filter_map(|o| o.written_value().map(|value| (o.key.as_str(), value))).collect();
+    let requested: BTreeSet<(&str, u64)> = history
+        .iter()
+        .filter_map(|o| o.written_value().map(|value| (o.key.as_str(), value)))
+        .collect();
     let mut happened = BTreeMap::new();
     for (revision, key, value) in events {
         if !requested.contains(&(key.as_str(), *value)) {
-            return Err(format!("write {key} = {value} at revision {revision} was never requested"));
+            return Err(format!(
+                "write {key} = {value} at revision {revision} was never requested"
+            ));
         }
         if let Some(before) = happened.insert((key.as_str(), *value), *revision) {
-            return Err(format!("write {key} = {value} was applied twice, at revisions {before} and {revision}"));
+            return Err(format!(
+                "write {key} = {value} was applied twice, at revisions {before} and {revision}"
+            ));
         }
     }
     for operation in history {
-        let (Outcome::Written { revision }, Some(value)) = (operation.outcome, operation.written_value()) else { continue };
+        let (Outcome::Written { revision }, Some(value)) =
+            (operation.outcome, operation.written_value())
+        else {
+            continue;
+        };
         let found = happened.get(&(operation.key.as_str(), value));
         if found != Some(&revision) {
-            return Err(format!("acknowledged write was lost (revision in the store: {found:?}): {operation:?}"));
+            return Err(format!(
+                "acknowledged write was lost (revision in the store: {found:?}): {operation:?}"
+            ));
         }
     }
     Ok(())
@@ -143,7 +169,8 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
     let mut ends: Vec<_> = completed().collect();
     ends.sort_by_key(|o| o.end);
     let mut ends = ends.into_iter().peekable();
-    // The operation with the highest revision among those that returned before the current one started.
+    // The operation with the highest revision among those that returned before the current one
+    // started.
     let mut newest: Option<(i64, &Operation)> = None;
     for operation in starts {
         while let Some(ended) = ends.next_if(|e| e.end < operation.start) {
@@ -158,7 +185,9 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
             _ => observed_revision(operation) < revision,
         };
         if behind {
-            return Err(format!("revision went backward: {operation:?} started after {before:?} returned"));
+            return Err(format!(
+                "revision went backward: {operation:?} started after {before:?} returned"
+            ));
         }
     }
     Ok(())
@@ -169,7 +198,9 @@ fn observed_revision(operation: &Operation) -> i64 {
     match operation.outcome {
         Outcome::Unknown => 0,
         Outcome::Written { revision } => revision,
-        Outcome::Read { found, revision } => revision.max(found.map_or(0, |content| content.revision)),
+        Outcome::Read { found, revision } => {
+            revision.max(found.map_or(0, |content| content.revision))
+        }
     }
 }
 
@@ -213,7 +244,8 @@ impl<'a> Register<'a> {
         for operation in completed {
             register.add_step(operation, operation.end)?;
         }
-        // Repeat, because an observed compare-and-swap proves that the write of its expected value also took effect.
+        // Repeat, because an observed compare-and-swap proves that the write of its expected value
+        // also took effect.
         while let Some((at, end)) = register.first_seen(&pending) {
             register.add_step(pending.swap_remove(at), end)?;
             register.unknown_seen += 1;
@@ -224,10 +256,17 @@ impl<'a> Register<'a> {
 
     fn add_step(&mut self, operation: &'a Operation, end: u64) -> Result<(), String> {
         let effect = match (operation.call, operation.outcome) {
-            (Call::Get | Call::Swap { .. }, Outcome::Read { found, .. }) => Effect::Read(found.map(|c| c.value)),
+            (Call::Get | Call::Swap { .. }, Outcome::Read { found, .. }) => {
+                Effect::Read(found.map(|c| c.value))
+            }
             (Call::Put(value), Outcome::Written { .. } | Outcome::Unknown) => Effect::Write(value),
             (Call::Swap { expected, new }, Outcome::Written { .. } | Outcome::Unknown) => {
-                Effect::Swap(self.value_of(expected).ok_or_else(|| format!("swap expects a revision that no response reported: {operation:?}"))?, new)
+                Effect::Swap(
+                    self.value_of(expected).ok_or_else(|| {
+                        format!("swap expects a revision that no response reported: {operation:?}")
+                    })?,
+                    new,
+                )
             }
             _ => return Err(format!("outcome is impossible for this request type: {operation:?}")),
         };
@@ -254,22 +293,30 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// Finds a write in `pending` whose value was observed. Returns its index and the time at which the first observer returned.
+    /// Finds a write in `pending` whose value was observed. Returns its index and the time at which
+    /// the first observer returned.
     fn first_seen(&self, pending: &[&Operation]) -> Option<(usize, u64)> {
-        pending.iter().enumerate().find_map(|(at, o)| Some((at, *self.seen.get(&o.written_value()?)?)))
+        pending
+            .iter()
+            .enumerate()
+            .find_map(|(at, o)| Some((at, *self.seen.get(&o.written_value()?)?)))
     }
 
     fn check_reads_were_written(&self, operations: &[&Operation]) -> Result<(), String> {
-        let requested: BTreeSet<u64> = operations.iter().filter_map(|o| o.written_value()).collect();
+        let requested: BTreeSet<u64> =
+            operations.iter().filter_map(|o| o.written_value()).collect();
         let invalid = self.steps.iter().find(|step| match step.effect {
             Effect::Read(Some(found)) | Effect::Swap(Some(found), _) => !requested.contains(&found),
             _ => false,
         });
-        invalid.map_or(Ok(()), |step| Err(format!("operation observed a value that was never written: {:?}", step.operation)))
+        invalid.map_or(Ok(()), |step| {
+            Err(format!("operation observed a value that was never written: {:?}", step.operation))
+        })
     }
 }
 
-/// Maps each value to its revision. Fails if the mapping is not one-to-one, for example because a write was applied twice.
+/// Maps each value to its revision. Fails if the mapping is not one-to-one, for example because a
+/// write was applied twice.
 fn known_revisions(operations: &[&Operation]) -> Result<BTreeMap<u64, i64>, String> {
     let mut revisions = BTreeMap::new();
     let (mut writers, mut values) = (BTreeSet::new(), BTreeMap::new());
@@ -283,10 +330,16 @@ fn known_revisions(operations: &[&Operation]) -> Result<BTreeMap<u64, i64>, Stri
             _ => continue,
         };
         if *revisions.entry(value).or_insert(revision) != revision {
-            return Err(format!("value {value} also has revision {}: {operation:?}", revisions[&value]));
+            return Err(format!(
+                "value {value} also has revision {}: {operation:?}",
+                revisions[&value]
+            ));
         }
         if *values.entry(revision).or_insert(value) != value {
-            return Err(format!("revision {revision} also has value {}: {operation:?}", values[&revision]));
+            return Err(format!(
+                "revision {revision} also has value {}: {operation:?}",
+                values[&revision]
+            ));
         }
     }
     Ok(revisions)
@@ -350,7 +403,8 @@ fn linearize_step(
     next
 }
 
-/// Returns the register value after `effect`, or `None` if the effect is impossible with the current value.
+/// Returns the register value after `effect`, or `None` if the effect is impossible with the
+/// current value.
 fn apply_effect(content: Option<u64>, effect: Effect) -> Option<Option<u64>> {
     match effect {
         Effect::Read(found) => (found == content).then_some(content),
@@ -359,12 +413,21 @@ fn apply_effect(content: Option<u64>, effect: Effect) -> Option<Option<u64>> {
     }
 }
 
-fn explain(steps: &[Step], pending: &BTreeSet<usize>, reached: &BTreeSet<Configuration>, n: usize) -> String {
+fn explain(
+    steps: &[Step],
+    pending: &BTreeSet<usize>,
+    reached: &BTreeSet<Configuration>,
+    n: usize,
+) -> String {
     let contents: BTreeSet<_> = reached.iter().map(|(content, _)| *content).collect();
     let others: Vec<_> = pending.iter().filter(|o| **o != n).map(|o| steps[*o].operation).collect();
     let line = |d: &dyn Debug| format!("\n  {d:?}");
     let others: String = others.iter().map(|o| line(o)).collect();
-    format!("no linearization explains {:?}\npossible values of the key: {contents:?}; operations in flight: {others}", steps[n].operation)
+    format!(
+        "no linearization explains {:?}\npossible values of the key: {contents:?}; operations in \
+         flight: {others}",
+        steps[n].operation
+    )
 }
 
 #[cfg(test)]

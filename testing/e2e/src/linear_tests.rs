@@ -1,4 +1,5 @@
-//! Tests the linearizability checker with valid and invalid histories, and against a brute-force search on small random histories.
+//! Tests the linearizability checker with valid and invalid histories, and against a brute-force
+//! search on small random histories.
 
 use super::*;
 use crate::rng::Rng;
@@ -20,7 +21,8 @@ fn revision(value: u64) -> i64 {
     10 * i64::try_from(value).expect("value should fit in i64")
 }
 
-/// Returns a get that observed `value` (0 for a missing key). The store revision equals the value's revision.
+/// Returns a get that observed `value` (0 for a missing key). The store revision equals the value's
+/// revision.
 fn get(value: u64, start: u64, end: u64) -> Operation {
     let found = (value != 0).then(|| Content { value, revision: revision(value) });
     operation(Call::Get, start, end, Outcome::Read { found, revision: revision(value) })
@@ -29,7 +31,12 @@ fn get(value: u64, start: u64, end: u64) -> Operation {
 /// Returns a successful compare-and-swap from value `old` to `new`.
 fn swap(old: u64, new: u64, start: u64, end: u64) -> Operation {
     let expected = Expected::Value((old != 0).then_some(old));
-    operation(Call::Swap { expected, new }, start, end, Outcome::Written { revision: revision(new) })
+    operation(
+        Call::Swap { expected, new },
+        start,
+        end,
+        Outcome::Written { revision: revision(new) },
+    )
 }
 
 fn swap_at(old: i64, new: u64, start: u64, outcome: Outcome) -> Operation {
@@ -73,7 +80,11 @@ fn rejects_stale_read() {
 #[test]
 fn rejects_old_value_read_after_new_value() {
     let history = [put(1, 0, 1), put(2, 2, 20), get(2, 3, 4), get(1, 5, 6)];
-    assert!(linearize(&history).expect_err("reading the old value after the new one should be rejected").contains("no linearization explains"));
+    assert!(
+        linearize(&history)
+            .expect_err("reading the old value after the new one should be rejected")
+            .contains("no linearization explains")
+    );
 }
 
 #[test]
@@ -84,12 +95,20 @@ fn rejects_lost_write() {
     assert!(check_log(&[put(1, 0, 1), put(2, 2, 3)], &events).is_err_and(|e| e.contains("lost")));
     assert!(check_log(&[put(2, 2, 3)], &events).is_err_and(|e| e.contains("never requested")));
     let twice = [(10, "k".to_owned(), 1), (20, "k".to_owned(), 1)];
-    assert!(check_log(&[put(1, 0, 1)], &twice).is_err_and(|e| e.contains("at revisions 10 and 20")));
+    assert!(
+        check_log(&[put(1, 0, 1)], &twice).is_err_and(|e| e.contains("at revisions 10 and 20"))
+    );
 }
 
 #[test]
 fn unknown_write_may_apply_late_or_never() {
-    let stats = assert_accepted(&[put(1, 0, 1), unknown_put(2, 2), get(1, 10, 11), get(2, 12, 13), unknown_put(3, 14)]);
+    let stats = assert_accepted(&[
+        put(1, 0, 1),
+        unknown_put(2, 2),
+        get(1, 10, 11),
+        get(2, 12, 13),
+        unknown_put(3, 14),
+    ]);
     assert_eq!(stats, CheckStats { operations: 5, written: 1, unknown: 2, unknown_seen: 1 });
 }
 
@@ -114,8 +133,13 @@ fn rejects_value_that_was_never_written() {
 fn only_one_of_two_conflicting_swaps_succeeds() {
     let both = [put(1, 0, 1), swap(1, 2, 2, 5), swap(1, 3, 2, 5)];
     assert_rejected(&both, "no linearization explains");
-    let by_revision =
-        |second| [put(1, 0, 1), swap_at(10, 2, 2, Outcome::Written { revision: 20 }), swap_at(10, 3, 2, second)];
+    let by_revision = |second| {
+        [
+            put(1, 0, 1),
+            swap_at(10, 2, 2, Outcome::Written { revision: 20 }),
+            swap_at(10, 3, 2, second),
+        ]
+    };
     assert_rejected(&by_revision(Outcome::Written { revision: 30 }), "no linearization explains");
     let found = Some(Content { value: 2, revision: 20 });
     assert_accepted(&by_revision(Outcome::Read { found, revision: 20 }));
@@ -125,7 +149,8 @@ fn only_one_of_two_conflicting_swaps_succeeds() {
 
 #[test]
 fn observed_swap_implies_expected_value_was_written() {
-    // The put of value 1 is neither acknowledged nor read, but the swap from 1 to 2 proves that it was applied.
+    // The put of value 1 is neither acknowledged nor read, but the swap from 1 to 2 proves that it
+    // was applied.
     let mut unknown_swap = swap(1, 2, 4, 5);
     unknown_swap.outcome = Outcome::Unknown;
     let stats = assert_accepted(&[unknown_put(1, 0), unknown_swap.clone(), get(2, 8, 9)]);
@@ -169,7 +194,9 @@ fn exists_order(history: &[Operation], taken: &mut Vec<usize>, content: Option<u
         }
         let effect = match (history[n].call, history[n].outcome) {
             (Call::Put(value), _) => Effect::Write(value),
-            (Call::Swap { expected: Expected::Value(old), new }, Outcome::Written { .. }) => Effect::Swap(old, new),
+            (Call::Swap { expected: Expected::Value(old), new }, Outcome::Written { .. }) => {
+                Effect::Swap(old, new)
+            }
             (_, Outcome::Read { found, .. }) => Effect::Read(found.map(|c| c.value)),
             other => panic!("the generator never produces this operation: {other:?}"),
         };
@@ -211,5 +238,8 @@ fn checker_matches_brute_force_on_small_histories() {
         assert_eq!(found.is_ok(), expected, "round {round}: {history:#?}\n{found:?}");
         counts[usize::from(expected)] += 1;
     }
-    assert!(counts.iter().all(|n| *n > 1000), "expected many invalid and many valid histories: {counts:?}");
+    assert!(
+        counts.iter().all(|n| *n > 1000),
+        "expected many invalid and many valid histories: {counts:?}"
+    );
 }

@@ -16,7 +16,8 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Creates `path` and mounts a tmpfs of `bytes` bytes on it. If that is not possible, reports the test as skipped and returns `None`.
+    /// Creates `path` and mounts a tmpfs of `bytes` bytes on it. If that is not possible, reports
+    /// the test as skipped and returns `None`.
     pub fn mount(path: &Path, bytes: u64) -> Option<SmallDisk> {
         let mounted = SmallDisk::try_mount(path, bytes);
         mounted.inspect_err(|why| crate::skipped!("cannot mount a tmpfs: {why}")).ok()

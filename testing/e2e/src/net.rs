@@ -1,10 +1,16 @@
 //! Network namespaces that let tests partition members and give them arbitrary addresses.
 //!
-//! [`Net::routed`] gives each member its own namespace, connected to a router namespace by a veth pair. Clients run in the router namespace (see [`run`]), so they reach every member during a partition. A partition is a routing rule that drops packets from one member to another. The reverse direction stays open, and connections hang instead of being reset. A slow link is limited to 256 kbit/s and requires `tc`.
+//! [`Net::routed`] gives each member its own namespace, connected to a router namespace by a veth
+//! pair. Clients run in the router namespace (see [`run`]), so they reach every member during a
+//! partition. A partition is a routing rule that drops packets from one member to another. The
+//! reverse direction stays open, and connections hang instead of being reset. A slow link is
+//! limited to 256 kbit/s and requires `tc`.
 //!
-//! [`Net::with_addresses`] creates a single namespace with several addresses, such as those used in a tutorial.
+//! [`Net::with_addresses`] creates a single namespace with several addresses, such as those used in
+//! a tutorial.
 //!
-//! Namespaces require root and the `ip` command. Their names contain the process ID, and they are deleted when the [`Net`] is dropped.
+//! Namespaces require root and the `ip` command. Their names contain the process ID, and they are
+//! deleted when the [`Net`] is dropped.
 
 use crate::process::{Launch, text};
 use std::future::Future;
@@ -23,16 +29,19 @@ pub struct Net {
     pub supports_slow_links: bool,
 }
 
-/// `tc` arguments for a slow link: its rate, and how long packets may queue before they are dropped.
+/// `tc` arguments for a slow link: its rate, and how long packets may queue before they are
+/// dropped.
 const SLOW_LINK_QDISC: [&str; 7] = ["tbf", "rate", "256kbit", "burst", "4kb", "latency", "1s"];
 
 impl Net {
-    /// Creates a router namespace and one namespace per member. If that is not possible, reports the test as skipped and returns `None`.
+    /// Creates a router namespace and one namespace per member. If that is not possible, reports
+    /// the test as skipped and returns `None`.
     pub fn routed(members: usize) -> Option<Net> {
         ok_or_skip(Net::try_routed(members))
     }
 
-    /// Creates one namespace that has all of `addresses`. If that is not possible, reports the test as skipped and returns `None`.
+    /// Creates one namespace that has all of `addresses`. If that is not possible, reports the test
+    /// as skipped and returns `None`.
     pub fn with_addresses(addresses: &[&str]) -> Option<Net> {
         ok_or_skip(Net::try_addresses(addresses))
     }
@@ -43,7 +52,10 @@ impl Net {
         for n in 0..members {
             let namespace = net.add_namespace()?;
             let (link, router) = (format!("m{n}"), net.router());
-            ip(&["link", "add", &link, "netns", router, "type", "veth", "peer", "name", "eth0", "netns", &namespace])?;
+            ip(&[
+                "link", "add", &link, "netns", router, "type", "veth", "peer", "name", "eth0",
+                "netns", &namespace,
+            ])?;
             let gateway = format!("10.77.{n}.1");
             link_up(router, &link, &gateway)?;
             link_up(&namespace, "eth0", &address(n))?;
@@ -75,7 +87,8 @@ impl Net {
     }
 
     fn add_namespace(&mut self) -> Result<String, String> {
-        let name = format!("oxetcd-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let name =
+            format!("oxetcd-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         ip(&["netns", "add", &name])?;
         self.namespaces.push(name.clone());
         ip(&["-n", &name, "link", "set", "lo", "up"])?;
@@ -90,13 +103,16 @@ impl Net {
     pub fn configure_member(&self, n: usize, mut launch: Launch) -> Launch {
         launch.host = address(n);
         (launch.client_port, launch.peer_port) = (2379, 2380);
-        launch.wrapper = ["ip", "netns", "exec", &self.namespaces[n + 1]].map(str::to_owned).to_vec();
+        launch.wrapper =
+            ["ip", "netns", "exec", &self.namespaces[n + 1]].map(str::to_owned).to_vec();
         launch
     }
 
     /// Drops all packets from member `from` to member `to`. The reverse direction stays open.
     pub fn cut(&self, from: usize, to: usize) {
-        self.rule("add", from, to).unwrap_or_else(|e| panic!("failed to block traffic from member {from} to member {to}: {e}"));
+        self.rule("add", from, to).unwrap_or_else(|e| {
+            panic!("failed to block traffic from member {from} to member {to}: {e}")
+        });
     }
 
     /// Drops all packets between two members, in both directions.
@@ -107,19 +123,31 @@ impl Net {
 
     /// Limits the bandwidth of member `n` in both directions.
     pub fn slow_down(&self, n: usize) {
-        let both = self.shape(n + 1, "eth0", true).and_then(|()| self.shape(0, &format!("m{n}"), true));
+        let both =
+            self.shape(n + 1, "eth0", true).and_then(|()| self.shape(0, &format!("m{n}"), true));
         both.unwrap_or_else(|e| panic!("failed to limit the bandwidth of member {n}: {e}"));
     }
 
     fn shape(&self, namespace: usize, device: &str, slow: bool) -> Result<(), String> {
         let verb = if slow { "add" } else { "del" };
-        let command = ["netns", "exec", &self.namespaces[namespace], "tc", "qdisc", verb, "dev", device, "root"];
+        let command = [
+            "netns",
+            "exec",
+            &self.namespaces[namespace],
+            "tc",
+            "qdisc",
+            verb,
+            "dev",
+            device,
+            "root",
+        ];
         ip(&[&command[..], if slow { &SLOW_LINK_QDISC } else { &[] }].concat())
     }
 
     /// Removes all partitions and bandwidth limits.
     pub fn heal(&self) {
-        let pairs = (1..self.namespaces.len()).flat_map(|a| (1..self.namespaces.len()).map(move |b| (a - 1, b - 1)));
+        let pairs = (1..self.namespaces.len())
+            .flat_map(|a| (1..self.namespaces.len()).map(move |b| (a - 1, b - 1)));
         for (from, to) in pairs {
             // Ignore errors, because most pairs of members have no routing rule to delete.
             let _ = self.rule("del", from, to);
@@ -131,14 +159,27 @@ impl Net {
     }
 
     fn rule(&self, verb: &str, from: usize, to: usize) -> Result<(), String> {
-        ip(&["-n", self.router(), "rule", verb, "iif", &format!("m{from}"), "to", &address(to), "blackhole"])
+        ip(&[
+            "-n",
+            self.router(),
+            "rule",
+            verb,
+            "iif",
+            &format!("m{from}"),
+            "to",
+            &address(to),
+            "blackhole",
+        ])
     }
 
     /// Moves the current thread, and threads that it spawns later, into the router namespace.
     fn enter(&self) {
         let path = format!("/run/netns/{}", self.router());
         let file = std::fs::File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
-        let moved = move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), Some(LinkNameSpaceType::Network));
+        let moved = move_into_link_name_space(
+            std::os::fd::AsFd::as_fd(&file),
+            Some(LinkNameSpaceType::Network),
+        );
         moved.unwrap_or_else(|e| panic!("cannot enter {path}: {e}"));
     }
 }
@@ -151,13 +192,15 @@ impl Drop for Net {
     }
 }
 
-/// Runs `work` on a new Tokio runtime, inside the router namespace of `net` if given, so that it can reach the members.
+/// Runs `work` on a new Tokio runtime, inside the router namespace of `net` if given, so that it
+/// can reach the members.
 pub fn run<T: Send>(net: Option<&Net>, work: impl Future<Output = T> + Send) -> T {
     let inside = || {
         if let Some(net) = net {
             net.enter();
         }
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
         runtime.expect("failed to build the Tokio runtime").block_on(work)
     };
     // Use a separate thread, so that the test thread stays in its original network namespace.

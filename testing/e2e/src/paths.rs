@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Returns the path of the oxetcd server binary. Uses `OXETCD_BIN` if set. Otherwise builds the binary with this test's profile and target directory, so that tests never run a stale build.
+/// Returns the path of the oxetcd server binary. Uses `OXETCD_BIN` if set. Otherwise builds the
+/// binary with this test's profile and target directory, so that tests never run a stale build.
 ///
 /// # Panics
 /// Panics if the build fails.
@@ -14,9 +15,12 @@ pub fn oxetcd_binary() -> PathBuf {
     BUILT.get_or_init(|| std::env::var_os("OXETCD_BIN").map_or_else(build, PathBuf::from)).clone()
 }
 
-/// Builds the binaries of `packages` with this test's profile and target directory, and returns the output directory.
+/// Builds the binaries of `packages` with this test's profile and target directory, and returns the
+/// output directory.
 ///
-/// If `OXETCD_PROGRAMS` is set, returns that directory of prebuilt binaries instead. CI builds the whole workspace at once, because building one package selects different dependency features and recompiles everything.
+/// If `OXETCD_PROGRAMS` is set, returns that directory of prebuilt binaries instead. CI builds the
+/// whole workspace at once, because building one package selects different dependency features and
+/// recompiles everything.
 ///
 /// # Panics
 /// Panics if the build fails or a prebuilt binary is missing.
@@ -31,7 +35,8 @@ pub fn build_binaries(packages: &[&str]) -> PathBuf {
     build(&[&["--bins"], &packages[..]].concat())
 }
 
-/// Builds the `client` crate's examples in `examples/rust` and returns the output directory. Like [`build_binaries`], uses prebuilt binaries under `OXETCD_PROGRAMS` if that is set.
+/// Builds the `client` crate's examples in `examples/rust` and returns the output directory. Like
+/// [`build_binaries`], uses prebuilt binaries under `OXETCD_PROGRAMS` if that is set.
 ///
 /// # Panics
 /// Panics if the build fails or the prebuilt examples are missing.
@@ -39,21 +44,29 @@ pub fn build_examples() -> PathBuf {
     if let Some(dir) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
         let dir = dir.join("examples");
         let hint = "cargo build --workspace --bins --tests --examples --locked";
-        assert!(dir.join("config_watch").is_file(), "examples/config_watch not found in OXETCD_PROGRAMS; run: {hint}");
+        assert!(
+            dir.join("config_watch").is_file(),
+            "examples/config_watch not found in OXETCD_PROGRAMS; run: {hint}"
+        );
         return dir;
     }
     build(&["-p", "oxetcd-client", "--examples"]).join("examples")
 }
 
-/// Runs `cargo build` with this test's profile and target directory, and returns the output directory.
+/// Runs `cargo build` with this test's profile and target directory, and returns the output
+/// directory.
 fn build(cargo_args: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the path of the test binary");
     // The test binary is at `target/<profile>/deps/<test>`.
-    let profile = test.ancestors().nth(2).expect("test binary should be under the target directory");
+    let profile =
+        test.ancestors().nth(2).expect("test binary should be under the target directory");
     let target = profile.parent().expect("test binary should be under the target directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--locked"]).args(cargo_args);
+    command
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .args(["build", "--quiet", "--locked"])
+        .args(cargo_args);
     command.arg("--target-dir").arg(target);
     if profile.ends_with("release") {
         command.arg("--release");
@@ -63,14 +76,16 @@ fn build(cargo_args: &[&str]) -> PathBuf {
     profile.to_owned()
 }
 
-/// A directory of Go etcd binaries to compare against, laid out as `<version>/<program>` and `tools/<tool>`.
+/// A directory of Go etcd binaries to compare against, laid out as `<version>/<program>` and
+/// `tools/<tool>`.
 #[derive(Clone, Debug)]
 pub struct Reference {
     root: PathBuf,
 }
 
 impl Reference {
-    /// Returns the directory named by `OXETCD_REFERENCE`. If the variable is unset, reports the test as skipped and returns `None`.
+    /// Returns the directory named by `OXETCD_REFERENCE`. If the variable is unset, reports the
+    /// test as skipped and returns `None`.
     pub fn find() -> Option<Reference> {
         match std::env::var_os("OXETCD_REFERENCE") {
             Some(root) => Some(Reference { root: PathBuf::from(root) }),
@@ -81,7 +96,8 @@ impl Reference {
         }
     }
 
-    /// Returns the path of `program` (`etcd`, `etcdctl` or `etcdutl`) for a Go etcd minor version such as `3.7`.
+    /// Returns the path of `program` (`etcd`, `etcdctl` or `etcdutl`) for a Go etcd minor version
+    /// such as `3.7`.
     pub fn program(&self, version: &str, program: &str) -> PathBuf {
         self.existing(self.root.join(version).join(program))
     }
@@ -91,7 +107,8 @@ impl Reference {
         self.existing(self.root.join("tools").join(name))
     }
 
-    /// Returns whether this Go etcd version is installed. Version 3.5 does not build on every system.
+    /// Returns whether this Go etcd version is installed. Version 3.5 does not build on every
+    /// system.
     pub fn has(&self, version: &str) -> bool {
         self.root.join(version).join("etcd").is_file()
     }
@@ -102,7 +119,9 @@ impl Reference {
     }
 }
 
-/// Returns the Go etcd server binary for a minor version such as `3.7`. Reports the test as skipped and returns `None` if `OXETCD_REFERENCE` is unset, or if 3.5, which does not build on every system, is requested but missing.
+/// Returns the Go etcd server binary for a minor version such as `3.7`. Reports the test as skipped
+/// and returns `None` if `OXETCD_REFERENCE` is unset, or if 3.5, which does not build on every
+/// system, is requested but missing.
 pub fn go_etcd(version: &str) -> Option<PathBuf> {
     let reference = Reference::find()?;
     if version == "3.5" && !reference.has(version) {
@@ -112,10 +131,13 @@ pub fn go_etcd(version: &str) -> Option<PathBuf> {
     Some(reference.program(version, "etcd"))
 }
 
-/// Reads a count from an environment variable such as `OXETCD_KILLS`, or returns `default` if it is unset.
+/// Reads a count from an environment variable such as `OXETCD_KILLS`, or returns `default` if it is
+/// unset.
 pub fn env_count(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")),
+        Ok(text) => {
+            text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}"))
+        }
         Err(_) => default,
     }
 }

@@ -1,6 +1,7 @@
 //! Starts, stops and kills server processes and command-line tools, and captures their output.
 //!
-//! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
+//! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout
+//! and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
 use crate::paths::{Reference, oxetcd_binary};
 use std::collections::BTreeMap;
@@ -20,7 +21,8 @@ pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Text that a server logs when it starts serving clients.
 const READY: &str = "ready to serve client requests";
 
-/// Configuration for starting one member. Clone it and change `binary` to run another server on the same data directory.
+/// Configuration for starting one member. Clone it and change `binary` to run another server on the
+/// same data directory.
 #[derive(Clone, Debug)]
 pub struct Launch {
     pub binary: PathBuf,
@@ -32,11 +34,13 @@ pub struct Launch {
     /// URL scheme of the client listener: `http` or `https`.
     pub client_scheme: &'static str,
     pub peer_scheme: &'static str,
-    /// Whether to pass an `--initial-cluster` that lists only this member. A value in `flags` overrides it.
+    /// Whether to pass an `--initial-cluster` that lists only this member. A value in `flags`
+    /// overrides it.
     pub initial_cluster: bool,
     pub flags: Vec<String>,
     pub env: BTreeMap<String, String>,
-    /// Command prefix, such as `ip netns exec NAME`. It must `exec` the server so that the PID stays the same.
+    /// Command prefix, such as `ip netns exec NAME`. It must `exec` the server so that the PID
+    /// stays the same.
     pub wrapper: Vec<String>,
     /// Whether to pass only `flags`, without the generated flags for URLs and the data directory.
     pub bare: bool,
@@ -62,7 +66,8 @@ impl Launch {
         }
     }
 
-    /// Configures a member without any generated flags. It is expected to listen at `host` on etcd's default ports.
+    /// Configures a member without any generated flags. It is expected to listen at `host` on
+    /// etcd's default ports.
     pub fn bare(binary: &Path, host: &str) -> Launch {
         let launch = Launch::new(binary, Path::new(""));
         Launch { host: host.to_owned(), client_port: 2379, peer_port: 2380, bare: true, ..launch }
@@ -112,7 +117,8 @@ impl Launch {
     }
 
     fn default_flags(&self) -> Vec<String> {
-        let initial_cluster = self.initial_cluster.then(|| format!("--initial-cluster=default={}", self.peer_url()));
+        let initial_cluster =
+            self.initial_cluster.then(|| format!("--initial-cluster=default={}", self.peer_url()));
         let addresses = [
             format!("--data-dir={}", self.data_dir.display()),
             format!("--listen-client-urls={}", self.client_url()),
@@ -123,7 +129,8 @@ impl Launch {
         addresses.into_iter().chain(initial_cluster).collect()
     }
 
-    /// Starts the member and waits until it is ready. Retries with new ports if another process has taken one.
+    /// Starts the member and waits until it is ready. Retries with new ports if another process has
+    /// taken one.
     pub fn start(&mut self) -> Server {
         for _ in 0..5 {
             match self.try_start() {
@@ -151,7 +158,8 @@ impl Launch {
         Server { child, log, launch: self.clone() }
     }
 
-    /// Starts the member and waits until it is ready. Returns an error if it exits or times out first.
+    /// Starts the member and waits until it is ready. Returns an error if it exits or times out
+    /// first.
     pub fn try_start(&self) -> Result<Server, StartFailure> {
         let mut server = self.spawn();
         if server.log.wait_for(READY, PROCESS_TIMEOUT) {
@@ -212,8 +220,12 @@ impl Server {
     /// Returns the server's peak resident memory, in KiB.
     pub fn memory_peak_kib(&self) -> u64 {
         let path = format!("/proc/{}/status", self.pid());
-        let status = std::fs::read_to_string(path).expect("failed to read the server's /proc status");
-        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("/proc status should contain VmHWM");
+        let status =
+            std::fs::read_to_string(path).expect("failed to read the server's /proc status");
+        let line = status
+            .lines()
+            .find(|line| line.starts_with("VmHWM:"))
+            .expect("/proc status should contain VmHWM");
         let number = line.split_whitespace().nth(1).expect("VmHWM should have a value");
         number.parse().expect("VmHWM should be a number")
     }
@@ -223,20 +235,25 @@ impl Server {
         self.log.text()
     }
 
-    /// Waits until the log contains `text`. Returns `false` on timeout or if the server exits first.
+    /// Waits until the log contains `text`. Returns `false` on timeout or if the server exits
+    /// first.
     pub fn wait_for_log(&self, text: &str, timeout: Duration) -> bool {
         self.log.wait_for(text, timeout)
     }
 
-    /// Sends SIGTERM and waits for the server to exit. Like Go etcd, oxetcd terminates by that signal after a graceful shutdown.
+    /// Sends SIGTERM and waits for the server to exit. Like Go etcd, oxetcd terminates by that
+    /// signal after a graceful shutdown.
     pub fn stop(mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait(PROCESS_TIMEOUT).unwrap_or_else(|| panic!("the server did not exit after SIGTERM; log:\n{}", self.log.text()))
+        self.wait(PROCESS_TIMEOUT).unwrap_or_else(|| {
+            panic!("the server did not exit after SIGTERM; log:\n{}", self.log.text())
+        })
     }
 
     /// Waits for the server to exit on its own.
     pub fn wait_for_exit(&mut self) -> ExitStatus {
-        self.wait(PROCESS_TIMEOUT).unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
+        self.wait(PROCESS_TIMEOUT)
+            .unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
     }
 
     /// Sends SIGKILL and waits for the server to exit.
@@ -250,11 +267,14 @@ impl Server {
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
-    /// Suspends the server until it receives [`Signal::CONT`], and waits for it to stop. Waiting is necessary because one thread handles SIGSTOP, and on a busy CPU the other threads keep running until that thread is scheduled.
+    /// Suspends the server until it receives [`Signal::CONT`], and waits for it to stop. Waiting is
+    /// necessary because one thread handles SIGSTOP, and on a busy CPU the other threads keep
+    /// running until that thread is scheduled.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(Pid::from_child(&self.child)), options).expect("waitid failed for the server process");
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), options)
+            .expect("waitid failed for the server process");
     }
 
     fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
@@ -280,12 +300,16 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy with `flags` on a free port and waits until its log contains `ready`. Retries with a new port if another process has taken it.
+    /// Starts a proxy with `flags` on a free port and waits until its log contains `ready`. Retries
+    /// with a new port if another process has taken it.
     pub fn start(binary: &Path, kind: &str, flags: &[&str], ready: &str) -> Proxy {
         for _ in 0..5 {
             let address = format!("127.0.0.1:{}", free_ports().0);
             let mut command = Command::new(binary);
-            command.args([kind, "start", &format!("--listen-addr={address}")]).args(flags).stdin(Stdio::null());
+            command
+                .args([kind, "start", &format!("--listen-addr={address}")])
+                .args(flags)
+                .stdin(Stdio::null());
             without_etcd_variables(&mut command);
             let mut child = command
                 .stdout(Stdio::piped())
@@ -299,7 +323,11 @@ impl Proxy {
             if proxy.log.wait_for(ready, PROCESS_TIMEOUT) {
                 return proxy;
             }
-            assert!(proxy.log().contains("address already in use"), "{kind} did not start:\n{}", proxy.log());
+            assert!(
+                proxy.log().contains("address already in use"),
+                "{kind} did not start:\n{}",
+                proxy.log()
+            );
         }
         panic!("no free port for {kind}")
     }
@@ -367,7 +395,8 @@ impl Log {
         });
     }
 
-    /// Waits for a line that contains `text`. Returns `false` on timeout or if the process exits first.
+    /// Waits for a line that contains `text`. Returns `false` on timeout or if the process exits
+    /// first.
     fn wait_for(&self, text: &str, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         let mut seen = 0;
@@ -381,12 +410,22 @@ impl Log {
             if shared.readers == 0 || remaining.is_zero() {
                 return false;
             }
-            shared = self.shared.1.wait_timeout(shared, remaining).unwrap_or_else(|poison| poison.into_inner()).0;
+            shared = self
+                .shared
+                .1
+                .wait_timeout(shared, remaining)
+                .unwrap_or_else(|poison| poison.into_inner())
+                .0;
         }
     }
 
-    /// Waits until the output lines satisfy `condition`. Returns `false` on timeout or if the process exits first.
-    pub(crate) fn wait_until(&self, timeout: Duration, condition: impl Fn(&[String]) -> bool) -> bool {
+    /// Waits until the output lines satisfy `condition`. Returns `false` on timeout or if the
+    /// process exits first.
+    pub(crate) fn wait_until(
+        &self,
+        timeout: Duration,
+        condition: impl Fn(&[String]) -> bool,
+    ) -> bool {
         let deadline = Instant::now() + timeout;
         let mut shared = self.lock();
         loop {
@@ -397,7 +436,12 @@ impl Log {
             if shared.readers == 0 || remaining.is_zero() {
                 return false;
             }
-            shared = self.shared.1.wait_timeout(shared, remaining).unwrap_or_else(|poison| poison.into_inner()).0;
+            shared = self
+                .shared
+                .1
+                .wait_timeout(shared, remaining)
+                .unwrap_or_else(|poison| poison.into_inner())
+                .0;
         }
     }
 
@@ -438,24 +482,36 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
         let _ = child.kill();
         panic!("timed out waiting for {command_line} to exit");
     });
-    Output { status, stdout: out.join().unwrap_or_default(), stderr: err.join().unwrap_or_default() }
+    Output {
+        status,
+        stdout: out.join().unwrap_or_default(),
+        stderr: err.join().unwrap_or_default(),
+    }
 }
 
-/// Runs `binary` with the space-separated arguments in `line`. Returns the exit code, stdout, and stderr without JSON log lines.
+/// Runs `binary` with the space-separated arguments in `line`. Returns the exit code, stdout, and
+/// stderr without JSON log lines.
 pub fn outcome(binary: &Path, line: &str) -> (Option<i32>, String, String) {
     let output = run(Command::new(binary).args(line.split(' ')));
-    let err: Vec<String> =
-        text(&output.stderr).lines().filter(|line| !line.starts_with('{')).map(str::to_owned).collect();
+    let err: Vec<String> = text(&output.stderr)
+        .lines()
+        .filter(|line| !line.starts_with('{'))
+        .map(str::to_owned)
+        .collect();
     (output.status.code(), text(&output.stdout), err.join("\n"))
 }
 
-/// Runs oxetcd with each command line and asserts the exit code and the expected output text. If Go etcd is available, also asserts that its output is identical.
+/// Runs oxetcd with each command line and asserts the exit code and the expected output text. If Go
+/// etcd is available, also asserts that its output is identical.
 pub fn assert_output_matches_go(lines: &[(&str, i32, &str)]) {
     let reference = Reference::find();
     for (line, code, expected) in lines {
         let ours = outcome(&oxetcd_binary(), line);
         assert_eq!(ours.0, Some(*code), "{line}: {ours:?}");
-        assert!(ours.1.contains(expected) || ours.2.contains(expected), "{line}: {expected:?} not found in {ours:?}");
+        assert!(
+            ours.1.contains(expected) || ours.2.contains(expected),
+            "{line}: {expected:?} not found in {ours:?}"
+        );
         if let Some(reference) = &reference {
             assert_eq!(ours, outcome(&reference.program("3.7", "etcd"), line), "{line}");
         }
@@ -496,10 +552,13 @@ fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     None
 }
 
-/// Removes inherited `ETCD*` and HTTP proxy variables from `command`, so that the caller's environment cannot affect a test.
+/// Removes inherited `ETCD*` and HTTP proxy variables from `command`, so that the caller's
+/// environment cannot affect a test.
 pub(crate) fn without_etcd_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
+        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"]
+            .iter()
+            .any(|proxy| name.eq_ignore_ascii_case(proxy));
         let is_set_by_test = command.get_envs().any(|(set, _)| set == name);
         if name.to_string_lossy().starts_with("ETCD") || (is_proxy && !is_set_by_test) {
             command.env_remove(name);
@@ -507,16 +566,21 @@ pub(crate) fn without_etcd_variables(command: &mut Command) {
     }
 }
 
-/// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing connection cannot take a server's port during a restart.
+/// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing
+/// connection cannot take a server's port during a restart.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
-/// Distance between the first ports of test processes with consecutive PIDs. It exceeds the number of ports that one process needs.
+/// Distance between the first ports of test processes with consecutive PIDs. It exceeds the number
+/// of ports that one process needs.
 const PORT_STRIDE: u32 = 211;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
 /// Returns an unused loopback port, which is different on each call within a process.
 pub fn free_port() -> u16 {
     let start = std::process::id().wrapping_mul(PORT_STRIDE) as u16;
-    let next = || PORTS.start + start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
+    let next = || {
+        PORTS.start
+            + start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16
+    };
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
     PORTS.map(|_| next()).find(is_free).expect("no free loopback port")
 }

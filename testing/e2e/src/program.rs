@@ -24,7 +24,11 @@ impl Program {
     pub fn start(name: &str, mut command: Command) -> Program {
         without_etcd_variables(&mut command);
         // Use a new process group, so that a script's children are killed with it.
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0);
         let mut child = command.spawn().unwrap_or_else(|e| panic!("cannot run {command:?}: {e}"));
         let (out, err) = (Log::default(), Log::default());
         out.follow(child.stdout.take());
@@ -47,8 +51,13 @@ impl Program {
     /// # Panics
     /// Panics on timeout or if the process exits first.
     pub fn expect_line_times(&self, line: &str, times: usize) {
-        let condition = |lines: &[String]| lines.iter().filter(|printed| *printed == line).count() >= times;
-        assert!(self.out.wait_until(PROCESS_TIMEOUT, condition), "expected {line:?} on stdout {times} time(s): {}", self.output());
+        let condition =
+            |lines: &[String]| lines.iter().filter(|printed| *printed == line).count() >= times;
+        assert!(
+            self.out.wait_until(PROCESS_TIMEOUT, condition),
+            "expected {line:?} on stdout {times} time(s): {}",
+            self.output()
+        );
     }
 
     /// Waits until the process has printed `line`.
@@ -65,7 +74,11 @@ impl Program {
     /// Panics on timeout or if the process exits first.
     pub fn expect_stderr(&self, text: &str) {
         let condition = |lines: &[String]| lines.iter().any(|line| line.contains(text));
-        assert!(self.err.wait_until(PROCESS_TIMEOUT, condition), "expected {text:?} on stderr: {}", self.output());
+        assert!(
+            self.err.wait_until(PROCESS_TIMEOUT, condition),
+            "expected {text:?} on stderr: {}",
+            self.output()
+        );
     }
 
     /// Waits for a stdout line that starts with `prefix`, and returns the rest of that line.
@@ -74,8 +87,16 @@ impl Program {
     /// Panics on timeout or if the process exits first.
     pub fn expect_prefix(&self, prefix: &str) -> String {
         let condition = |lines: &[String]| lines.iter().any(|line| line.starts_with(prefix));
-        assert!(self.out.wait_until(PROCESS_TIMEOUT, condition), "expected a stdout line starting with {prefix:?}: {}", self.output());
-        self.lines().iter().find_map(|line| line.strip_prefix(prefix)).map(str::to_owned).expect("a matching line was just found")
+        assert!(
+            self.out.wait_until(PROCESS_TIMEOUT, condition),
+            "expected a stdout line starting with {prefix:?}: {}",
+            self.output()
+        );
+        self.lines()
+            .iter()
+            .find_map(|line| line.strip_prefix(prefix))
+            .map(str::to_owned)
+            .expect("a matching line was just found")
     }
 
     /// Writes a newline to the process's stdin.
@@ -98,7 +119,8 @@ impl Program {
         self.kill_and_reap()
     }
 
-    /// Kills the process group and reaps the child. The group ID cannot be reused before the child is reaped, so no unrelated process is hit.
+    /// Kills the process group and reaps the child. The group ID cannot be reused before the child
+    /// is reaped, so no unrelated process is hit.
     fn kill_and_reap(&mut self) -> ExitStatus {
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
         self.child.wait().expect("failed to reap the child process")

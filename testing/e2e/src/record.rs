@@ -1,6 +1,9 @@
 //! Records transcripts of a server's responses and compares them.
 //!
-//! A script runs against each server separately and is recorded as (request, response) text pairs. Values that may differ between two correct servers are normalized: cluster, member and server-assigned lease IDs, addresses, raft terms and sizes. Revisions, KV hashes, ordering, error codes and error texts are kept.
+//! A script runs against each server separately and is recorded as (request, response) text pairs.
+//! Values that may differ between two correct servers are normalized: cluster, member and
+//! server-assigned lease IDs, addresses, raft terms and sizes. Revisions, KV hashes, ordering,
+//! error codes and error texts are kept.
 
 use std::fmt::{Debug, Display, Write};
 use std::path::Path;
@@ -10,16 +13,17 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-use crate::request;
 use crate::cluster::TestCluster;
 use crate::paths::oxetcd_binary;
 use crate::process::{Launch, Proxy, Server};
+use crate::request;
 use crate::temp::TempDir;
 use crate::wire::{RPC_TIMEOUT, Stream, Wire};
 use api::pb::etcdserverpb as pb;
 
 /// Response fields for which transcripts record only whether the value is zero.
-const VOLATILE_FIELDS: [&str; 5] = ["raft_term", "raft_index", "raft_applied_index", "db_size", "db_size_in_use"];
+const VOLATILE_FIELDS: [&str; 5] =
+    ["raft_term", "raft_index", "raft_applied_index", "db_size", "db_size_in_use"];
 /// Maximum number of bytes printed for each response in a mismatch report.
 const MAX_SHOWN_BYTES: usize = 3000;
 
@@ -45,7 +49,12 @@ impl ScriptSession {
     /// Connects to `server` and registers placeholders for its addresses, member ID and cluster ID.
     pub async fn open(server: &Server) -> ScriptSession {
         let wire = Wire::connect(&server.client_url()).await;
-        let mut session = ScriptSession { wire, address: server.client_address(), aliases: Vec::new(), entries: Vec::new() };
+        let mut session = ScriptSession {
+            wire,
+            address: server.client_address(),
+            aliases: Vec::new(),
+            entries: Vec::new(),
+        };
         session.alias(server.launch().client_url(), "CLIENT-URL");
         session.alias(server.launch().peer_url(), "PEER-URL");
         session.alias(server.client_address(), "CLIENT-ADDRESS");
@@ -58,23 +67,29 @@ impl ScriptSession {
         session
     }
 
-    /// Waits until the server reports storage version 3.7.0. Go etcd does so only several seconds after startup.
+    /// Waits until the server reports storage version 3.7.0. Go etcd does so only several seconds
+    /// after startup.
     ///
     /// # Panics
     /// Panics on timeout.
     async fn wait_for_storage_version(&self) {
         let deadline = Instant::now() + RPC_TIMEOUT;
         loop {
-            let status: Result<pb::StatusResponse, Status> = self.wire.unary(request::STATUS, &pb::StatusRequest {}).await;
+            let status: Result<pb::StatusResponse, Status> =
+                self.wire.unary(request::STATUS, &pb::StatusRequest {}).await;
             match status {
                 Ok(status) if status.storage_version == "3.7.0" => return,
-                other => assert!(Instant::now() < deadline, "storage version did not reach 3.7.0: {other:?}"),
+                other => assert!(
+                    Instant::now() < deadline,
+                    "storage version did not reach 3.7.0: {other:?}"
+                ),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Replaces the decimal and hexadecimal forms of `id` with `name` in later transcript entries. IDs up to 2^32 are not replaced.
+    /// Replaces the decimal and hexadecimal forms of `id` with `name` in later transcript entries.
+    /// IDs up to 2^32 are not replaced.
     pub fn alias_id(&mut self, id: u64, name: &str) {
         if id > 1 << 32 {
             self.alias(id.to_string(), name);
@@ -102,8 +117,14 @@ impl ScriptSession {
         self.call_ignoring(path, request, &[]).await
     }
 
-    /// Sends a unary request and records the response, masking the nonzero values of `ignored_fields`.
-    pub async fn call_ignoring<Q, A>(&mut self, path: &'static str, request: Q, ignored_fields: &[&str]) -> Result<A, Status>
+    /// Sends a unary request and records the response, masking the nonzero values of
+    /// `ignored_fields`.
+    pub async fn call_ignoring<Q, A>(
+        &mut self,
+        path: &'static str,
+        request: Q,
+        ignored_fields: &[&str],
+    ) -> Result<A, Status>
     where
         Q: Message + Debug,
         A: Message + Default + Debug,
@@ -132,7 +153,12 @@ impl ScriptSession {
     }
 
     /// Records a response that the caller obtained itself, for example from a stream.
-    pub fn record<A: Debug>(&mut self, request: impl Display, response: &Result<A, Status>, ignored_fields: &[&str]) {
+    pub fn record<A: Debug>(
+        &mut self,
+        request: impl Display,
+        response: &Result<A, Status>,
+        ignored_fields: &[&str],
+    ) {
         let response = match response {
             Ok(response) => format!("{response:#?}"),
             Err(status) => format_status(status),
@@ -142,7 +168,8 @@ impl ScriptSession {
 
     /// Records a request and a response given as plain text.
     pub fn record_text(&mut self, request: String, response: String, ignored_fields: &[&str]) {
-        let (request, response) = (self.normalize(request, ignored_fields), self.normalize(response, ignored_fields));
+        let (request, response) =
+            (self.normalize(request, ignored_fields), self.normalize(response, ignored_fields));
         self.entries.push(Entry { request, response });
     }
 
@@ -186,21 +213,29 @@ fn mask_number(text: &str, field: &str) -> String {
     out
 }
 
-/// Returns a readable report of the differences between two transcripts, or an empty string if they are equal.
+/// Returns a readable report of the differences between two transcripts, or an empty string if they
+/// are equal.
 pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
     let mut out = String::new();
     let mut found = 0;
     for (number, (go, own)) in theirs.iter().zip(ours).enumerate() {
         if go.request != own.request {
-            let _ =
-                writeln!(out, "#{number}: requests diverge:\nGo etcd: {}\noxetcd: {}", go.request, own.request);
+            let _ = writeln!(
+                out,
+                "#{number}: requests diverge:\nGo etcd: {}\noxetcd: {}",
+                go.request, own.request
+            );
             found += 1;
             break;
         }
         if go.response != own.response {
             found += 1;
             let (go_shown, own_shown) = (truncate(&go.response), truncate(&own.response));
-            let _ = writeln!(out, "#{number} {}\n--- Go etcd\n{go_shown}\n--- oxetcd\n{own_shown}\n", go.request);
+            let _ = writeln!(
+                out,
+                "#{number} {}\n--- Go etcd\n{go_shown}\n--- oxetcd\n{own_shown}\n",
+                go.request
+            );
         }
     }
     if found == 0 && theirs.len() != ours.len() {
@@ -214,11 +249,15 @@ pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
 }
 
 fn truncate(text: &str) -> &str {
-    let end = (0..=MAX_SHOWN_BYTES.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+    let end = (0..=MAX_SHOWN_BYTES.min(text.len()))
+        .rev()
+        .find(|end| text.is_char_boundary(*end))
+        .unwrap_or(0);
     &text[..end]
 }
 
-/// Starts `binary` on an empty data directory, waits for its final storage version, runs `script` against it, and returns the transcript.
+/// Starts `binary` on an empty data directory, waits for its final storage version, runs `script`
+/// against it, and returns the transcript.
 pub async fn run_script<F>(binary: &Path, label: &str, flags: &[&str], script: F) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut ScriptSession),
@@ -231,8 +270,15 @@ where
     session.into_entries()
 }
 
-/// Like [`run_script`], but connects through a gRPC proxy that is started from the `proxy` binary with `flags`. Transcript placeholders still refer to the member's IDs and addresses.
-pub async fn run_script_via_proxy<F>(binary: &Path, proxy: &Path, label: &str, flags: &[&str], script: F) -> Vec<Entry>
+/// Like [`run_script`], but connects through a gRPC proxy that is started from the `proxy` binary
+/// with `flags`. Transcript placeholders still refer to the member's IDs and addresses.
+pub async fn run_script_via_proxy<F>(
+    binary: &Path,
+    proxy: &Path,
+    label: &str,
+    flags: &[&str],
+    script: F,
+) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut ScriptSession),
 {
@@ -242,25 +288,38 @@ where
     start_proxy_and_run(session, proxy, &server.client_address(), flags, script).await
 }
 
-/// Flag that keeps the leader stable on a slow machine, because a leader change would alter the responses. It also raises the minimum lease TTL.
+/// Flag that keeps the leader stable on a slow machine, because a leader change would alter the
+/// responses. It also raises the minimum lease TTL.
 pub const STABLE_LEADER_FLAG: &str = "--election-timeout=5000";
 
-/// Like [`run_script_via_proxy`], but with an oxetcd proxy that spreads requests over three oxetcd members.
+/// Like [`run_script_via_proxy`], but with an oxetcd proxy that spreads requests over three oxetcd
+/// members.
 pub async fn run_script_via_cluster_proxy<F>(label: &str, flags: &[&str], script: F) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut ScriptSession),
 {
     let dir = TempDir::for_cluster(label);
-    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("members"), &[STABLE_LEADER_FLAG]);
+    let cluster = TestCluster::bootstrap(
+        &vec![oxetcd_binary(); 3],
+        &dir.join("members"),
+        &[STABLE_LEADER_FLAG],
+    );
     let mut session = ScriptSession::open(cluster.server(0)).await;
     for n in [1, 2] {
         session.alias_id(cluster.id(n).await, "MEMBER");
     }
-    let endpoints: Vec<String> = cluster.running().into_iter().map(|n| cluster.server(n).client_address()).collect();
+    let endpoints: Vec<String> =
+        cluster.running().into_iter().map(|n| cluster.server(n).client_address()).collect();
     start_proxy_and_run(session, &oxetcd_binary(), &endpoints.join(","), flags, script).await
 }
 
-async fn start_proxy_and_run<F>(mut session: ScriptSession, proxy: &Path, endpoints: &str, flags: &[&str], script: F) -> Vec<Entry>
+async fn start_proxy_and_run<F>(
+    mut session: ScriptSession,
+    proxy: &Path,
+    endpoints: &str,
+    flags: &[&str],
+    script: F,
+) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut ScriptSession),
 {
@@ -276,7 +335,8 @@ where
     session.into_entries()
 }
 
-/// Defines tests that run a script against Go etcd 3.7 and oxetcd, both started with `flags`, and assert that the responses are equal.
+/// Defines tests that run a script against Go etcd 3.7 and oxetcd, both started with `flags`, and
+/// assert that the responses are equal.
 #[macro_export]
 macro_rules! differential_tests {
     (flags: $flags:expr; $($name:ident => $talk:path,)*) => {$(
@@ -304,7 +364,10 @@ mod tests {
 
     #[test]
     fn masks_only_nonzero_value_of_named_field() {
-        assert_eq!(mask_number("{ raft_term: 12, revision: 3 }", "raft_term"), "{ raft_term: N, revision: 3 }");
+        assert_eq!(
+            mask_number("{ raft_term: 12, revision: 3 }", "raft_term"),
+            "{ raft_term: N, revision: 3 }"
+        );
         assert_eq!(mask_number("{ raft_term: 0 }", "raft_term"), "{ raft_term: 0 }");
     }
 
@@ -315,13 +378,18 @@ mod tests {
 
     #[test]
     fn difference_shows_request_and_both_responses() {
-        let text = differences(&[entry("ask", "one"), entry("b", "x")], &[entry("ask", "two"), entry("b", "x")]);
+        let text = differences(
+            &[entry("ask", "one"), entry("b", "x")],
+            &[entry("ask", "two"), entry("b", "x")],
+        );
         assert!(text.contains("ask") && text.contains("one") && text.contains("two"), "{text}");
         assert!(text.contains("1 of 2 responses differ"), "{text}");
     }
 
     #[test]
     fn missing_response_is_a_difference() {
-        assert!(differences(&[entry("a", "1")], &[]).contains("Go etcd sent 1 responses, oxetcd 0"));
+        assert!(
+            differences(&[entry("a", "1")], &[]).contains("Go etcd sent 1 responses, oxetcd 0")
+        );
     }
 }

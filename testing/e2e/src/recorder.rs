@@ -1,10 +1,13 @@
-//! Clients that concurrently read and write a few keys through all members and record the history of their operations.
+//! Clients that concurrently read and write a few keys through all members and record the history
+//! of their operations.
 //!
-//! [`crate::linear`] checks the history for linearizability, and [`verify_history`] also compares it with the store's events. After an error, the outcome of a write is unknown, unless the error proves that it was never proposed (see [`was_not_proposed`]).
+//! [`crate::linear`] checks the history for linearizability, and [`verify_history`] also compares
+//! it with the store's events. After an error, the outcome of a write is unknown, unless the error
+//! proves that it was never proposed (see [`was_not_proposed`]).
 
-use crate::request::{self, Op};
 use crate::cluster::TestCluster;
-use crate::linear::{Call, Content, Expected, CheckStats, Operation, Outcome, check, check_log};
+use crate::linear::{Call, CheckStats, Content, Expected, Operation, Outcome, check, check_log};
+use crate::request::{self, Op};
 use crate::rng::Rng;
 use crate::wire::Wire;
 use api::pb::etcdserverpb as pb;
@@ -32,7 +35,8 @@ pub struct WorkloadConfig {
     pub pause: Duration,
     /// Timeout for each request.
     pub timeout: Duration,
-    /// How long a failed read, or a write that was never proposed, is retried on other members before the test fails. `None` disables retries.
+    /// How long a failed read, or a write that was never proposed, is retried on other members
+    /// before the test fails. `None` disables retries.
     pub retry_timeout: Option<Duration>,
 }
 
@@ -86,11 +90,17 @@ pub struct Record {
 }
 
 impl Record {
-    /// Returns, for each test phase delimited by `Recorder::mark`, the number of writes with an unknown outcome and the increase in the raft term.
+    /// Returns, for each test phase delimited by `Recorder::mark`, the number of writes with an
+    /// unknown outcome and the increase in the raft term.
     pub fn phases(&self) -> Vec<(u64, u64)> {
-        let unknown = self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
+        let unknown =
+            self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
         let part = |(&(start, before), &(end, after)): (&(u64, u64), &(u64, u64))| {
-            (unknown.clone().filter(|operation| (start..end).contains(&operation.start)).count() as u64, after - before)
+            (
+                unknown.clone().filter(|operation| (start..end).contains(&operation.start)).count()
+                    as u64,
+                after - before,
+            )
         };
         self.marks.iter().zip(self.marks.iter().skip(1)).map(part).collect()
     }
@@ -120,17 +130,23 @@ impl Recorder {
         *lock(&self.shared.urls) = urls;
     }
 
-    /// Marks the start of the next test phase (see [`Record::phases`]). `term` is the cluster's current raft term.
+    /// Marks the start of the next test phase (see [`Record::phases`]). `term` is the cluster's
+    /// current raft term.
     pub fn mark(&self, term: u64) {
         let mut journal = lock(&self.shared.journal);
         journal.marks.push((nanos(&self.shared), term));
     }
 
-    /// Waits until `writes` writes sent after this call are acknowledged, and returns the time of the first acknowledgment.
+    /// Waits until `writes` writes sent after this call are acknowledged, and returns the time of
+    /// the first acknowledgment.
     ///
     /// # Errors
     /// Fails if that takes longer than `timeout`.
-    pub async fn wait_for_writes(&self, writes: usize, timeout: Duration) -> Result<Instant, String> {
+    pub async fn wait_for_writes(
+        &self,
+        writes: usize,
+        timeout: Duration,
+    ) -> Result<Instant, String> {
         let (start, began) = (nanos(&self.shared), Instant::now());
         let mut count = self.shared.acknowledged.subscribe();
         let waiting = async {
@@ -142,8 +158,12 @@ impl Recorder {
             }
         };
         let result = tokio::time::timeout(timeout, waiting).await;
-        let first =
-            result.map_err(|_| format!("fewer than {writes} writes succeeded within {timeout:?}; errors so far: {:?}", self.errors()))?;
+        let first = result.map_err(|_| {
+            format!(
+                "fewer than {writes} writes succeeded within {timeout:?}; errors so far: {:?}",
+                self.errors()
+            )
+        })?;
         Ok(began + Duration::from_nanos(first - start))
     }
 
@@ -164,10 +184,12 @@ impl Recorder {
 }
 
 impl Shared {
-    /// Returns the earliest acknowledgment time among the writes sent after `start`, once at least `writes` of them have succeeded.
+    /// Returns the earliest acknowledgment time among the writes sent after `start`, once at least
+    /// `writes` of them have succeeded.
     fn first_ack_time(&self, writes: usize, start: u64) -> Option<u64> {
         let journal = lock(&self.journal);
-        let later = |o: &&Operation| o.start > start && matches!(o.outcome, Outcome::Written { .. });
+        let later =
+            |o: &&Operation| o.start > start && matches!(o.outcome, Outcome::Written { .. });
         let recent = journal.operations.iter().rev().take_while(|o| o.end > start).filter(later);
         let end_times: Vec<u64> = recent.map(|o| o.end).collect();
         (end_times.len() >= writes).then(|| end_times.into_iter().min()).flatten()
@@ -186,8 +208,10 @@ impl Shared {
         if let Err(error) = response {
             *journal.errors.entry(error_label(error)).or_default() += 1;
         }
-        // Omit writes that were never proposed and reads that failed, because neither constrains the history.
-        let skip = call == Call::Get && response.is_err() || response.as_ref().is_err_and(was_not_proposed);
+        // Omit writes that were never proposed and reads that failed, because neither constrains
+        // the history.
+        let skip = call == Call::Get && response.is_err()
+            || response.as_ref().is_err_and(was_not_proposed);
         if !skip {
             journal.operations.push(Operation { key: key.to_owned(), call, start, end, outcome });
         }
@@ -199,21 +223,24 @@ impl Shared {
 }
 
 fn nanos(shared: &Shared) -> u64 {
-    u64::try_from(shared.started.elapsed().as_nanos()).expect("elapsed nanoseconds should fit in u64")
+    u64::try_from(shared.started.elapsed().as_nanos())
+        .expect("elapsed nanoseconds should fit in u64")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poison| poison.into_inner())
 }
 
-/// Formats only the code and message of an error, so that errors from different addresses are counted together.
+/// Formats only the code and message of an error, so that errors from different addresses are
+/// counted together.
 fn error_label(error: &Status) -> String {
     format!("{:?}: {}", error.code(), error.message())
 }
 
 /// Returns whether `error` proves that the request was never proposed to raft.
 pub fn was_not_proposed(error: &Status) -> bool {
-    let messages = ["etcdserver: no leader", "etcdserver: too many requests", "raft proposal dropped"];
+    let messages =
+        ["etcdserver: no leader", "etcdserver: too many requests", "raft proposal dropped"];
     messages.iter().any(|text| error.message().contains(text)) || was_not_sent(error)
 }
 
@@ -221,7 +248,9 @@ pub fn was_not_proposed(error: &Status) -> bool {
 fn was_not_sent(error: &Status) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
-        if cause.to_string().contains("tcp connect error") || cause.to_string().contains("tcp open error") {
+        if cause.to_string().contains("tcp connect error")
+            || cause.to_string().contains("tcp open error")
+        {
             return true;
         }
         source = cause.source();
@@ -241,7 +270,13 @@ struct Client {
 impl Client {
     fn new(shared: Arc<Shared>, number: u64) -> Client {
         let rng = Rng::new(shared.config.seed ^ (number + 1) << 40);
-        let mut client = Client { shared, rng, url: String::new(), wires: BTreeMap::new(), seen: BTreeMap::new() };
+        let mut client = Client {
+            shared,
+            rng,
+            url: String::new(),
+            wires: BTreeMap::new(),
+            seen: BTreeMap::new(),
+        };
         client.switch_member();
         client
     }
@@ -272,7 +307,8 @@ impl Client {
         }
     }
 
-    /// Sends `call`. If retries are enabled, tries other members until the call succeeds or its outcome is unknown.
+    /// Sends `call`. If retries are enabled, tries other members until the call succeeds or its
+    /// outcome is unknown.
     async fn perform(&mut self, key: &str, call: Call, stopped: &watch::Receiver<bool>) {
         let began = Instant::now();
         loop {
@@ -286,8 +322,15 @@ impl Client {
             self.switch_member();
             tokio::time::sleep(BACK_OFF).await;
             let retryable = call == Call::Get || was_not_proposed(&error);
-            let Some(retry_timeout) = self.shared.config.retry_timeout.filter(|_| retryable && !*stopped.borrow()) else { return };
-            assert!(began.elapsed() < retry_timeout, "no member accepted {call:?} on {key} within {retry_timeout:?}: {error:?}");
+            let Some(retry_timeout) =
+                self.shared.config.retry_timeout.filter(|_| retryable && !*stopped.borrow())
+            else {
+                return;
+            };
+            assert!(
+                began.elapsed() < retry_timeout,
+                "no member accepted {call:?} on {key} within {retry_timeout:?}: {error:?}"
+            );
         }
     }
 
@@ -303,7 +346,8 @@ impl Client {
     }
 
     fn switch_member(&mut self) {
-        let others: Vec<String> = lock(&self.shared.urls).iter().filter(|url| **url != self.url).cloned().collect();
+        let others: Vec<String> =
+            lock(&self.shared.urls).iter().filter(|url| **url != self.url).cloned().collect();
         if !others.is_empty() {
             self.url = self.rng.pick(&others).clone();
         }
@@ -320,19 +364,26 @@ impl Client {
 ///
 /// # Errors
 /// Returns the member's error, or a timeout error if it does not respond.
-pub async fn send(wire: &Wire, key: &str, call: Call, serializable: bool) -> Result<Outcome, Status> {
+pub async fn send(
+    wire: &Wire,
+    key: &str,
+    call: Call,
+    serializable: bool,
+) -> Result<Outcome, Status> {
     match call {
         Call::Get => {
             let request = pb::RangeRequest { serializable, ..request::get(key) };
             wire.unary(request::RANGE, &request).await.map(|response| read_outcome(&response))
         }
         Call::Put(value) => {
-            let response: pb::PutResponse = wire.unary(request::PUT, &request::put(key, &encode_value(value))).await?;
+            let response: pb::PutResponse =
+                wire.unary(request::PUT, &request::put(key, &encode_value(value))).await?;
             Ok(Outcome::Written { revision: response.header.map_or(0, |header| header.revision) })
         }
-        Call::Swap { expected, new } => {
-            wire.unary(request::TXN, &swap(key, expected, new)).await.map(|response| swap_outcome(&response))
-        }
+        Call::Swap { expected, new } => wire
+            .unary(request::TXN, &swap(key, expected, new))
+            .await
+            .map(|response| swap_outcome(&response)),
     }
 }
 
@@ -349,7 +400,11 @@ fn swap(key: &str, expected: Expected, new: u64) -> pb::TxnRequest {
             request::comparison(key, 2, 0, Some(pb::compare::TargetUnion::ModRevision(revision)))
         }
     };
-    request::txn(vec![found], vec![request::put(key, &encode_value(new)).op()], vec![request::get(key).op()])
+    request::txn(
+        vec![found],
+        vec![request::put(key, &encode_value(new)).op()],
+        vec![request::get(key).op()],
+    )
 }
 
 fn swap_outcome(response: &pb::TxnResponse) -> Outcome {
@@ -376,29 +431,45 @@ fn content(kv: &KeyValue) -> Content {
 /// Reads the workload's writes from a member's watch history, as `(revision, key, value)`.
 pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
     let wire = Wire::connect(url).await;
-    let everything: pb::RangeResponse = wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
-    let newest =
-        everything.kvs.iter().filter(|kv| kv.key.starts_with(PREFIX.as_bytes())).map(|kv| kv.mod_revision).max();
-    let request = pb::WatchCreateRequest { start_revision: 1, ..request::watch(PREFIX, &request::prefix_end(PREFIX)) };
-    let mut stream = wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
+    let everything: pb::RangeResponse =
+        wire.unary(request::RANGE, &request::all_keys()).await.expect("Range failed");
+    let newest = everything
+        .kvs
+        .iter()
+        .filter(|kv| kv.key.starts_with(PREFIX.as_bytes()))
+        .map(|kv| kv.mod_revision)
+        .max();
+    let request = pb::WatchCreateRequest {
+        start_revision: 1,
+        ..request::watch(PREFIX, &request::prefix_end(PREFIX))
+    };
+    let mut stream =
+        wire.stream(request::WATCH, request::create(request).encode_to_vec().into(), &[]);
     let mut all: Vec<(i64, String, u64)> = Vec::new();
     while all.last().map(|event| event.0) < newest {
-        let response: pb::WatchResponse = stream.next().await.expect("watch stream failed").expect("watch stream ended early");
+        let response: pb::WatchResponse =
+            stream.next().await.expect("watch stream failed").expect("watch stream ended early");
         assert!(!response.canceled, "{response:?}");
         for kv in response.events.into_iter().filter_map(|event| event.kv) {
-            all.push((kv.mod_revision, String::from_utf8_lossy(&kv.key).into_owned(), content(&kv).value));
+            all.push((
+                kv.mod_revision,
+                String::from_utf8_lossy(&kv.key).into_owned(),
+                content(&kv).value,
+            ));
         }
     }
     all
 }
 
-/// Asserts that all members have the same data, that the history is linearizable, and that every member has every acknowledged write.
+/// Asserts that all members have the same data, that the history is linearizable, and that every
+/// member has every acknowledged write.
 pub async fn verify_history(cluster: &TestCluster, record: &Record) -> CheckStats {
     cluster.assert_consistent().await;
     let stats = check(&record.operations).unwrap_or_else(|e| panic!("not linearizable: {e}"));
     for n in cluster.running() {
         let events = events(&cluster.url(n)).await;
-        check_log(&record.operations, &events).unwrap_or_else(|e| panic!("history does not match the events of member {n}: {e}"));
+        check_log(&record.operations, &events)
+            .unwrap_or_else(|e| panic!("history does not match the events of member {n}: {e}"));
     }
     stats
 }

@@ -78,7 +78,11 @@ pub fn compact(revision: i64) -> pb::CompactionRequest {
 }
 
 /// Builds a Txn request.
-pub fn txn(compare: Vec<pb::Compare>, success: Vec<pb::RequestOp>, failure: Vec<pb::RequestOp>) -> pb::TxnRequest {
+pub fn txn(
+    compare: Vec<pb::Compare>,
+    success: Vec<pb::RequestOp>,
+    failure: Vec<pb::RequestOp>,
+) -> pb::TxnRequest {
     pb::TxnRequest { compare, success, failure }
 }
 
@@ -104,8 +108,14 @@ operations!(
     pb::TxnRequest => RequestTxn
 );
 
-/// Builds an arbitrary Txn comparison. `target` and `result` are raw integers so that tests can send invalid values.
-pub fn comparison(key: &str, target: i32, result: i32, with: Option<compare::TargetUnion>) -> pb::Compare {
+/// Builds an arbitrary Txn comparison. `target` and `result` are raw integers so that tests can
+/// send invalid values.
+pub fn comparison(
+    key: &str,
+    target: i32,
+    result: i32,
+    with: Option<compare::TargetUnion>,
+) -> pb::Compare {
     pb::Compare { result, target, key: bytes(key), range_end: Bytes::new(), target_union: with }
 }
 

@@ -1,4 +1,5 @@
-//! Seeded random numbers (SplitMix64), so that the same seed sends the same requests to both servers.
+//! Seeded random numbers (SplitMix64), so that the same seed sends the same requests to both
+//! servers.
 
 /// A small pseudorandom number generator. It is not cryptographically secure.
 #[derive(Clone, Debug)]

@@ -13,7 +13,8 @@ pub struct TempDir {
 
 /// The standard tmpfs mount on Linux.
 const TMPFS: &str = "/dev/shm";
-/// Free bytes required to use tmpfs: enough for two concurrent tests with seven members and two 64 MiB WAL segments per member, plus headroom.
+/// Free bytes required to use tmpfs: enough for two concurrent tests with seven members and two 64
+/// MiB WAL segments per member, plus headroom.
 const TMPFS_FREE_MIN: u64 = 4 << 30;
 
 impl TempDir {
@@ -24,10 +25,12 @@ impl TempDir {
 
     /// Creates a directory for a cluster's data, on tmpfs if it has enough space.
     ///
-    /// Concurrent tests that fsync to one slow disk can stall each other for seconds. That triggers elections and would make assertions about the leader flaky.
+    /// Concurrent tests that fsync to one slow disk can stall each other for seconds. That triggers
+    /// elections and would make assertions about the leader flaky.
     pub fn for_cluster(label: &str) -> TempDir {
         let tmpfs = Path::new(TMPFS);
-        let has_space = rustix::fs::statvfs(tmpfs).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= TMPFS_FREE_MIN);
+        let has_space = rustix::fs::statvfs(tmpfs)
+            .is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= TMPFS_FREE_MIN);
         if has_space && rustix::fs::access(tmpfs, rustix::fs::Access::WRITE_OK).is_ok() {
             return TempDir::new_in(tmpfs, label);
         }

@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.1 client, similar to curl. It sends one request per connection and reads the response in full or line by line.
+//! A minimal HTTP/1.1 client, similar to curl. It sends one request per connection and reads the
+//! response in full or line by line.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -38,7 +39,8 @@ impl Reply {
 
     /// Formats the status, the compared headers and the body for a transcript.
     pub fn summary(&self) -> String {
-        let compared = self.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
+        let compared =
+            self.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
         let headers: String = compared.map(|(name, value)| format!("{name}: {value}\n")).collect();
         format!("{}\n{headers}\n{}", self.status, self.body)
     }
@@ -55,7 +57,13 @@ pub struct StreamingReply {
 }
 
 /// Sends a request and reads the complete response.
-pub fn send(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+pub fn send(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Reply {
     open(address, method, path, headers, body).into_reply()
 }
 
@@ -65,7 +73,13 @@ pub fn post(address: &str, path: &str, body: &str) -> Reply {
 }
 
 /// Sends a request and reads only the status line and headers of the response.
-pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> StreamingReply {
+pub fn open(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> StreamingReply {
     let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a nonzero timeout is valid");
     let given = |name: &str| headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name));
@@ -82,7 +96,9 @@ pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], b
     if method != "GET" {
         request += &format!("Content-Length: {}\r\n", body.len());
     }
-    stream.write_all(format!("{request}\r\n{body}").as_bytes()).expect("failed to send the request");
+    stream
+        .write_all(format!("{request}\r\n{body}").as_bytes())
+        .expect("failed to send the request");
     StreamingReply::read_head(stream)
 }
 
@@ -112,10 +128,13 @@ impl StreamingReply {
             Some(0) => {
                 let mut size = String::new();
                 self.reader.read_line(&mut size).expect("failed to read the chunk size");
-                let size = usize::from_str_radix(size.trim(), 16).expect("chunk size should be hexadecimal");
+                let size = usize::from_str_radix(size.trim(), 16)
+                    .expect("chunk size should be hexadecimal");
                 data.resize(size, 0);
                 self.reader.read_exact(&mut data).expect("failed to read the chunk data");
-                self.reader.read_line(&mut String::new()).expect("failed to read the chunk terminator");
+                self.reader
+                    .read_line(&mut String::new())
+                    .expect("failed to read the chunk terminator");
                 size
             }
             Some(_) => 0,
@@ -125,7 +144,9 @@ impl StreamingReply {
         data
     }
 
-    /// Reads until `count` body lines have arrived or the body ends, and returns all lines read. Nothing is buffered between calls, so lines that may share a chunk must be requested together.
+    /// Reads until `count` body lines have arrived or the body ends, and returns all lines read.
+    /// Nothing is buffered between calls, so lines that may share a chunk must be requested
+    /// together.
     pub fn lines(&mut self, count: usize) -> Vec<String> {
         let mut buffer = Vec::new();
         while buffer.iter().filter(|byte| **byte == b'\n').count() < count {
@@ -146,7 +167,8 @@ impl StreamingReply {
 
     /// Reads the rest of the body, and returns the response head and the raw body bytes.
     pub fn bytes(mut self) -> (Reply, Vec<u8>) {
-        let length = self.head.headers.get("content-length").and_then(|text| text.parse::<usize>().ok());
+        let length =
+            self.head.headers.get("content-length").and_then(|text| text.parse::<usize>().ok());
         let mut body = Vec::new();
         while length.is_none_or(|length| body.len() < length) {
             let data = self.read_chunk();

@@ -1,6 +1,7 @@
 //! A gRPC client without generated stubs. It takes a method path and encoded messages.
 //!
-//! It never validates requests, because tests check how the server handles malformed, unknown and oversized ones.
+//! It never validates requests, because tests check how the server handles malformed, unknown and
+//! oversized ones.
 
 use std::time::{Duration, Instant};
 
@@ -38,43 +39,71 @@ impl Wire {
     /// Connects to `http://host:port`.
     pub async fn connect(url: &str) -> Wire {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
-        let channel = endpoint.connect().await.unwrap_or_else(|error| panic!("cannot connect to {url}: {error}"));
+        let channel = endpoint
+            .connect()
+            .await
+            .unwrap_or_else(|error| panic!("cannot connect to {url}: {error}"));
         Wire { channel, timeout: RPC_TIMEOUT, retry_timeout: Duration::ZERO }
     }
 
-    /// Creates a client that retries unary requests across leader changes, for cluster tests that are not about elections.
+    /// Creates a client that retries unary requests across leader changes, for cluster tests that
+    /// are not about elections.
     ///
-    /// The leader can change whenever the disk or CPU stalls for an election timeout. Requests whose response was lost are also retried, so they may be applied twice.
+    /// The leader can change whenever the disk or CPU stalls for an election timeout. Requests
+    /// whose response was lost are also retried, so they may be applied twice.
     pub fn retrying(url: &str) -> Wire {
         Wire { retry_timeout: RETRY_TIMEOUT, ..Wire::lazy(url, RPC_TIMEOUT) }
     }
 
-    /// Creates a client that connects on first use and reconnects after failures. `timeout` limits each request.
+    /// Creates a client that connects on first use and reconnects after failures. `timeout` limits
+    /// each request.
     pub fn lazy(url: &str, timeout: Duration) -> Wire {
         let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
-        Wire { channel: endpoint.connect_timeout(timeout).connect_lazy(), timeout, retry_timeout: Duration::ZERO }
+        Wire {
+            channel: endpoint.connect_timeout(timeout).connect_lazy(),
+            timeout,
+            retry_timeout: Duration::ZERO,
+        }
     }
 
     /// Sends a unary request and decodes the response.
-    pub async fn unary<Q: Message, A: Message + Default>(&self, path: &'static str, request: &Q) -> Result<A, Status> {
+    pub async fn unary<Q: Message, A: Message + Default>(
+        &self,
+        path: &'static str,
+        request: &Q,
+    ) -> Result<A, Status> {
         decode(self.bytes(path, request.encode_to_vec().into(), &[]).await?)
     }
 
     /// Sends an encoded unary request with `metadata` and returns the encoded response.
-    pub async fn bytes(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
+    pub async fn bytes(
+        &self,
+        path: &'static str,
+        request: Bytes,
+        metadata: Metadata<'_>,
+    ) -> Result<Bytes, Status> {
         let deadline = Instant::now() + self.retry_timeout;
         loop {
             match self.attempt(path, request.clone(), metadata).await {
-                Err(status) if is_retryable(&status) && Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(status) if is_retryable(&status) && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_INTERVAL).await
+                }
                 result => return result,
             }
         }
     }
 
-    async fn attempt(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
+    async fn attempt(
+        &self,
+        path: &'static str,
+        request: Bytes,
+        metadata: Metadata<'_>,
+    ) -> Result<Bytes, Status> {
         let mut grpc = self.grpc();
         let call = async {
-            grpc.ready().await.map_err(|error| Status::unavailable(format!("not ready: {error}")))?;
+            grpc.ready()
+                .await
+                .map_err(|error| Status::unavailable(format!("not ready: {error}")))?;
             grpc.unary(with_metadata(request, metadata), path_of(path), RawCodec).await
         };
         tokio::time::timeout(self.timeout, call)
@@ -134,7 +163,8 @@ pub fn timeout_status() -> Status {
     Status::new(Code::DeadlineExceeded, "(no response within the test timeout)")
 }
 
-/// A streaming gRPC call. A background task reads its messages, so the test never applies backpressure to the server.
+/// A streaming gRPC call. A background task reads its messages, so the test never applies
+/// backpressure to the server.
 #[derive(Debug)]
 pub struct Stream {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
@@ -154,13 +184,17 @@ impl Stream {
         self.requests = None;
     }
 
-    /// Returns the next message, or `None` if the stream ended with an OK status. Fails with [`timeout_status`] if nothing arrives in time.
+    /// Returns the next message, or `None` if the stream ended with an OK status. Fails with
+    /// [`timeout_status`] if nothing arrives in time.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, Status> {
         self.next_within(RPC_TIMEOUT).await
     }
 
     /// Like [`Stream::next`], but with a custom timeout.
-    pub async fn next_within<A: Message + Default>(&mut self, timeout: Duration) -> Result<Option<A>, Status> {
+    pub async fn next_within<A: Message + Default>(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<A>, Status> {
         match tokio::time::timeout(timeout, self.incoming.recv()).await {
             Ok(Some(Ok(bytes))) => decode(bytes).map(Some),
             Ok(Some(Err(status))) => Err(status),
@@ -190,7 +224,8 @@ async fn pump(
     }
 }
 
-/// Forwards messages until the stream ends or the test drops the receiver. Dropping the stream cancels the call on the server.
+/// Forwards messages until the stream ends or the test drops the receiver. Dropping the stream
+/// cancels the call on the server.
 async fn forward(mut stream: tonic::Streaming<Bytes>, responses: &ResponseSender) {
     loop {
         let message = tokio::select! {
@@ -213,7 +248,8 @@ async fn forward(mut stream: tonic::Streaming<Bytes>, responses: &ResponseSender
 }
 
 fn decode<A: Message + Default>(bytes: Bytes) -> Result<A, Status> {
-    A::decode(bytes).map_err(|error| Status::data_loss(format!("(failed to decode the response: {error})")))
+    A::decode(bytes)
+        .map_err(|error| Status::data_loss(format!("(failed to decode the response: {error})")))
 }
 
 fn path_of(path: &'static str) -> http::uri::PathAndQuery {
@@ -225,7 +261,8 @@ fn with_metadata<T>(message: T, metadata: Metadata<'_>) -> Request<T> {
     for (name, value) in metadata {
         let name = AsciiMetadataKey::from_static(name);
         // Convert from bytes instead of using `from_str`, because tests send non-ASCII values.
-        let value = AsciiMetadataValue::try_from(value.as_bytes().to_vec()).expect("metadata value should not contain control characters");
+        let value = AsciiMetadataValue::try_from(value.as_bytes().to_vec())
+            .expect("metadata value should not contain control characters");
         request.metadata_mut().append(name, value);
     }
     request

@@ -1,4 +1,6 @@
-//! Compares authentication and permissions with Go etcd 3.7. Covers every RPC for every kind of caller, data directories shared between the two implementations, JWTs, mixed clusters (also with 3.6 and 3.5), and password leaks. Requires `OXETCD_REFERENCE`.
+//! Compares authentication and permissions with Go etcd 3.7. Covers every RPC for every kind of
+//! caller, data directories shared between the two implementations, JWTs, mixed clusters (also with
+//! 3.6 and 3.5), and password leaks. Requires `OXETCD_REFERENCE`.
 
 use api::pb::authpb::permission::Type;
 use api::pb::etcdserverpb as pb;
@@ -47,25 +49,41 @@ async fn put(client: &Wire, token: &str, key: &str) -> Result<pb::PutResponse, S
     call_with_token(client, token, request::PUT, &request::put(key, "v")).await
 }
 
-async fn range(client: &Wire, token: &str, key: &str, end: &str) -> Result<pb::RangeResponse, Status> {
+async fn range(
+    client: &Wire,
+    token: &str,
+    key: &str,
+    end: &str,
+) -> Result<pb::RangeResponse, Status> {
     call_with_token(client, token, request::RANGE, &request::range(key, end)).await
 }
 
 async fn auth_status(client: &Wire, token: &str) -> pb::AuthStatusResponse {
-    call_with_token(client, token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await.expect("request as root failed")
+    call_with_token(client, token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {})
+        .await
+        .expect("request as root failed")
 }
 
-/// Waits until a member accepts a token issued by another member. Go etcd rejects a token until it has applied the raft entry that created it.
+/// Waits until a member accepts a token issued by another member. Go etcd rejects a token until it
+/// has applied the raft entry that created it.
 async fn wait_for_token(client: &Wire, token: String) -> String {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     loop {
-        let status: Result<pb::AuthStatusResponse, Status> =
-            call_with_token(client, &token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
+        let status: Result<pb::AuthStatusResponse, Status> = call_with_token(
+            client,
+            &token,
+            "/etcdserverpb.Auth/AuthStatus",
+            &pb::AuthStatusRequest {},
+        )
+        .await;
         match status {
             Ok(_) => return token,
-            // Before 3.7, Go etcd restricts AuthStatus to root, so this error means that the token was accepted.
+            // Before 3.7, Go etcd restricts AuthStatus to root, so this error means that the token
+            // was accepted.
             Err(e) if e.code() == Code::PermissionDenied => return token,
-            Err(e) => assert!(e.code() == Code::Unauthenticated && Instant::now() < deadline, "{e}"),
+            Err(e) => {
+                assert!(e.code() == Code::Unauthenticated && Instant::now() < deadline, "{e}")
+            }
         }
     }
 }
@@ -80,27 +98,45 @@ async fn login_to_all(clients: &[Wire; 3], login_member: usize, name: &str) -> S
 }
 
 async fn hash_kv(client: &Wire, token: &str) -> u32 {
-    let hash: pb::HashKvResponse = call_with_token(client, token, request::HASH_KV, &request::hash_kv(0)).await.expect("HashKV as root failed");
+    let hash: pb::HashKvResponse =
+        call_with_token(client, token, request::HASH_KV, &request::hash_kv(0))
+            .await
+            .expect("HashKV as root failed");
     hash.hash
 }
 
-/// Asserts that the server enforces the stored test users' permissions. Returns the KV hash and the auth revision.
+/// Asserts that the server enforces the stored test users' permissions. Returns the KV hash and the
+/// auth revision.
 async fn assert_permissions_enforced(server: &Server) -> (u32, u64) {
     let client = Wire::connect(&server.client_url()).await;
-    let (root, reader, writer) =
-        (login(&client, "root").await, login(&client, "reader").await, login(&client, "writer").await);
-    let [root, reader, writer] = [root, reader, writer].map(|token| token.expect("login with the stored password failed"));
-    assert_eq!(range(&client, &reader, "k/", "k0").await.expect("read as the reader user failed").count, 1);
-    assert_eq!(range(&client, &reader, "k/", "\0").await.unwrap_err().code(), Code::PermissionDenied);
+    let (root, reader, writer) = (
+        login(&client, "root").await,
+        login(&client, "reader").await,
+        login(&client, "writer").await,
+    );
+    let [root, reader, writer] =
+        [root, reader, writer].map(|token| token.expect("login with the stored password failed"));
+    assert_eq!(
+        range(&client, &reader, "k/", "k0").await.expect("read as the reader user failed").count,
+        1
+    );
+    assert_eq!(
+        range(&client, &reader, "k/", "\0").await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
     assert_eq!(put(&client, &reader, "k/a").await.unwrap_err().code(), Code::PermissionDenied);
     put(&client, &writer, "k/a").await.expect("put as the writer user failed");
     assert_eq!(put(&client, &writer, "secret").await.unwrap_err().code(), Code::PermissionDenied);
-    let unauthenticated = client.unary::<_, pb::RangeResponse>(request::RANGE, &request::get("k/a")).await.unwrap_err();
+    let unauthenticated = client
+        .unary::<_, pb::RangeResponse>(request::RANGE, &request::get("k/a"))
+        .await
+        .unwrap_err();
     assert_eq!(unauthenticated.message(), "etcdserver: user name is empty");
     (hash_kv(&client, &root).await, auth_status(&client, &root).await.auth_revision)
 }
 
-/// Runs oxetcd and Go etcd alternately on one data directory. HashKV must match, and Go etcd's tools must accept the backend file.
+/// Runs oxetcd and Go etcd alternately on one data directory. HashKV must match, and Go etcd's
+/// tools must accept the backend file.
 #[tokio::test]
 async fn data_dir_with_auth_is_interchangeable_with_go() {
     let Some(reference) = Reference::find() else { return };
@@ -113,22 +149,37 @@ async fn data_dir_with_auth_is_interchangeable_with_go() {
         let side = ScriptSession::open(&server).await;
         auth::create_users(&side).await;
         let client = Wire::connect(&server.client_url()).await;
-        let _: pb::PutResponse = client.unary(request::PUT, &request::put("k/a", "v")).await.expect("put before enabling auth failed");
-        let _: pb::AuthEnableResponse =
-            client.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+        let _: pb::PutResponse = client
+            .unary(request::PUT, &request::put("k/a", "v"))
+            .await
+            .expect("put before enabling auth failed");
+        let _: pb::AuthEnableResponse = client
+            .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+            .await
+            .expect("failed to enable auth");
         let before = assert_permissions_enforced(&server).await;
         server.stop();
         let server = launch.clone().with_binary(second).start();
-        let token = login(&Wire::connect(&server.client_url()).await, "root").await.expect("login with the stored password failed");
+        let token = login(&Wire::connect(&server.client_url()).await, "root")
+            .await
+            .expect("login with the stored password failed");
         let hash = hash_kv(&Wire::connect(&server.client_url()).await, &token).await;
-        assert_eq!(hash, before.0, "HashKV after {} and then {}", first.display(), second.display());
+        assert_eq!(
+            hash,
+            before.0,
+            "HashKV after {} and then {}",
+            first.display(),
+            second.display()
+        );
         let after = assert_permissions_enforced(&server).await;
         assert_eq!(after.1, before.1, "auth revision changed");
         server.stop();
         let db = data.join("member/snap/db");
         let check = stdout_of(Command::new(reference.tool("bbolt")).arg("check").arg(&db));
         assert!(check.contains("OK"), "bbolt check: {check}");
-        stdout_of(Command::new(reference.program("3.7", "etcdutl")).args(["snapshot", "status"]).arg(&db));
+        stdout_of(
+            Command::new(reference.program("3.7", "etcdutl")).args(["snapshot", "status"]).arg(&db),
+        );
         let server = launch.clone().with_binary(first).start();
         assert_permissions_enforced(&server).await;
         server.stop();
@@ -153,7 +204,8 @@ fn dump_auth_buckets(reference: &Reference, data: &Path) -> String {
     ["auth", "authRoles", "authUsers"].map(dump).concat()
 }
 
-/// Checks mixed clusters of oxetcd and the given Go etcd version: auth changes reach every member, tokens are valid on every member, and the auth buckets are byte-identical.
+/// Checks mixed clusters of oxetcd and the given Go etcd version: auth changes reach every member,
+/// tokens are valid on every member, and the auth buckets are byte-identical.
 async fn check_mixed_cluster_auth(version: &str) {
     let (Some(reference), Some(go)) = (Reference::find(), go_etcd(version)) else { return };
     check_auth_consistency(&reference, [oxetcd_binary(), go.clone(), oxetcd_binary()]).await;
@@ -166,23 +218,42 @@ async fn check_auth_consistency(reference: &Reference, binaries: [PathBuf; 3]) {
     cluster.leader().await;
     let clients = [cluster.retrying(0), cluster.retrying(1), cluster.retrying(2)];
     auth::create_users(&ScriptSession::open(cluster.server(0)).await).await;
-    let _: pb::AuthEnableResponse = clients[1].unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse = clients[1]
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     let (mut n, mut tokens) = (0, Vec::new());
     for login_member in 0..3 {
         let root = login_to_all(&clients, login_member, "root").await;
-        // Grant many permissions, some with equal keys. Every member must sort them in the same order as Go etcd.
+        // Grant many permissions, some with equal keys. Every member must sort them in the same
+        // order as Go etcd.
         for end in 0..20 {
             let key = format!("k{}", end % 5);
             let perm = auth::permission(Type::Read, &key, &format!("m{}{end}", login_member));
             let request = auth::grant_permission_request("other", perm);
-            let result: Result<pb::AuthRoleGrantPermissionResponse, Status> =
-                call_with_token(&clients[(login_member + end) % 3], &root, auth::GRANT_PERMISSION, &request).await;
-            result.unwrap_or_else(|e| panic!("grant {end} with a token from member {login_member} failed: {e}\n{}", cluster.logs()));
+            let result: Result<pb::AuthRoleGrantPermissionResponse, Status> = call_with_token(
+                &clients[(login_member + end) % 3],
+                &root,
+                auth::GRANT_PERMISSION,
+                &request,
+            )
+            .await;
+            result.unwrap_or_else(|e| {
+                panic!(
+                    "grant {end} with a token from member {login_member} failed: {e}\n{}",
+                    cluster.logs()
+                )
+            });
         }
         tokens.push(login_to_all(&clients, login_member, "writer").await);
         for client in &clients {
-            put(client, &tokens[login_member], &format!("k/{n}")).await.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
-            assert_eq!(put(client, &tokens[login_member], "secret").await.unwrap_err().code(), Code::PermissionDenied);
+            put(client, &tokens[login_member], &format!("k/{n}"))
+                .await
+                .unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+            assert_eq!(
+                put(client, &tokens[login_member], "secret").await.unwrap_err().code(),
+                Code::PermissionDenied
+            );
             n += 1;
         }
     }
@@ -191,18 +262,27 @@ async fn check_auth_consistency(reference: &Reference, binaries: [PathBuf; 3]) {
     let root = login_to_all(&clients, 0, "root").await;
     let mut revisions = std::collections::BTreeSet::new();
     for client in &clients {
-        // AuthStatus goes through raft, so the member has applied all earlier entries when it responds.
+        // AuthStatus goes through raft, so the member has applied all earlier entries when it
+        // responds.
         revisions.insert(auth_status(client, &root).await.auth_revision);
     }
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     let _: pb::AuthDisableResponse =
-        call_with_token(&clients[2], &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("failed to disable auth");
+        call_with_token(&clients[2], &root, auth::DISABLE, &pb::AuthDisableRequest {})
+            .await
+            .expect("failed to disable auth");
     cluster.assert_consistent().await;
     for n in 0..3 {
         cluster.stop(n);
     }
-    let records: Vec<String> = (1..=3).map(|n| dump_auth_buckets(reference, &dir.join(&format!("members/m{n}")))).collect();
-    assert!(records[0].contains("authUsers/writer") && records[0].contains("authRoles/other"), "{}", records[0]);
+    let records: Vec<String> = (1..=3)
+        .map(|n| dump_auth_buckets(reference, &dir.join(&format!("members/m{n}"))))
+        .collect();
+    assert!(
+        records[0].contains("authUsers/writer") && records[0].contains("authRoles/other"),
+        "{}",
+        records[0]
+    );
     assert_eq!(records[0], records[1], "auth buckets differ between oxetcd and Go etcd");
     assert_eq!(records[2], records[1], "auth buckets differ between oxetcd and Go etcd");
 }
@@ -222,42 +302,61 @@ async fn auth_is_consistent_with_go_3_5_members() {
     check_mixed_cluster_auth("3.5").await;
 }
 
-/// Checks that leases expire with auth enabled. The leader, whether oxetcd or Go etcd, must revoke them as root.
+/// Checks that leases expire with auth enabled. The leader, whether oxetcd or Go etcd, must revoke
+/// them as root.
 async fn check_lease_expiry(cluster: &TestCluster, clients: &[Wire; 3]) {
     let root = login_to_all(clients, 0, "root").await;
-    let _: pb::LeaseGrantResponse = call_with_token(&clients[0], &root, request::GRANT, &request::grant(5, 1)).await.expect("lease grant failed");
+    let _: pb::LeaseGrantResponse =
+        call_with_token(&clients[0], &root, request::GRANT, &request::grant(5, 1))
+            .await
+            .expect("lease grant failed");
     let attached = pb::PutRequest { lease: 5, ..request::put("ends", "v") };
-    let _: pb::PutResponse = call_with_token(&clients[0], &root, request::PUT, &attached).await.expect("put failed");
+    let _: pb::PutResponse =
+        call_with_token(&clients[0], &root, request::PUT, &attached).await.expect("put failed");
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     while range(&clients[1], &root, "ends", "").await.expect("request as root failed").count > 0 {
         assert!(Instant::now() < deadline, "the lease did not expire\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for client in clients {
-        assert_eq!(range(client, &root, "ends", "").await.expect("request as root failed").count, 0);
+        assert_eq!(
+            range(client, &root, "ends", "").await.expect("request as root failed").count,
+            0
+        );
     }
 }
 
-/// Checks permissions on the requests that followers forward to the leader: lease TTL, lease keep-alive and member promotion.
+/// Checks permissions on the requests that followers forward to the leader: lease TTL, lease
+/// keep-alive and member promotion.
 async fn check_forwarded_requests(clients: &[Wire; 3]) {
-    let (root, writer) = (login_to_all(clients, 0, "root").await, login_to_all(clients, 0, "writer").await);
-    let _: pb::LeaseGrantResponse = call_with_token(&clients[0], &writer, request::GRANT, &request::grant(6, 60)).await.expect("lease grant failed");
+    let (root, writer) =
+        (login_to_all(clients, 0, "root").await, login_to_all(clients, 0, "writer").await);
+    let _: pb::LeaseGrantResponse =
+        call_with_token(&clients[0], &writer, request::GRANT, &request::grant(6, 60))
+            .await
+            .expect("lease grant failed");
     for key in ["k/leased", "secret"] {
         let attached = pb::PutRequest { lease: 6, ..request::put(key, "v") };
-        let _: pb::PutResponse = call_with_token(&clients[0], &root, request::PUT, &attached).await.expect("request as root failed");
+        let _: pb::PutResponse = call_with_token(&clients[0], &root, request::PUT, &attached)
+            .await
+            .expect("request as root failed");
     }
     for client in clients {
         // AuthStatus goes through raft, so the member has applied the lease grant when it responds.
         auth_status(client, &root).await;
         let request = pb::LeaseTimeToLiveRequest { id: 6, keys: true };
         let lease: pb::LeaseTimeToLiveResponse =
-            call_with_token(client, &root, request::TIME_TO_LIVE, &request).await.expect("request as root failed");
+            call_with_token(client, &root, request::TIME_TO_LIVE, &request)
+                .await
+                .expect("request as root failed");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (60, 2));
-        let result: Result<pb::LeaseTimeToLiveResponse, Status> = call_with_token(client, &writer, request::TIME_TO_LIVE, &request).await;
+        let result: Result<pb::LeaseTimeToLiveResponse, Status> =
+            call_with_token(client, &writer, request::TIME_TO_LIVE, &request).await;
         assert_eq!(result.unwrap_err().code(), Code::PermissionDenied, "CVE-2023-32082");
         let request = pb::LeaseKeepAliveRequest { id: 6 }.encode_to_vec();
         for (token, allowed) in [(&root, true), (&writer, false)] {
-            let mut stream = client.stream(request::KEEP_ALIVE, request.clone().into(), &[("token", token)]);
+            let mut stream =
+                client.stream(request::KEEP_ALIVE, request.clone().into(), &[("token", token)]);
             let kept: Result<Option<pb::LeaseKeepAliveResponse>, Status> = stream.next().await;
             assert_eq!(kept.is_ok_and(|kept| kept.is_some_and(|kept| kept.ttl == 60)), allowed);
         }
@@ -270,61 +369,103 @@ async fn check_forwarded_requests(clients: &[Wire; 3]) {
     }
 }
 
-/// A member (oxetcd or Go etcd) that catches up from a database snapshot must load the snapshot's users and roles, and enforce the same permissions as the other members.
+/// A member (oxetcd or Go etcd) that catches up from a database snapshot must load the snapshot's
+/// users and roles, and enforce the same permissions as the other members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn db_snapshot_transfers_users_and_roles() {
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     let flags = [MIN_BCRYPT_COST, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
-    // Use a new cluster for each implementation, because a leader delays raft log compaction after sending a database snapshot.
+    // Use a new cluster for each implementation, because a leader delays raft log compaction after
+    // sending a database snapshot.
     for offline in [0, 1] {
         let dir = TempDir::for_cluster("auth-snapshot");
-        let mut cluster = TestCluster::bootstrap(&[ours.clone(), go.clone(), ours.clone(), go.clone()], dir.path(), &flags);
+        let mut cluster = TestCluster::bootstrap(
+            &[ours.clone(), go.clone(), ours.clone(), go.clone()],
+            dir.path(),
+            &flags,
+        );
         cluster.leader().await;
         auth::create_users(&ScriptSession::open(cluster.server(0)).await).await;
         cluster.stop(offline);
         let online = cluster.retrying(offline + 2);
         cluster.put_with_retry(offline + 2, "k/before").await;
-        let _: pb::AuthEnableResponse = online.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+        let _: pb::AuthEnableResponse = online
+            .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+            .await
+            .expect("failed to enable auth");
         let root = login(&online, "root").await.expect("login failed");
         let _: pb::AuthRoleAddResponse =
-            call_with_token(&online, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("request as root failed");
+            call_with_token(&online, &root, auth::ROLE_ADD, &auth::role("new"))
+                .await
+                .expect("request as root failed");
         // Write more than the 100 raft log entries that a leader always retains.
         for n in 0..300 {
-            put(&online, &root, &format!("k/{n}")).await.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+            put(&online, &root, &format!("k/{n}"))
+                .await
+                .unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
         }
         cluster.start(offline);
-        assert!(cluster.server(offline).wait_for_log("applied snapshot", CLUSTER_TIMEOUT), "{}", cluster.logs());
-        let page = oxetcd_e2e::web::send(&cluster.server(offline).client_address(), "GET", "/metrics", &[], "").body;
-        for name in ["etcd_snap_db_save_total_duration_seconds_count", "etcd_snap_db_fsync_duration_seconds_count"] {
+        assert!(
+            cluster.server(offline).wait_for_log("applied snapshot", CLUSTER_TIMEOUT),
+            "{}",
+            cluster.logs()
+        );
+        let page = oxetcd_e2e::web::send(
+            &cluster.server(offline).client_address(),
+            "GET",
+            "/metrics",
+            &[],
+            "",
+        )
+        .body;
+        for name in [
+            "etcd_snap_db_save_total_duration_seconds_count",
+            "etcd_snap_db_fsync_duration_seconds_count",
+        ] {
             assert!(oxetcd_e2e::scrape::value(&page, name) >= Some(1.0), "{name}");
         }
         let restarted = cluster.retrying(offline);
         let writer = login_with_retry(&restarted).await;
-        put(&restarted, &writer, "k/after").await.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
-        assert_eq!(put(&restarted, &writer, "secret").await.unwrap_err().code(), Code::PermissionDenied);
+        put(&restarted, &writer, "k/after")
+            .await
+            .unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+        assert_eq!(
+            put(&restarted, &writer, "secret").await.unwrap_err().code(),
+            Code::PermissionDenied
+        );
         let mut revisions = std::collections::BTreeSet::new();
         for n in cluster.running() {
             let (client, root) = (cluster.retrying(n), login_as_root(&cluster).await);
-            revisions.insert(auth_status(&client, &wait_for_token(&client, root).await).await.auth_revision);
+            revisions.insert(
+                auth_status(&client, &wait_for_token(&client, root).await).await.auth_revision,
+            );
         }
         assert_eq!(revisions.len(), 1, "{revisions:?}\n{}", cluster.logs());
         let root = wait_for_token(&restarted, login_as_root(&cluster).await).await;
         let _: pb::AuthDisableResponse =
-            call_with_token(&restarted, &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("failed to disable auth");
+            call_with_token(&restarted, &root, auth::DISABLE, &pb::AuthDisableRequest {})
+                .await
+                .expect("failed to disable auth");
         cluster.assert_consistent().await;
     }
 }
 
-/// A resumed member applies a password change, which invalidates the user's tokens, and the next login in one batch. The new token must remain valid.
+/// A resumed member applies a password change, which invalidates the user's tokens, and the next
+/// login in one batch. The new token must remain valid.
 #[tokio::test]
 async fn resumed_member_accepts_token_issued_after_password_change() {
     let dir = TempDir::for_cluster("auth-still");
-    let cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[MIN_BCRYPT_COST]);
+    let cluster = TestCluster::bootstrap(
+        &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+        dir.path(),
+        &[MIN_BCRYPT_COST],
+    );
     let leader = cluster.leader().await;
     auth::create_users(&ScriptSession::open(cluster.server(leader)).await).await;
     let (online, paused) = (cluster.retrying(leader), (leader + 1) % 3);
-    let _: pb::AuthEnableResponse = online.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse =
+        online.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     let root = login(&online, "root").await.expect("login failed");
     for round in 0..5 {
         cluster.server(paused).pause();
@@ -334,7 +475,8 @@ async fn resumed_member_accepts_token_issued_after_password_change() {
             ..Default::default()
         };
         let path = "/etcdserverpb.Auth/UserChangePassword";
-        let _: pb::AuthUserChangePasswordResponse = call_with_token(&online, &root, path, &change).await.expect("request as root failed");
+        let _: pb::AuthUserChangePasswordResponse =
+            call_with_token(&online, &root, path, &change).await.expect("request as root failed");
         let token = login(&online, "reader").await.expect("login with the new password failed");
         cluster.server(paused).signal(rustix::process::Signal::CONT);
         let response = range(&cluster.retrying(paused), &token, "k/", "k0").await;
@@ -358,7 +500,8 @@ async fn login_with_retry(client: &Wire) -> String {
     }
 }
 
-/// A member with a verify-only JWT key still revokes expired leases as root, and rejects logins with a clear error.
+/// A member with a verify-only JWT key still revokes expired leases as root, and rejects logins
+/// with a clear error.
 #[tokio::test]
 async fn leases_expire_with_verify_only_jwt_key() {
     let dir = TempDir::new("auth-verify");
@@ -370,10 +513,15 @@ async fn leases_expire_with_verify_only_jwt_key() {
     let server = launch.start();
     let side = ScriptSession::open(&server).await;
     auth::create_users(&side).await;
-    let _: pb::LeaseGrantResponse = side.wire.unary(request::GRANT, &request::grant(5, 4)).await.expect("lease grant failed");
+    let _: pb::LeaseGrantResponse =
+        side.wire.unary(request::GRANT, &request::grant(5, 4)).await.expect("lease grant failed");
     let attached = pb::PutRequest { lease: 5, ..request::put("k/ends", "v") };
     let _: pb::PutResponse = side.wire.unary(request::PUT, &attached).await.expect("put failed");
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse = side
+        .wire
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     let reader = auth::log_in(&side, "reader").await;
     server.stop();
     launch.flags = vec![MIN_BCRYPT_COST.into(), verifying];
@@ -382,30 +530,44 @@ async fn leases_expire_with_verify_only_jwt_key() {
     let refused = login(&client, "reader").await.unwrap_err();
     assert_eq!(refused.message(), "auth: token signing attempted with verify-only key");
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
-    while range(&client, &reader, "k/ends", "").await.expect("the token should still be valid").count > 0 {
+    while range(&client, &reader, "k/ends", "")
+        .await
+        .expect("the token should still be valid")
+        .count
+        > 0
+    {
         assert!(Instant::now() < deadline, "the lease did not expire\n{}", server.log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// At bcrypt cost 31 a hash takes days. An unauthorized UserAdd must be rejected before hashing, or it would block all logins.
+/// At bcrypt cost 31 a hash takes days. An unauthorized UserAdd must be rejected before hashing, or
+/// it would block all logins.
 #[tokio::test]
 async fn unauthorized_user_add_does_not_hash_password() {
     let dir = TempDir::new("auth-strangers");
-    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
+    let mut launch =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
     let server = launch.start();
     let side = ScriptSession::open(&server).await;
     auth::create_users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse = side
+        .wire
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     server.stop();
     launch.flags = vec!["--bcrypt-cost=31".into()];
     let server = launch.start();
     let client = Wire::connect(&server.client_url()).await;
-    let writer = login(&client, "writer").await.expect("login against an existing low-cost hash failed");
+    let writer =
+        login(&client, "writer").await.expect("login against an existing low-cost hash failed");
     for _ in 0..10 {
-        let added: Result<pb::AuthUserAddResponse, _> = client.unary(auth::USER_ADD, &auth::user("new")).await;
+        let added: Result<pb::AuthUserAddResponse, _> =
+            client.unary(auth::USER_ADD, &auth::user("new")).await;
         assert_eq!(added.unwrap_err().message(), "etcdserver: user name is empty");
-        let added: Result<pb::AuthUserAddResponse, _> = call_with_token(&client, &writer, auth::USER_ADD, &auth::user("new")).await;
+        let added: Result<pb::AuthUserAddResponse, _> =
+            call_with_token(&client, &writer, auth::USER_ADD, &auth::user("new")).await;
         assert_eq!(added.unwrap_err().code(), Code::PermissionDenied);
     }
     login(&client, "writer").await.expect("login should not be blocked by password hashing");
@@ -432,29 +594,50 @@ async fn jwts_are_interchangeable_with_go() {
     ];
     for (method, private, public) in pairs {
         let dir = TempDir::new("auth-jwt");
-        let public = if public.is_empty() { String::new() } else { format!(",pub-key={}", jwt_key_path(public)) };
-        let option = format!("--auth-token=jwt,sign-method={method},priv-key={}{public},ttl=2m", jwt_key_path(private));
-        let start =
-            |binary: &Path, name: &str| Launch::new(binary, &dir.join(name)).with_flags(&[MIN_BCRYPT_COST, &option]).start();
-        let servers = [start(&oxetcd_binary(), "ours"), start(&reference.program("3.7", "etcd"), "go")];
+        let public = if public.is_empty() {
+            String::new()
+        } else {
+            format!(",pub-key={}", jwt_key_path(public))
+        };
+        let option = format!(
+            "--auth-token=jwt,sign-method={method},priv-key={}{public},ttl=2m",
+            jwt_key_path(private)
+        );
+        let start = |binary: &Path, name: &str| {
+            Launch::new(binary, &dir.join(name)).with_flags(&[MIN_BCRYPT_COST, &option]).start()
+        };
+        let servers =
+            [start(&oxetcd_binary(), "ours"), start(&reference.program("3.7", "etcd"), "go")];
         let mut tokens = Vec::new();
         for server in &servers {
             let side = ScriptSession::open(server).await;
             auth::create_users(&side).await;
-            let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+            let _: pb::AuthEnableResponse = side
+                .wire
+                .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+                .await
+                .expect("failed to enable auth");
             tokens.push(auth::log_in(&side, "writer").await);
         }
         for server in &servers {
             let client = Wire::connect(&server.client_url()).await;
             for token in &tokens {
-                put(&client, token, "k/a").await.unwrap_or_else(|e| panic!("{method}: {token}: {e}"));
+                put(&client, token, "k/a")
+                    .await
+                    .unwrap_or_else(|e| panic!("{method}: {token}: {e}"));
                 let forged = token.replacen('.', ".e", 1);
-                assert_eq!(put(&client, &forged, "k/a").await.unwrap_err().code(), Code::Unauthenticated, "{method}");
+                assert_eq!(
+                    put(&client, &forged, "k/a").await.unwrap_err().code(),
+                    Code::Unauthenticated,
+                    "{method}"
+                );
             }
             // Any auth change increments the auth revision, which invalidates existing JWTs.
             let root = login(&client, "root").await.expect("login failed");
             let _: pb::AuthRoleAddResponse =
-                call_with_token(&client, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("request as root failed");
+                call_with_token(&client, &root, auth::ROLE_ADD, &auth::role("new"))
+                    .await
+                    .expect("request as root failed");
             let old = put(&client, &tokens[0], "k/a").await.unwrap_err();
             assert_eq!(old.message(), "etcdserver: revision of auth store is old", "{method}");
         }
@@ -467,10 +650,16 @@ async fn jwt_keys_reload_without_restart_and_invalid_keys_are_ignored() {
     let file = dir.join("hmac.key");
     std::fs::write(&file, "one").expect("failed to write the file");
     let option = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", file.display());
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST, &option]).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&[MIN_BCRYPT_COST, &option])
+        .start();
     let side = ScriptSession::open(&server).await;
     auth::create_users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse = side
+        .wire
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     let old = auth::log_in(&side, "writer").await;
     // Scraping the metrics makes the server check the key files for changes.
     let is_stale = || {
@@ -487,15 +676,19 @@ async fn jwt_keys_reload_without_restart_and_invalid_keys_are_ignored() {
     put(&side.wire, &new, "k/a").await.expect("a token signed with the new key should be accepted");
 }
 
-/// Regression test for GHSA-528j-9r78-wffx and CVE-2021-28235, where plaintext passwords leaked into the WAL and into debug output.
+/// Regression test for GHSA-528j-9r78-wffx and CVE-2021-28235, where plaintext passwords leaked
+/// into the WAL and into debug output.
 #[tokio::test]
 async fn plaintext_passwords_never_reach_disk_or_logs() {
-    const PLANTED: [&str; 4] = ["planted-added-1", "planted-changed-2", "planted-unwanted-3", "planted-wrong-4"];
+    const PLANTED: [&str; 4] =
+        ["planted-added-1", "planted-changed-2", "planted-unwanted-3", "planted-wrong-4"];
     // Prefix of a bcrypt hash with cost 4.
     const HASH_PREFIX: &[u8] = b"$2a$04$";
     let dir = TempDir::new("auth-secrets");
     let data = dir.join("data");
-    let server = Launch::new(&oxetcd_binary(), &data).with_flags(&[MIN_BCRYPT_COST, "--log-level=debug"]).start();
+    let server = Launch::new(&oxetcd_binary(), &data)
+        .with_flags(&[MIN_BCRYPT_COST, "--log-level=debug"])
+        .start();
     let side = ScriptSession::open(&server).await;
     auth::create_users(&side).await;
     let add = |name: &str, password: &str, no_password| pb::AuthUserAddRequest {
@@ -504,17 +697,31 @@ async fn plaintext_passwords_never_reach_disk_or_logs() {
         options: Some(api::pb::authpb::UserAddOptions { no_password }),
         ..Default::default()
     };
-    let _: pb::AuthUserAddResponse =
-        side.wire.unary(auth::USER_ADD, &add("a", PLANTED[0], false)).await.expect("failed to add the user");
-    let _: pb::AuthUserAddResponse = side.wire.unary(auth::USER_ADD, &add("b", PLANTED[2], true)).await.expect("failed to add the user");
+    let _: pb::AuthUserAddResponse = side
+        .wire
+        .unary(auth::USER_ADD, &add("a", PLANTED[0], false))
+        .await
+        .expect("failed to add the user");
+    let _: pb::AuthUserAddResponse = side
+        .wire
+        .unary(auth::USER_ADD, &add("b", PLANTED[2], true))
+        .await
+        .expect("failed to add the user");
     let password = PLANTED[1].to_owned();
-    let change = pb::AuthUserChangePasswordRequest { name: "a".into(), password, ..Default::default() };
+    let change =
+        pb::AuthUserChangePasswordRequest { name: "a".into(), password, ..Default::default() };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = side.wire.unary(path, &change).await.expect("failed to change the password");
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthUserChangePasswordResponse =
+        side.wire.unary(path, &change).await.expect("failed to change the password");
+    let _: pb::AuthEnableResponse = side
+        .wire
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     for password in [PLANTED[1], PLANTED[3]] {
         let request = pb::AuthenticateRequest { name: "a".into(), password: password.into() };
-        let result: Result<pb::AuthenticateResponse, Status> = side.wire.unary(auth::AUTHENTICATE, &request).await;
+        let result: Result<pb::AuthenticateResponse, Status> =
+            side.wire.unary(auth::AUTHENTICATE, &request).await;
         assert_eq!(result.is_ok(), password == PLANTED[1]);
     }
     let log = server.log();
@@ -523,14 +730,22 @@ async fn plaintext_passwords_never_reach_disk_or_logs() {
     let (mut files_checked, mut hashed) = (0, false);
     while let Some(path) = files.pop() {
         if path.is_dir() {
-            files.extend(std::fs::read_dir(&path).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path()));
+            files.extend(
+                std::fs::read_dir(&path)
+                    .expect("failed to list the directory")
+                    .map(|entry| entry.expect("failed to read a directory entry").path()),
+            );
             continue;
         }
         let bytes = std::fs::read(&path).expect("failed to read the file");
         files_checked += 1;
         hashed |= bytes.windows(HASH_PREFIX.len()).any(|w| w == HASH_PREFIX);
         for secret in PLANTED {
-            assert!(!bytes.windows(secret.len()).any(|w| w == secret.as_bytes()), "{secret} in {}", path.display());
+            assert!(
+                !bytes.windows(secret.len()).any(|w| w == secret.as_bytes()),
+                "{secret} in {}",
+                path.display()
+            );
         }
     }
     assert!(files_checked >= 2, "expected at least a WAL file and a backend file");
@@ -538,7 +753,8 @@ async fn plaintext_passwords_never_reach_disk_or_logs() {
     PLANTED.iter().for_each(|secret| assert!(!log.contains(secret), "{secret} in the log"));
 }
 
-/// Uses a token with a 2 s TTL repeatedly for 3 s. Returns `false` if two responses were more than 1 s apart, because the token may then have expired legitimately.
+/// Uses a token with a 2 s TTL repeatedly for 3 s. Returns `false` if two responses were more than
+/// 1 s apart, because the token may then have expired legitimately.
 async fn use_token_beyond_ttl(side: &ScriptSession, token: &str, start: Instant) -> bool {
     let mut used = start;
     while start.elapsed() < Duration::from_secs(3) {
@@ -557,10 +773,16 @@ async fn use_token_beyond_ttl(side: &ScriptSession, token: &str, start: Instant)
 #[tokio::test]
 async fn simple_tokens_expire_when_idle_or_on_password_change() {
     let dir = TempDir::new("auth-ttl");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST, "--auth-token-ttl=2"]).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&[MIN_BCRYPT_COST, "--auth-token-ttl=2"])
+        .start();
     let side = ScriptSession::open(&server).await;
     auth::create_users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let _: pb::AuthEnableResponse = side
+        .wire
+        .unary(auth::ENABLE, &pb::AuthEnableRequest {})
+        .await
+        .expect("failed to enable auth");
     let (used, idle) = loop {
         let (idle, start) = (auth::log_in(&side, "reader").await, Instant::now());
         let used = auth::log_in(&side, "reader").await;
@@ -569,9 +791,12 @@ async fn simple_tokens_expire_when_idle_or_on_password_change() {
         }
         println!("the test machine stalled; retrying with a new token");
     };
-    let (prefix, index) = used.split_once('.').expect("a simple token should have the form prefix.index");
+    let (prefix, index) =
+        used.split_once('.').expect("a simple token should have the form prefix.index");
     assert!(
-        prefix.len() == 16 && prefix.bytes().all(|b| b.is_ascii_alphabetic()) && index.parse::<u64>().is_ok(),
+        prefix.len() == 16
+            && prefix.bytes().all(|b| b.is_ascii_alphabetic())
+            && index.parse::<u64>().is_ok(),
         "{used}"
     );
     let e = range(&side.wire, &idle, "k/", "k0").await.unwrap_err();
@@ -580,12 +805,17 @@ async fn simple_tokens_expire_when_idle_or_on_password_change() {
     let (name, password) = ("reader".to_owned(), auth::PASSWORD.to_owned());
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = call_with_token(&side.wire, &root, path, &change).await.expect("request as root failed");
-    assert_eq!(range(&side.wire, &used, "k/", "k0").await.unwrap_err().code(), Code::Unauthenticated);
+    let _: pb::AuthUserChangePasswordResponse =
+        call_with_token(&side.wire, &root, path, &change).await.expect("request as root failed");
+    assert_eq!(
+        range(&side.wire, &used, "k/", "k0").await.unwrap_err().code(),
+        Code::Unauthenticated
+    );
     auth::log_in(&side, "reader").await;
 }
 
-/// User and role changes produce the same log events as in Go etcd, so that audit queries keep working.
+/// User and role changes produce the same log events as in Go etcd, so that audit queries keep
+/// working.
 #[test]
 fn auth_changes_are_logged_as_in_go() {
     const CHANGES: &[(&str, &str)] = &[
@@ -593,7 +823,10 @@ fn auth_changes_are_logged_as_in_go() {
         ("user/add", r#"{"name":"alice","password":"pw"}"#),
         ("role/add", r#"{"name":"one"}"#),
         ("role/add", r#"{"name":"two"}"#),
-        ("role/grant", r#"{"name":"one","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#),
+        (
+            "role/grant",
+            r#"{"name":"one","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#,
+        ),
         ("role/revoke", r#"{"role":"one","key":"YQ==","range_end":"Yg=="}"#),
         ("user/grant", r#"{"user":"root","role":"root"}"#),
         ("user/grant", r#"{"user":"alice","role":"two"}"#),
@@ -613,14 +846,23 @@ fn auth_changes_are_logged_as_in_go() {
             assert_eq!(reply.status, 200, "{path} {body}: {reply:?}");
         }
         let invalid_token = [("Authorization", "unknown.7")];
-        let refused = web::send(&server.client_address(), "POST", "/v3/kv/put", &invalid_token, r#"{"key":"YQ=="}"#);
+        let refused = web::send(
+            &server.client_address(),
+            "POST",
+            "/v3/kv/put",
+            &invalid_token,
+            r#"{"key":"YQ=="}"#,
+        );
         assert_eq!(refused.status, 401, "{refused:?}");
         assert!(server.wait_for_log("invalid auth token", CLUSTER_TIMEOUT), "{}", server.log());
         let log = server.log();
-        let lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        let lines =
+            log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         let names = ["user-name", "role-name", "token-fingerprint"];
-        let lines = lines
-            .filter(|line| names.iter().any(|name| line[*name].is_string()) || line["msg"] == "enabled authentication");
+        let lines = lines.filter(|line| {
+            names.iter().any(|name| line[*name].is_string())
+                || line["msg"] == "enabled authentication"
+        });
         let lines = lines.map(|mut line| {
             for field in ["ts", "caller"] {
                 line.as_object_mut().expect("expected a JSON object").remove(field);

@@ -1,10 +1,11 @@
-//! Tests bootstrapping and joining a cluster, including the errors for invalid configurations. If `OXETCD_REFERENCE` is set, the error messages are compared with Go etcd's.
+//! Tests bootstrapping and joining a cluster, including the errors for invalid configurations. If
+//! `OXETCD_REFERENCE` is set, the error messages are compared with Go etcd's.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::{Cluster, initial_cluster, plan};
 use oxetcd_e2e::paths::{Reference, go_etcd, oxetcd_binary};
-use oxetcd_e2e::process::{Launch, StartFailure, Server};
+use oxetcd_e2e::process::{Launch, Server, StartFailure};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use std::io::{BufRead, BufReader, Write};
@@ -39,7 +40,8 @@ impl Pair {
         [self.first.launch().clone(), self.second.clone()]
     }
 
-    /// Returns m2's launch configuration with extra flags. In the flags, `BOTH` expands to an initial cluster of both members and `FIRST` to m1's peer URL.
+    /// Returns m2's launch configuration with extra flags. In the flags, `BOTH` expands to an
+    /// initial cluster of both members and `FIRST` to m1's peer URL.
     fn second(&self, flags: &[&str]) -> Launch {
         let both = initial_cluster(&self.launches());
         let first = self.first.launch().peer_url();
@@ -68,40 +70,52 @@ fn expect_start_failure(launch: &Launch) -> StartFailure {
 /// Returns the last `error` field in the log of a server that failed to start.
 fn error_of(failure: &StartFailure) -> String {
     assert_eq!(failure.code, Some(1), "{failure}");
-    let last = failure.log.lines().rev().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let last = failure
+        .log
+        .lines()
+        .rev()
+        .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let mut errors = last.filter_map(|line| Some(line["error"].as_str()?.to_owned()));
     errors.next().unwrap_or_else(|| panic!("no error in {failure}"))
 }
 
 /// Sorts the member list in an error message, because Go etcd prints members in random order.
 fn sort_members(text: &str) -> String {
-    let found =
-        text.split_once("Members:[").and_then(|(before, rest)| Some((before, rest.split_once("] RemovedMember")?)));
+    let found = text
+        .split_once("Members:[")
+        .and_then(|(before, rest)| Some((before, rest.split_once("] RemovedMember")?)));
     let Some((before, (members, after))) = found else { return text.to_owned() };
     let mut members: Vec<&str> = members.split("&{ID:").map(str::trim).collect();
     members.sort_unstable();
     format!("{before}{}{after}", members.concat())
 }
 
-/// Asserts that startup fails with the expected text, and returns the error. It must start with Go etcd's error for the same flags; oxetcd may append a hint.
+/// Asserts that startup fails with the expected text, and returns the error. It must start with Go
+/// etcd's error for the same flags; oxetcd may append a hint.
 fn assert_fails_like_go(launch: &Launch, expected: &str) -> String {
     let ours = error_of(&expect_start_failure(launch));
     assert!(ours.contains(expected), "no {expected:?} in {ours}");
     assert!(!launch.data_dir.exists(), "the failed start left a data directory behind");
     if let Some(reference) = Reference::find() {
         let text = go_start_error(&launch.clone().with_binary(&reference.program("3.7", "etcd")));
-        assert!(sort_members(&ours).starts_with(&sort_members(&text)), "oxetcd: {ours}\nGo etcd: {text}");
-        std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove Go etcd's data directory");
+        assert!(
+            sort_members(&ours).starts_with(&sort_members(&text)),
+            "oxetcd: {ours}\nGo etcd: {text}"
+        );
+        std::fs::remove_dir_all(&launch.data_dir)
+            .expect("failed to remove Go etcd's data directory");
     }
     ours
 }
 
-/// Returns Go etcd's startup error. Tries three times, because Go etcd waits only 1 s for its peers and bootstraps a new cluster if the machine stalls for that long.
+/// Returns Go etcd's startup error. Tries three times, because Go etcd waits only 1 s for its peers
+/// and bootstraps a new cluster if the machine stalls for that long.
 fn go_start_error(launch: &Launch) -> String {
     for _ in 0..3 {
         match launch.try_start() {
             Err(failure) if failure.code.is_some() => return error_of(&failure),
-            _ => std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove Go etcd's data directory"),
+            _ => std::fs::remove_dir_all(&launch.data_dir)
+                .expect("failed to remove Go etcd's data directory"),
         }
     }
     panic!("Go etcd started unexpectedly")
@@ -111,7 +125,8 @@ async fn put_with_retry(server: &Server, key: &str) {
     let deadline = Instant::now() + TIMEOUT;
     let client = Wire::connect(&server.client_url()).await;
     loop {
-        let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put(key, "v")).await;
+        let result: Result<pb::PutResponse, Status> =
+            client.unary(request::PUT, &request::put(key, "v")).await;
         match result {
             Ok(_) => return,
             Err(e) => assert!(Instant::now() < deadline, "{key}: {e}; log:\n{}", server.log()),
@@ -122,8 +137,10 @@ async fn put_with_retry(server: &Server, key: &str) {
 async fn members(server: &Server) -> Vec<pb::Member> {
     let client = Wire::connect(&server.client_url()).await;
     let request = pb::MemberListRequest { linearizable: true };
-    let list: pb::MemberListResponse =
-        client.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("failed to list members");
+    let list: pb::MemberListResponse = client
+        .unary("/etcdserverpb.Cluster/MemberList", &request)
+        .await
+        .expect("failed to list members");
     list.members
 }
 
@@ -134,22 +151,36 @@ async fn join_requires_matching_initial_cluster() {
     let launch = pair.second(&["--initial-cluster=BOTH", existing]);
     let text = assert_fails_like_go(&launch, "member count is unequal");
     let second = pair.second.peer_url();
-    let command = format!("`etcdctl --endpoints={} member add m2 --peer-urls={second}`", pair.first.client_url());
+    let command = format!(
+        "`etcdctl --endpoints={} member add m2 --peer-urls={second}`",
+        pair.first.client_url()
+    );
     assert!(text.contains(&command), "no {command} in {text}");
     let launch = pair.second(&["--initial-cluster=m1=FIRST", existing]);
-    assert_fails_like_go(&launch, "couldn't find local name \"m2\" in the initial cluster configuration");
+    assert_fails_like_go(
+        &launch,
+        "couldn't find local name \"m2\" in the initial cluster configuration",
+    );
     let unreachable = "--initial-cluster=m1=http://127.0.0.1:1,m2=http://127.0.0.1:2";
-    assert_fails_like_go(&pair.second(&[unreachable, existing]), "could not retrieve cluster information");
+    assert_fails_like_go(
+        &pair.second(&[unreachable, existing]),
+        "could not retrieve cluster information",
+    );
     let duplicate = "--initial-cluster=m2=http://127.0.0.1:2,m2=http://127.0.0.1:2,m1=FIRST";
     assert_fails_like_go(&pair.second(&[duplicate, existing]), "has duplicate url");
     pair.add_learner("http://127.0.0.1:2").await;
     let launch = pair.second(&["--initial-cluster=BOTH", existing]);
     assert_fails_like_go(&launch, "PeerURLs: no match found for existing member");
-    let launch = pair.second(&["--initial-cluster=m1=FIRST,m2=http://127.0.0.1:2", existing, "--max-learners=0"]);
+    let launch = pair.second(&[
+        "--initial-cluster=m1=FIRST,m2=http://127.0.0.1:2",
+        existing,
+        "--max-learners=0",
+    ]);
     assert_fails_like_go(&launch, "too many learner members in cluster");
 }
 
-/// Starts a fake peer that serves a fixed response per path after `delay`, and returns its URL. `SELF` in a response expands to that URL.
+/// Starts a fake peer that serves a fixed response per path after `delay`, and returns its URL.
+/// `SELF` in a response expands to that URL.
 fn fake_peer(delay: Duration, responses: Vec<(&'static str, String)>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
     let url = format!("http://{}", listener.local_addr().expect("the socket has no local address"));
@@ -157,14 +188,21 @@ fn fake_peer(delay: Duration, responses: Vec<(&'static str, String)>) -> String 
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.expect("failed to accept a connection");
-            let mut lines = BufReader::new(stream.try_clone().expect("failed to clone the socket")).lines();
+            let mut lines =
+                BufReader::new(stream.try_clone().expect("failed to clone the socket")).lines();
             let request_line = lines.next().and_then(Result::ok).unwrap_or_default();
             lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
             std::thread::sleep(delay);
             let path = request_line.split_whitespace().nth(1).unwrap_or_default();
-            let body = responses.iter().find(|(known, _)| *known == path).map(|(_, body)| body.replace("SELF", &own_url));
+            let body = responses
+                .iter()
+                .find(|(known, _)| *known == path)
+                .map(|(_, body)| body.replace("SELF", &own_url));
             let body = body.unwrap_or_default();
-            let head = format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n", body.len());
+            let head = format!(
+                "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n",
+                body.len()
+            );
             // Ignore write errors, because the client may have disconnected already.
             drop(stream.write_all(format!("{head}Connection: close\r\n\r\n{body}").as_bytes()));
         }
@@ -183,38 +221,53 @@ fn join_rejects_incompatible_cluster_version() {
             launch.peer_url()
         );
         let versions = format!(r#"{{"etcdserver":"{cluster}","etcdcluster":"{cluster}"}}"#);
-        let responses = vec![("/members", members), ("/version", versions), ("/downgrade/enabled", downgrading.into())];
-        let initial =
-            format!("--initial-cluster=m1={},m2={}", fake_peer(Duration::ZERO, responses), launch.peer_url());
-        let joining = launch.clone().with_flags(&["--name=m2", "--initial-cluster-state=existing", &initial]);
+        let responses = vec![
+            ("/members", members),
+            ("/version", versions),
+            ("/downgrade/enabled", downgrading.into()),
+        ];
+        let initial = format!(
+            "--initial-cluster=m1={},m2={}",
+            fake_peer(Duration::ZERO, responses),
+            launch.peer_url()
+        );
+        let joining =
+            launch.clone().with_flags(&["--name=m2", "--initial-cluster-state=existing", &initial]);
         let text = assert_fails_like_go(&joining, "incompatible with current running cluster");
         assert!(text.contains(&format!("member 1 reports cluster version {cluster}")), "{text}");
     }
 }
 
-/// When a member joins, peer URLs are compared by resolved address, and the other members' names in `--initial-cluster` are ignored.
+/// When a member joins, peer URLs are compared by resolved address, and the other members' names in
+/// `--initial-cluster` are ignored.
 #[tokio::test]
 async fn join_accepts_equivalent_urls_and_different_names() {
     let pair = Pair::new("join-names");
     let named = pair.second.peer_url();
     pair.add_learner(&named).await;
     let first = pair.first.launch().peer_url();
-    let initial = format!("--initial-cluster=other={first},m2={}", named.replace("127.0.0.1", "[::ffff:127.0.0.1]"));
+    let initial = format!(
+        "--initial-cluster=other={first},m2={}",
+        named.replace("127.0.0.1", "[::ffff:127.0.0.1]")
+    );
     let launch = pair.second(&[&initial, "--initial-cluster-state=existing"]);
     let second = launch.try_start().unwrap_or_else(|r| panic!("{r}"));
     assert!(status(&second).await.is_learner);
     assert_eq!(members(&pair.first).await.len(), 2);
 }
 
-/// Starts a member beside a different cluster and returns the hint that it logs. Then stops it and removes its data.
+/// Starts a member beside a different cluster and returns the hint that it logs. Then stops it and
+/// removes its data.
 fn bootstrap_hint(launch: &Launch) -> String {
     let server = launch.spawn();
     assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
     let log = server.log();
     server.kill();
     std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove the directory");
-    let line = log.lines().find(|line| line.contains("an initial member belongs to a different cluster"));
-    let line: serde_json::Value = serde_json::from_str(line.unwrap_or_else(|| panic!("{log}"))).expect("invalid JSON");
+    let line =
+        log.lines().find(|line| line.contains("an initial member belongs to a different cluster"));
+    let line: serde_json::Value =
+        serde_json::from_str(line.unwrap_or_else(|| panic!("{log}"))).expect("invalid JSON");
     line["hint"].as_str().expect("expected a JSON string").to_owned()
 }
 
@@ -245,7 +298,8 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
     let launches = plan(&oxetcd_binary(), dir.path(), 2);
     let mut servers = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
     put_with_retry(&servers[0], "k").await;
-    let cluster_version = || oxetcd_e2e::web::send(&servers[0].client_address(), "GET", "/version", &[], "").json();
+    let cluster_version =
+        || oxetcd_e2e::web::send(&servers[0].client_address(), "GET", "/version", &[], "").json();
     let deadline = Instant::now() + TIMEOUT;
     while cluster_version()["etcdcluster"] == "not_decided" {
         assert!(Instant::now() < deadline, "the cluster has no version");
@@ -259,14 +313,19 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
     assert!(survivor.wait_for_log("starting etcd server", TIMEOUT), "{}", survivor.log());
     let rejoining = launches[1].clone().with_flags(&["--initial-cluster-state=existing"]);
     let rejoined = rejoining.try_start().unwrap_or_else(|r| panic!("{r}"));
-    assert!(rejoined.log().contains("rejoining under an existing member ID without its data"), "{}", rejoined.log());
+    assert!(
+        rejoined.log().contains("rejoining under an existing member ID without its data"),
+        "{}",
+        rejoined.log()
+    );
     put_with_retry(&rejoined, "k2").await;
     assert_eq!(keys(&rejoined).await, ["k", "k2"]);
 }
 
 async fn keys(server: &Server) -> Vec<String> {
     let client = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse = client.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
+    let all: pb::RangeResponse =
+        client.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
     all.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()
 }
 
@@ -278,8 +337,8 @@ async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
     let [first, second] = pair.launches();
     let both = initial_cluster(&[first.clone(), second.clone()]);
     let hint = format!(
-        "run `etcdctl --endpoints={} member add m2 --peer-urls={}`, then start it with --initial-cluster-state=existing \
-         --initial-cluster={both}",
+        "run `etcdctl --endpoints={} member add m2 --peer-urls={}`, then start it with \
+         --initial-cluster-state=existing --initial-cluster={both}",
         first.client_url(),
         second.peer_url()
     );
@@ -288,7 +347,8 @@ async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
     pair.add_learner(&second.peer_url()).await;
     let text = bootstrap_hint(&launch);
     assert!(text.contains(", and start it with --initial-cluster-state=existing"), "{text}");
-    let joined = pair.second(&["--initial-cluster=BOTH", "--initial-cluster-state=existing"]).try_start();
+    let joined =
+        pair.second(&["--initial-cluster=BOTH", "--initial-cluster-state=existing"]).try_start();
     assert!(status(&joined.unwrap_or_else(|r| panic!("{r}"))).await.is_learner);
 }
 
@@ -301,8 +361,15 @@ async fn member_that_lost_its_data_cannot_bootstrap_again() {
     servers.remove(2).stop();
     std::fs::remove_dir_all(&launches[2].data_dir).expect("failed to remove the directory");
     let text = assert_fails_like_go(&launches[2], "has already been bootstrapped");
-    let lost = members(&servers[0]).await.into_iter().find(|m| m.name == "m3").expect("m3 should still be a member");
-    assert!(text.contains(&format!("member remove {:x}`, then run `etcdctl --endpoints=", lost.id)), "{text}");
+    let lost = members(&servers[0])
+        .await
+        .into_iter()
+        .find(|m| m.name == "m3")
+        .expect("m3 should still be a member");
+    assert!(
+        text.contains(&format!("member remove {:x}`, then run `etcdctl --endpoints=", lost.id)),
+        "{text}"
+    );
     assert!(text.contains("member add m3"), "{text}");
     // The failed start must not affect the remaining members.
     put_with_retry(&servers[1], "k2").await;
@@ -328,7 +395,10 @@ async fn mismatched_bootstrap_flags_log_a_hint() {
     let first = launches[0].clone().with_flags(&["--election-timeout=500"]).spawn();
     assert!(first.wait_for_log("starting etcd server", TIMEOUT), "{}", first.log());
     let text = bootstrap_hint(&launches[1].clone().with_flags(&["--initial-cluster-token=other"]));
-    assert!(text.contains("is bootstrapping cluster") && text.contains("--initial-cluster-token"), "{text}");
+    assert!(
+        text.contains("is bootstrapping cluster") && text.contains("--initial-cluster-token"),
+        "{text}"
+    );
     let second = launches[1].try_start().unwrap_or_else(|r| panic!("{r}"));
     put_with_retry(&first, "k").await;
     put_with_retry(&second, "k").await;
@@ -343,9 +413,12 @@ fn peer_port_accepts_connections_during_peer_probing() {
         let launch = Launch::new(&oxetcd_binary(), &dir.join("m2"));
         let address = peer.local_addr().expect("the socket has no local address");
         let both = format!("--initial-cluster=m1=http://{address},m2={}", launch.peer_url());
-        let server = launch.with_flags(&["--name=m2", &both, &format!("--initial-cluster-state={state}")]).spawn();
+        let server = launch
+            .with_flags(&["--name=m2", &both, &format!("--initial-cluster-state={state}")])
+            .spawn();
         let _unanswered = peer.accept().expect("the member should connect to its peer");
-        let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.launch().peer_port)).expect(state);
+        let mut stream =
+            std::net::TcpStream::connect(("127.0.0.1", server.launch().peer_port)).expect(state);
         stream.set_read_timeout(Some(TIMEOUT)).expect("failed to set the read timeout");
         assert_eq!(std::io::Read::read(&mut stream, &mut [0]).expect(state), 0, "{state}");
     }
@@ -354,11 +427,13 @@ fn peer_port_accepts_connections_during_peer_probing() {
 /// A response delay that exceeds Go etcd's timeout for probing peers at bootstrap.
 const SLOW_PEER_DELAY: Duration = Duration::from_millis(2500);
 
-/// A bootstrapping member waits for a slow peer that accepted the connection, because it may be a busy member of another cluster.
+/// A bootstrapping member waits for a slow peer that accepted the connection, because it may be a
+/// busy member of another cluster.
 #[test]
 fn bootstrap_waits_for_slow_peer() {
     let dir = TempDir::for_cluster("late-answer");
-    let members = r#"[{"id":7,"peerURLs":["SELF"],"name":"m1","clientURLs":["http://127.0.0.1:1"]}]"#;
+    let members =
+        r#"[{"id":7,"peerURLs":["SELF"],"name":"m1","clientURLs":["http://127.0.0.1:1"]}]"#;
     let peer = fake_peer(SLOW_PEER_DELAY, vec![("/members", members.to_owned())]);
     let launch = Launch::new(&oxetcd_binary(), &dir.join("m2"));
     let both = format!("--initial-cluster=m1={peer},m2={}", launch.peer_url());
@@ -392,14 +467,19 @@ async fn peers_connect_over_unix_sockets() {
 
 const KEYS: usize = 50;
 
-/// Starts three members, writes [`KEYS`] keys and stops them gracefully. Returns their launch configurations, with the leader's last.
+/// Starts three members, writes [`KEYS`] keys and stops them gracefully. Returns their launch
+/// configurations, with the leader's last.
 async fn stopped_cluster(dir: &TempDir, binary: &Path) -> Vec<Launch> {
     let launches = plan(binary, dir.path(), 3);
     let mut cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
     for n in 0..KEYS {
         put_with_retry(&cluster.members[n % 3], &format!("k{n}")).await;
     }
-    let revision = status(&cluster.members[(KEYS - 1) % 3]).await.header.expect("missing response header").revision;
+    let revision = status(&cluster.members[(KEYS - 1) % 3])
+        .await
+        .header
+        .expect("missing response header")
+        .revision;
     for member in &cluster.members {
         wait_for_revision(member, revision).await;
     }
@@ -431,13 +511,20 @@ async fn leader_of(cluster: &Cluster) -> usize {
 
 async fn status(server: &Server) -> pb::StatusResponse {
     let client = Wire::connect(&server.client_url()).await;
-    client.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("failed to get the status")
+    client
+        .unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {})
+        .await
+        .expect("failed to get the status")
 }
 
 async fn wait_for_revision(server: &Server, revision: i64) {
     let deadline = Instant::now() + TIMEOUT;
     while status(server).await.header.expect("missing response header").revision < revision {
-        assert!(Instant::now() < deadline, "revision {revision} is not reached; log:\n{}", server.log());
+        assert!(
+            Instant::now() < deadline,
+            "revision {revision} is not reached; log:\n{}",
+            server.log()
+        );
         tokio::task::yield_now().await;
     }
 }
@@ -445,18 +532,23 @@ async fn wait_for_revision(server: &Server, revision: i64) {
 async fn count(server: &Server) -> i64 {
     let client = Wire::connect(&server.client_url()).await;
     let request = pb::RangeRequest { count_only: true, ..request::all_keys() };
-    let all: pb::RangeResponse = client.unary(request::RANGE, &request).await.expect("failed to get the count");
+    let all: pb::RangeResponse =
+        client.unary(request::RANGE, &request).await.expect("failed to get the count");
     all.count
 }
 
-/// Checks that a member restarted with `--force-new-cluster` keeps all keys and its identity, and that a new member can join it.
+/// Checks that a member restarted with `--force-new-cluster` keeps all keys and its identity, and
+/// that a new member can join it.
 async fn check_force_new_cluster(dir: &TempDir, launch: &Launch, binary: &Path) {
     let forced = launch.clone().with_binary(binary).with_flags(&["--force-new-cluster"]);
     let server = forced.try_start().unwrap_or_else(|r| panic!("{r}"));
     assert_eq!(count(&server).await, KEYS as i64);
     let remaining = members(&server).await;
     assert_eq!(remaining.len(), 1, "{remaining:?}");
-    assert!(!remaining[0].is_learner && remaining[0].peer_ur_ls == [launch.peer_url()], "{remaining:?}");
+    assert!(
+        !remaining[0].is_learner && remaining[0].peer_ur_ls == [launch.peer_url()],
+        "{remaining:?}"
+    );
     put_with_retry(&server, "alone").await;
     server.stop();
     // `--force-new-cluster` is needed only for the first restart.
@@ -473,8 +565,10 @@ async fn add_and_start_member(dir: &TempDir, server: &Server) -> Server {
     let launch = Launch::new(&oxetcd_binary(), &dir.join("more"));
     let client = Wire::connect(&server.client_url()).await;
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: false };
-    let added: pb::MemberAddResponse =
-        client.unary("/etcdserverpb.Cluster/MemberAdd", &request).await.expect("failed to add a member");
+    let added: pb::MemberAddResponse = client
+        .unary("/etcdserverpb.Cluster/MemberAdd", &request)
+        .await
+        .expect("failed to add a member");
     let known = added.members.iter().filter(|m| !m.name.is_empty());
     let mut named: Vec<String> = known.map(|m| format!("{}={}", m.name, m.peer_ur_ls[0])).collect();
     named.push(format!("more={}", launch.peer_url()));
@@ -532,7 +626,8 @@ async fn force_new_cluster_from_learner() {
     check_force_new_cluster(&dir, &launch, &oxetcd_binary()).await;
 }
 
-/// Initial members find each other through a discovery service. A member beyond the configured cluster size is rejected.
+/// Initial members find each other through a discovery service. A member beyond the configured
+/// cluster size is rejected.
 #[tokio::test]
 async fn cluster_bootstraps_through_discovery_service() {
     let dir = TempDir::for_cluster("registry");
@@ -541,27 +636,40 @@ async fn cluster_bootstraps_through_discovery_service() {
     let initial_member = |n: usize, binary: &Path, token: &str| {
         let mut launch = Launch::new(binary, &dir.join(&format!("{token}{n}")));
         launch.initial_cluster = false;
-        launch.with_flags(&[&format!("--name=m{n}"), &format!("--discovery-token={token}"), &endpoints])
+        launch.with_flags(&[
+            &format!("--name=m{n}"),
+            &format!("--discovery-token={token}"),
+            &endpoints,
+        ])
     };
     let none = initial_member(1, &oxetcd_binary(), "none");
     assert_fails_like_go(&none, "failed to join discovery cluster (discovery: size key not found)");
     let go = go_etcd("3.7");
-    for (token, other) in [("ours", oxetcd_binary())].into_iter().chain(go.map(|go| ("mixed", go))) {
+    for (token, other) in [("ours", oxetcd_binary())].into_iter().chain(go.map(|go| ("mixed", go)))
+    {
         let client = Wire::connect(&registry.client_url()).await;
         let size = request::put(&format!("/_etcd/registry/{token}/_config/size"), "3");
         let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &size).await;
         result.unwrap_or_else(|e| panic!("{e}"));
-        let launches = [initial_member(1, &oxetcd_binary(), token), initial_member(2, &other, token), initial_member(3, &oxetcd_binary(), token)];
+        let launches = [
+            initial_member(1, &oxetcd_binary(), token),
+            initial_member(2, &other, token),
+            initial_member(3, &oxetcd_binary(), token),
+        ];
         let mut cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
         put_with_retry(&cluster.members[1], "k").await;
         assert_eq!(members(&cluster.members[2]).await.len(), 3);
-        // The discovery service still lists the member, but it must not start after losing its raft state, because it could vote twice.
+        // The discovery service still lists the member, but it must not start after losing its raft
+        // state, because it could vote twice.
         cluster.members.remove(0).kill();
         std::fs::remove_dir_all(&launches[0].data_dir).expect("failed to remove the directory");
         let text = error_of(&expect_start_failure(&launches[0]));
         assert!(text.contains("has already been bootstrapped"), "{text}");
         let late = initial_member(4, &oxetcd_binary(), token);
-        assert_fails_like_go(&late, "failed to join discovery cluster (discovery: cluster is full)");
+        assert_fails_like_go(
+            &late,
+            "failed to join discovery cluster (discovery: cluster is full)",
+        );
     }
 }
 
@@ -570,7 +678,8 @@ async fn leader_is_elected_without_pre_vote_or_tick_advance() {
     let dir = TempDir::for_cluster("no-pre-vote");
     let launches = plan(&oxetcd_binary(), dir.path(), 3);
     let flags = ["--pre-vote=false", "--initial-election-tick-advance=false"];
-    let launches: Vec<Launch> = launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
+    let launches: Vec<Launch> =
+        launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
     let mut cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
     put_with_retry(&cluster.members[0], "k").await;
     let before = status(&cluster.members[0]).await;
@@ -580,7 +689,10 @@ async fn leader_is_elected_without_pre_vote_or_tick_advance() {
     let after = status(&cluster.members[0]).await;
     assert!(after.raft_term > before.raft_term && after.leader != before.leader);
     let fast_forward = "fast-forwarding election ticks";
-    assert!(cluster.members.iter().all(|member| !member.log().contains(fast_forward)), "election ticks were fast-forwarded although that is disabled");
+    assert!(
+        cluster.members.iter().all(|member| !member.log().contains(fast_forward)),
+        "election ticks were fast-forwarded although that is disabled"
+    );
 }
 
 #[tokio::test]

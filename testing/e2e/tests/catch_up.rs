@@ -1,6 +1,8 @@
-//! Tests a lagging follower catching up under write load, and prints put latencies before and during the catch-up.
+//! Tests a lagging follower catching up under write load, and prints put latencies before and
+//! during the catch-up.
 //!
-//! For a larger manual run, set `OXETCD_CATCH_UP=262144` (the number of 4 KiB values, 1 GiB in total). Set `OXETCD_BIN` to measure Go etcd instead.
+//! For a larger manual run, set `OXETCD_CATCH_UP=262144` (the number of 4 KiB values, 1 GiB in
+//! total). Set `OXETCD_BIN` to measure Go etcd instead.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
@@ -30,7 +32,8 @@ async fn fill(cluster: &TestCluster, member: usize, name: &str, keys: u64) -> i6
         tokio::spawn(async move {
             for n in (writer..keys).step_by(WRITERS as usize) {
                 let put = request::put(&format!("{name}{n}"), &value);
-                let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &put).await;
+                let result: Result<pb::PutResponse, Status> =
+                    client.unary(request::PUT, &put).await;
                 result.unwrap_or_else(|e| panic!("{name}{n}: {e}"));
             }
         })
@@ -48,17 +51,23 @@ async fn puts(client: Wire, stop: Arc<AtomicBool>) -> Vec<Duration> {
     while !stop.load(Ordering::Relaxed) {
         ticker.tick().await;
         let start = Instant::now();
-        let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put("beside", "v")).await;
+        let result: Result<pb::PutResponse, Status> =
+            client.unary(request::PUT, &request::put("beside", "v")).await;
         result.expect("put should succeed with a quorum");
         latencies.push(start.elapsed());
     }
     latencies
 }
 
-/// Sends puts on every connection until `end` completes. Returns the put count, p99 latency and maximum latency.
-async fn measure_latency(connections: Vec<Wire>, end: impl Future<Output = ()>) -> (usize, Duration, Duration) {
+/// Sends puts on every connection until `end` completes. Returns the put count, p99 latency and
+/// maximum latency.
+async fn measure_latency(
+    connections: Vec<Wire>,
+    end: impl Future<Output = ()>,
+) -> (usize, Duration, Duration) {
     let stop = Arc::new(AtomicBool::new(false));
-    let clients: Vec<_> = connections.into_iter().map(|client| tokio::spawn(puts(client, stop.clone()))).collect();
+    let clients: Vec<_> =
+        connections.into_iter().map(|client| tokio::spawn(puts(client, stop.clone()))).collect();
     end.await;
     stop.store(true, Ordering::Relaxed);
     let mut latencies = Vec::new();
@@ -69,7 +78,8 @@ async fn measure_latency(connections: Vec<Wire>, end: impl Future<Output = ()>) 
     (latencies.len(), latencies[latencies.len() * 99 / 100], latencies[latencies.len() - 1])
 }
 
-/// Writes `keys` keys, stops a follower, writes `missed` more and restarts it. Returns the number of database snapshots that the follower received.
+/// Writes `keys` keys, stops a follower, writes `missed` more and restarts it. Returns the number
+/// of database snapshots that the follower received.
 async fn run_catch_up(flags: &[&str], keys: u64, missed: u64) -> f64 {
     let dir = TempDir::new("catch-up");
     let flags = [&["--quota-backend-bytes=8589934592"], flags].concat();
@@ -77,31 +87,43 @@ async fn run_catch_up(flags: &[&str], keys: u64, missed: u64) -> f64 {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     fill(&cluster, leader, "key", keys).await;
-    let background = || (0..BACKGROUND_CLIENTS).map(|_| cluster.retrying(leader)).collect::<Vec<_>>();
-    let (before, background) = (measure_latency(background(), tokio::time::sleep(BASELINE_DURATION)).await, background());
+    let background =
+        || (0..BACKGROUND_CLIENTS).map(|_| cluster.retrying(leader)).collect::<Vec<_>>();
+    let (before, background) =
+        (measure_latency(background(), tokio::time::sleep(BASELINE_DURATION)).await, background());
     cluster.stop(follower);
     let revision = fill(&cluster, leader, "missed", missed).await;
     let (start, (caught_up, end)) = (Instant::now(), oneshot::channel::<()>());
-    let background = tokio::spawn(measure_latency(background, async { end.await.expect("the stop signal was dropped") }));
+    let background = tokio::spawn(measure_latency(background, async {
+        end.await.expect("the stop signal was dropped")
+    }));
     // The follower does not serve clients until it has caught up.
     cluster.start(follower);
     cluster.wait_for_revision(follower, revision).await;
     caught_up.send(()).expect("the background clients exited early");
     let during = background.await.expect("a background client failed");
-    println!("{keys} keys, {missed} missed: caught up after {:.1?}; (put count, p99 latency, max latency):", start.elapsed());
+    println!(
+        "{keys} keys, {missed} missed: caught up after {:.1?}; (put count, p99 latency, max \
+         latency):",
+        start.elapsed()
+    );
     println!("{before:.1?} before catch-up, {during:.1?} during catch-up");
     cluster.assert_consistent().await;
     let backend = cluster.server(follower).launch().data_dir.join("member/snap/db");
     assert_eq!(std::fs::metadata(backend).expect("failed to stat the file").mode() & 0o777, 0o600);
-    let page = web::send(&cluster.server(follower).client_address(), "GET", "/metrics", &[], "").body;
-    let received = page.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success{"));
+    let page =
+        web::send(&cluster.server(follower).client_address(), "GET", "/metrics", &[], "").body;
+    let received =
+        page.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success{"));
     received.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_from_db_snapshot_under_load() {
     let keys = env_count("OXETCD_CATCH_UP", 3_000);
-    let received = run_catch_up(&["--snapshot-count=100", "--snapshot-catchup-entries=100"], keys, keys / 8).await;
+    let received =
+        run_catch_up(&["--snapshot-count=100", "--snapshot-catchup-entries=100"], keys, keys / 8)
+            .await;
     assert!(received >= 1.0, "the follower did not receive a database snapshot");
 }
 

@@ -46,7 +46,10 @@ fn go_etcdctl_commands_succeed() {
     ctl.assert_stdout("put foo2 bar2 --prev-kv", "OK\n");
     ctl.assert_stdout("get foo", "foo\nbar\n");
     ctl.assert_stdout("get --prefix foo --keys-only", "foo\n\nfoo2\n\n");
-    ctl.assert_stdout("get --prefix foo --print-value-only --order=DESCEND --sort-by=KEY", "bar2\nbar\n");
+    ctl.assert_stdout(
+        "get --prefix foo --print-value-only --order=DESCEND --sort-by=KEY",
+        "bar2\nbar\n",
+    );
     ctl.assert_stdout("get nothing", "");
     ctl.assert_output_contains("get foo -w fields", &["\"Count\" : 1", "\"ModRevision\" : 2"]);
     ctl.assert_stdout("del foo2 --prev-kv", "1\nfoo2\nbar2\n");
@@ -56,18 +59,33 @@ fn go_etcdctl_commands_succeed() {
     assert_eq!(text(&out.stdout), "SUCCESS\n\nOK\n\nfoo\nbaz\n");
     ctl.assert_stdout("compaction 4", "compacted revision 4\n");
     let old = run(&mut ctl.command("get foo --rev=2"));
-    assert!(!old.status.success() && text(&old.stderr).contains("required revision has been compacted"), "{old:?}");
+    assert!(
+        !old.status.success() && text(&old.stderr).contains("required revision has been compacted"),
+        "{old:?}"
+    );
     let granted = ctl.assert_output_contains("lease grant 1000", &[" granted with TTL(1000s)"]);
     let lease = granted.split(' ').nth(1).expect("no lease ID in the output").to_owned();
     ctl.assert_stdout(&format!("put --lease={lease} leased x"), "OK\n");
-    ctl.assert_output_contains(&format!("lease timetolive {lease} --keys"), &["granted with TTL(1000s)", "attached keys([leased])"]);
-    ctl.assert_output_contains(&format!("lease keep-alive --once {lease}"), &["keepalived with TTL(1000)"]);
+    ctl.assert_output_contains(
+        &format!("lease timetolive {lease} --keys"),
+        &["granted with TTL(1000s)", "attached keys([leased])"],
+    );
+    ctl.assert_output_contains(
+        &format!("lease keep-alive --once {lease}"),
+        &["keepalived with TTL(1000)"],
+    );
     ctl.assert_output_contains("lease list", &[&lease]);
-    ctl.assert_output_contains(&format!("lease revoke {lease}"), &[&format!("lease {lease} revoked")]);
+    ctl.assert_output_contains(
+        &format!("lease revoke {lease}"),
+        &[&format!("lease {lease} revoked")],
+    );
     ctl.assert_stdout("get leased", "");
     ctl.assert_output_contains("member list", &["started, default"]);
     ctl.assert_output_contains("endpoint health", &["is healthy"]);
-    ctl.assert_output_contains("endpoint status -w json", &["\"version\":\"3.7.5\"", "\"storageVersion\":\"3.7.0\""]);
+    ctl.assert_output_contains(
+        "endpoint status -w json",
+        &["\"version\":\"3.7.5\"", "\"storageVersion\":\"3.7.0\""],
+    );
     ctl.assert_output_contains("endpoint hashkv", &[]);
     ctl.assert_output_contains("alarm list", &[]);
     ctl.assert_output_contains("alarm disarm", &[]);
@@ -75,14 +93,24 @@ fn go_etcdctl_commands_succeed() {
     ctl.assert_output_contains("lock name true", &[]);
     ctl.assert_output_contains("version", &["3.7"]);
     let snapshot = dir.join("image.db");
-    ctl.assert_output_contains(&format!("snapshot save {}", snapshot.display()), &["Snapshot saved at"]);
+    ctl.assert_output_contains(
+        &format!("snapshot save {}", snapshot.display()),
+        &["Snapshot saved at"],
+    );
     let status = stdout_of(
-        Command::new(reference.program("3.7", "etcdutl")).args(["snapshot", "status", "-w", "json"]).arg(&snapshot),
+        Command::new(reference.program("3.7", "etcdutl"))
+            .args(["snapshot", "status", "-w", "json"])
+            .arg(&snapshot),
     );
     assert!(status.contains("\"version\":\"3.7.0\""), "{status}");
-    for refused in ["move-leader 1234", "downgrade validate 3.5", "get --rev=99 foo", "lease revoke 1234"] {
+    for refused in
+        ["move-leader 1234", "downgrade validate 3.5", "get --rev=99 foo", "lease revoke 1234"]
+    {
         let out = run(&mut ctl.command(refused));
-        assert!(!out.status.success() && text(&out.stderr).contains("etcdserver: "), "{refused}: {out:?}");
+        assert!(
+            !out.status.success() && text(&out.stderr).contains("etcdserver: "),
+            "{refused}: {out:?}"
+        );
     }
 }
 
@@ -94,7 +122,10 @@ fn oxetcd_serves_snapshot_restored_by_go_etcdutl() {
     let ctl = Ctl { reference: &reference, endpoint: server.client_address() };
     ctl.assert_stdout("put kept value", "OK\n");
     let snapshot = dir.join("image.db");
-    ctl.assert_output_contains(&format!("snapshot save {}", snapshot.display()), &["Snapshot saved at"]);
+    ctl.assert_output_contains(
+        &format!("snapshot save {}", snapshot.display()),
+        &["Snapshot saved at"],
+    );
     let restored = dir.join("restored");
     let launch = Launch::new(&oxetcd_binary(), &restored);
     let peer = launch.peer_url();
@@ -118,8 +149,10 @@ fn serves_clients_on_unix_socket() {
     let dir = TempDir::new("socket");
     let socket = dir.join("etcd.sock");
     let url = format!("unix://{}", socket.display());
-    let launch = Launch::new(&oxetcd_binary(), &dir.join("data"))
-        .with_flags(&[&format!("--listen-client-urls={url}"), &format!("--advertise-client-urls={url}")]);
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[
+        &format!("--listen-client-urls={url}"),
+        &format!("--advertise-client-urls={url}"),
+    ]);
     let server = launch.try_start().unwrap_or_else(|e| panic!("{e}"));
     let ctl = Ctl { reference: &reference, endpoint: url };
     ctl.assert_stdout("put a b", "OK\n");

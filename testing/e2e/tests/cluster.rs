@@ -1,12 +1,12 @@
 //! Tests multi-process clusters, both oxetcd-only and mixed with Go etcd members.
 
 use api::pb::{etcdserverpb as pb, raftpb};
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::http::exchange_bytes;
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::record::ScriptSession;
+use oxetcd_e2e::request;
 use oxetcd_e2e::script::random;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
@@ -25,7 +25,9 @@ async fn check_leader_failover(binaries: &[PathBuf]) {
         let leader = cluster.leader().await;
         cluster.kill(leader);
         let survivors = cluster.running();
-        revision = cluster.put_with_retry(survivors[round % survivors.len()], &format!("round{round}")).await;
+        revision = cluster
+            .put_with_retry(survivors[round % survivors.len()], &format!("round{round}"))
+            .await;
         cluster.assert_consistent_at(revision).await;
         cluster.start(leader);
         cluster.assert_consistent_at(revision).await;
@@ -33,7 +35,8 @@ async fn check_leader_failover(binaries: &[PathBuf]) {
     // In a mixed cluster, one of members 0 and 1 runs oxetcd and the other runs Go etcd.
     for leader in [0, 1] {
         cluster.ensure_leader(leader).await;
-        // A new leader drops membership changes until it has applied the entries from before its election.
+        // A new leader drops membership changes until it has applied the entries from before its
+        // election.
         cluster.put_with_retry(leader, "settled").await;
         for via in [0, 1] {
             cluster.change_members(via).await;
@@ -99,11 +102,13 @@ async fn member_update_and_promote_work_with_go_3_5() {
     check_member_update_and_promote("3.5").await;
 }
 
-/// Updates peer URLs and promotes a learner, first through a Go etcd follower with an oxetcd leader, then the other way around.
+/// Updates peer URLs and promotes a learner, first through a Go etcd follower with an oxetcd
+/// leader, then the other way around.
 async fn check_member_update_and_promote(version: &str) {
     let Some(go) = go_etcd(version) else { return };
     let dir = TempDir::for_cluster("promote");
-    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), go.clone(), oxetcd_binary()], dir.path(), &[]);
+    let mut cluster =
+        TestCluster::bootstrap(&[oxetcd_binary(), go.clone(), oxetcd_binary()], dir.path(), &[]);
     for (leader, via, joiner) in [(0, 1, go), (1, 0, oxetcd_binary())] {
         cluster.ensure_leader(leader).await;
         cluster.put_with_retry(leader, "settled").await;
@@ -120,11 +125,13 @@ async fn check_member_update_and_promote(version: &str) {
     }
 }
 
-/// Sends random requests to each member in turn and checks that all members end up with the same data.
+/// Sends random requests to each member in turn and checks that all members end up with the same
+/// data.
 async fn check_consistency_after_random_requests(binaries: &[PathBuf], oldest: &str) {
     let dir = TempDir::for_cluster("generated");
     let cluster = TestCluster::bootstrap(binaries, dir.path(), &[]);
-    // This key sorts before all generated keys, so no random request deletes it. With an empty keyspace, HashKV would depend on the progress of compaction.
+    // This key sorts before all generated keys, so no random request deletes it. With an empty
+    // keyspace, HashKV would depend on the progress of compaction.
     let first = cluster.put_with_retry(0, "0").await;
     for seed in 0..env_count("OXETCD_SEEDS", 1) {
         for n in cluster.running() {
@@ -135,10 +142,12 @@ async fn check_consistency_after_random_requests(binaries: &[PathBuf], oldest: &
             cluster.assert_consistent().await;
         }
     }
-    // HashKV does not cover the lessor's key attachments. Revoke the leases so that any difference shows up as deleted keys.
+    // HashKV does not cover the lessor's key attachments. Revoke the leases so that any difference
+    // shows up as deleted keys.
     for id in 1..=random::LEASES {
         let revoke = pb::LeaseRevokeRequest { id };
-        let _: Result<pb::LeaseRevokeResponse, _> = cluster.retrying(0).unary(request::REVOKE, &revoke).await;
+        let _: Result<pb::LeaseRevokeResponse, _> =
+            cluster.retrying(0).unary(request::REVOKE, &revoke).await;
     }
     cluster.assert_consistent().await;
     let written = cluster.put_with_retry(0, "0").await - first;
@@ -177,27 +186,33 @@ async fn a_member_joins_a_running_cluster_and_is_removed_again() {
     cluster.put_with_retry(0, "alone again").await;
     let client = cluster.retrying(0);
     let request = pb::MemberListRequest { linearizable: true };
-    let list: pb::MemberListResponse = client.unary(request::MEMBER_LIST, &request).await.expect("list request failed");
+    let list: pb::MemberListResponse =
+        client.unary(request::MEMBER_LIST, &request).await.expect("list request failed");
     assert_eq!(list.members.len(), 1);
 }
 
-/// Go etcd accepts invalid peer URLs in MemberAdd. After the URL is corrected as oxetcd's log advises, running members must connect to the new member without a restart.
+/// Go etcd accepts invalid peer URLs in MemberAdd. After the URL is corrected as oxetcd's log
+/// advises, running members must connect to the new member without a restart.
 #[tokio::test]
 async fn member_joins_after_invalid_peer_url_is_corrected() {
     let Some(go) = go_etcd("3.7") else { return };
     let dir = TempDir::for_cluster("slip");
-    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), go], dir.path(), &["--snapshot-count=20"]);
-    // Write more entries than the leader retains. The new member then needs a database snapshot, which requires the leader to dial it.
+    let mut cluster =
+        TestCluster::bootstrap(&[oxetcd_binary(), go], dir.path(), &["--snapshot-count=20"]);
+    // Write more entries than the leader retains. The new member then needs a database snapshot,
+    // which requires the leader to dial it.
     for n in 0..300 {
         cluster.put_with_retry(0, &format!("k{n}")).await;
     }
-    let late = cluster.join_after_url_typo(1, Launch::new(&oxetcd_binary(), &dir.join("late"))).await;
+    let late =
+        cluster.join_after_url_typo(1, Launch::new(&oxetcd_binary(), &dir.join("late"))).await;
     cluster.ensure_leader(0).await;
     let revision = cluster.put_with_retry(0, "after").await;
     cluster.wait_for_revision(late, revision).await;
 }
 
-/// Members that were added but never started count toward the quorum size. Adding another, or removing a running member, is rejected if it would lose the quorum.
+/// Members that were added but never started count toward the quorum size. Adding another, or
+/// removing a running member, is rejected if it would lose the quorum.
 #[tokio::test]
 async fn reconfiguration_requires_enough_started_members() {
     for binary in [Some(oxetcd_binary()), go_etcd("3.7")].into_iter().flatten() {
@@ -207,12 +222,22 @@ async fn reconfiguration_requires_enough_started_members() {
             cluster.add_unstarted_member(0, false).await;
         }
         let client = cluster.retrying(0);
-        let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: false };
+        let add = pb::MemberAddRequest {
+            peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+            is_learner: false,
+        };
         let added: Result<pb::MemberAddResponse, _> = client.unary(request::MEMBER_ADD, &add).await;
         let remove = pb::MemberRemoveRequest { id: cluster.id(1).await };
-        let removed: Result<pb::MemberRemoveResponse, _> = client.unary(request::MEMBER_REMOVE, &remove).await;
-        for error in [added.expect_err("adding a sixth member should fail"), removed.expect_err("removing a running member should fail")] {
-            assert_eq!(error.message(), "etcdserver: re-configuration failed due to not enough started members");
+        let removed: Result<pb::MemberRemoveResponse, _> =
+            client.unary(request::MEMBER_REMOVE, &remove).await;
+        for error in [
+            added.expect_err("adding a sixth member should fail"),
+            removed.expect_err("removing a running member should fail"),
+        ] {
+            assert_eq!(
+                error.message(),
+                "etcdserver: re-configuration failed due to not enough started members"
+            );
         }
     }
 }
@@ -237,16 +262,24 @@ fn pipeline_request(cluster_id: u64, host: &str, message: &raftpb::Message) -> V
     request
 }
 
-/// Builds a `MsgSnap` whose index is far ahead of the raft log, with no accompanying database snapshot.
+/// Builds a `MsgSnap` whose index is far ahead of the raft log, with no accompanying database
+/// snapshot.
 fn snapshot(from: u64, to: u64, term: u64, voters: &[u64]) -> raftpb::Message {
     let conf_state = raftpb::ConfState { voters: voters.to_vec(), ..Default::default() };
-    let metadata = raftpb::SnapshotMetadata { conf_state: Some(conf_state), index: Some(1_000_000), term: Some(term) };
+    let metadata = raftpb::SnapshotMetadata {
+        conf_state: Some(conf_state),
+        index: Some(1_000_000),
+        term: Some(term),
+    };
     raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgSnap as i32),
         from: Some(from),
         to: Some(to),
         term: Some(term),
-        snapshot: Some(raftpb::Snapshot { data: Some(b"{}".as_slice().into()), metadata: Some(metadata) }),
+        snapshot: Some(raftpb::Snapshot {
+            data: Some(b"{}".as_slice().into()),
+            metadata: Some(metadata),
+        }),
         ..Default::default()
     }
 }
@@ -260,7 +293,8 @@ async fn raft_snapshot_without_db_is_dropped() {
     for n in 0..3 {
         ids.push(cluster.id(n).await);
     }
-    // First send it to a follower in the leader's name. Then send it to the leader with a higher term, as a new leader would.
+    // First send it to a follower in the leader's name. Then send it to the leader with a higher
+    // term, as a new leader would.
     for term_offset in [0, 1] {
         let leader = cluster.leader().await;
         let target = if term_offset == 0 { (leader + 1) % 3 } else { leader };
@@ -269,9 +303,11 @@ async fn raft_snapshot_without_db_is_dropped() {
         let message = snapshot(from, ids[target], status.raft_term + term_offset, &ids);
         let address = cluster.launch(target).peer_url().replace("http://", "");
         let cluster_id = status.header.expect("missing response header").cluster_id;
-        let (head, body) = exchange_bytes(&address, &pipeline_request(cluster_id, &address, &message));
+        let (head, body) =
+            exchange_bytes(&address, &pipeline_request(cluster_id, &address, &message));
         assert!(head.starts_with("HTTP/1.1 "), "{head} {body}");
-        let logged = cluster.server(target).wait_for_log("its database file is missing", CLUSTER_TIMEOUT);
+        let logged =
+            cluster.server(target).wait_for_log("its database file is missing", CLUSTER_TIMEOUT);
         assert!(logged, "{head} {body}\n{}", cluster.logs());
         cluster.assert_consistent().await;
         // Restart the member to check that it did not persist the raft snapshot.
@@ -286,26 +322,41 @@ async fn a_garbage_proposal_is_dropped() {
     let dir = TempDir::for_cluster("msgprop");
     let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
     let leader = cluster.leader().await;
-    let header = cluster.status(leader).await.expect("failed to get the status").header.expect("missing response header");
+    let header = cluster
+        .status(leader)
+        .await
+        .expect("failed to get the status")
+        .header
+        .expect("missing response header");
     let message = raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgProp as i32),
         from: Some(cluster.id(1 - leader).await),
         to: Some(header.member_id),
-        entries: vec![raftpb::Entry { data: Some(b"garbage".as_slice().into()), ..Default::default() }],
+        entries: vec![raftpb::Entry {
+            data: Some(b"garbage".as_slice().into()),
+            ..Default::default()
+        }],
         ..Default::default()
     };
     let address = cluster.launch(leader).peer_url().replace("http://", "");
     exchange_bytes(&address, &pipeline_request(header.cluster_id, &address, &message));
-    let dropped = cluster.server(leader).wait_for_log("dropped Raft message with an invalid entry", CLUSTER_TIMEOUT);
+    let dropped = cluster
+        .server(leader)
+        .wait_for_log("dropped Raft message with an invalid entry", CLUSTER_TIMEOUT);
     assert!(dropped, "{}", cluster.logs());
     cluster.assert_consistent().await;
 }
 
-/// A restarting member serves no requests until it has caught up, so that clients see neither stale values nor stale auth state.
+/// A restarting member serves no requests until it has caught up, so that clients see neither stale
+/// values nor stale auth state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_member_serves_only_after_catching_up() {
     let dir = TempDir::for_cluster("away");
-    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+    let mut cluster = TestCluster::bootstrap(
+        &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+        dir.path(),
+        &[],
+    );
     let get = pb::RangeRequest { serializable: true, ..request::get("k") };
     for round in 0..3 {
         cluster.kill(2);
@@ -318,11 +369,17 @@ async fn restarted_member_serves_only_after_catching_up() {
         let (first, status): (pb::RangeResponse, pb::StatusResponse) = loop {
             let client = Wire::lazy(&url, CLUSTER_TIMEOUT);
             let status = client.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {});
-            if let (Ok(range), Ok(status)) = tokio::join!(client.unary(request::RANGE, &get), status) {
+            if let (Ok(range), Ok(status)) =
+                tokio::join!(client.unary(request::RANGE, &get), status)
+            {
                 break (range, status);
             }
         };
-        assert_eq!(status.header.expect("missing response header").revision, revision, "round {round}");
+        assert_eq!(
+            status.header.expect("missing response header").revision,
+            revision,
+            "round {round}"
+        );
         assert_eq!(first.kvs[0].mod_revision, revision, "round {round}");
         starting.await.expect("the task panicked").expect("the server failed to start").stop();
         cluster.start(2);

@@ -1,10 +1,11 @@
-//! Tests the periodic, compaction hash and initial corruption checks. If `OXETCD_REFERENCE` is set, also tests clusters in which oxetcd and Go etcd members check each other.
+//! Tests the periodic, compaction hash and initial corruption checks. If `OXETCD_REFERENCE` is set,
+//! also tests clusters in which oxetcd and Go etcd members check each other.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::{Cluster, TestCluster, plan};
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message;
@@ -16,7 +17,11 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const ORIGINAL_VALUE: &[u8] = b"sound-value";
 const CORRUPTED_VALUE: &[u8] = b"rotten-valu";
 
-async fn call<A: Message + Default>(server: &Server, path: &'static str, request: &impl Message) -> Result<A, Status> {
+async fn call<A: Message + Default>(
+    server: &Server,
+    path: &'static str,
+    request: &impl Message,
+) -> Result<A, Status> {
     Wire::retrying(&server.client_url()).unary(path, request).await
 }
 
@@ -38,21 +43,31 @@ async fn start_cluster(dir: &TempDir, binaries: [PathBuf; 3], flags: &[&str]) ->
         .collect();
     let cluster = Cluster::start(&launches).unwrap_or_else(|failure| panic!("{failure}"));
     for n in 0..20 {
-        let request = pb::PutRequest { key: format!("k{n}").into(), value: ORIGINAL_VALUE.into(), ..Default::default() };
-        call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request).await.expect("put failed");
+        let request = pb::PutRequest {
+            key: format!("k{n}").into(),
+            value: ORIGINAL_VALUE.into(),
+            ..Default::default()
+        };
+        call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request)
+            .await
+            .expect("put failed");
     }
     cluster
 }
 
-/// Moves leadership away from a member, stops it and corrupts values in its backend. Returns its ID and launch configuration.
+/// Moves leadership away from a member, stops it and corrupts values in its backend. Returns its ID
+/// and launch configuration.
 async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
     let member_id = id(&status(&cluster.members[index]).await);
     let other = id(&status(&cluster.members[(index + 1) % 3]).await);
     let deadline = Instant::now() + TIMEOUT;
     while status(&cluster.members[index]).await.leader == member_id {
         let request = pb::MoveLeaderRequest { target_id: other };
-        let moved = call::<pb::MoveLeaderResponse>(&cluster.members[index], request::MOVE_LEADER, &request).await;
-        // Retry on failure, because a slow disk can delay a vote past the leadership transfer timeout.
+        let moved =
+            call::<pb::MoveLeaderResponse>(&cluster.members[index], request::MOVE_LEADER, &request)
+                .await;
+        // Retry on failure, because a slow disk can delay a vote past the leadership transfer
+        // timeout.
         assert!(moved.is_ok() || Instant::now() < deadline, "{moved:?}");
     }
     let server = cluster.members.remove(index);
@@ -60,10 +75,16 @@ async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
     server.stop();
     let path = launch.data_dir.join("member/snap/db");
     let mut bytes = std::fs::read(&path).expect("failed to read the file");
-    let offsets: Vec<usize> =
-        bytes.windows(ORIGINAL_VALUE.len()).enumerate().filter(|(_, w)| *w == ORIGINAL_VALUE).map(|(offset, _)| offset).collect();
+    let offsets: Vec<usize> = bytes
+        .windows(ORIGINAL_VALUE.len())
+        .enumerate()
+        .filter(|(_, w)| *w == ORIGINAL_VALUE)
+        .map(|(offset, _)| offset)
+        .collect();
     assert!(!offsets.is_empty(), "the values were not found in the backend file");
-    offsets.into_iter().for_each(|offset| bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE));
+    offsets.into_iter().for_each(|offset| {
+        bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE)
+    });
     std::fs::write(&path, bytes).expect("failed to write the file");
     (member_id, launch)
 }
@@ -73,9 +94,11 @@ async fn wait_for_corrupt_alarm(cluster: &Cluster, member: u64) {
     let deadline = Instant::now() + TIMEOUT;
     let get = pb::AlarmRequest::default();
     loop {
-        let found: pb::AlarmResponse = call(&cluster.members[0], request::ALARM, &get).await.expect("failed to list alarms");
+        let found: pb::AlarmResponse =
+            call(&cluster.members[0], request::ALARM, &get).await.expect("failed to list alarms");
         if !found.alarms.is_empty() {
-            let corrupt = pb::AlarmMember { member_id: member, alarm: pb::AlarmType::Corrupt as i32 };
+            let corrupt =
+                pb::AlarmMember { member_id: member, alarm: pb::AlarmType::Corrupt as i32 };
             assert_eq!(found.alarms, [corrupt]);
             return;
         }
@@ -90,16 +113,23 @@ async fn check_runtime_detection(binaries: [PathBuf; 3], index: usize, flags: &[
     cluster.members.push(launch.try_start().unwrap_or_else(|failure| panic!("{failure}")));
     if flags == COMPACT_HASH_CHECK_FLAGS {
         let compact = pb::CompactionRequest { revision: 15, physical: false };
-        call::<pb::CompactionResponse>(&cluster.members[0], request::COMPACT, &compact).await.expect("compaction failed");
+        call::<pb::CompactionResponse>(&cluster.members[0], request::COMPACT, &compact)
+            .await
+            .expect("compaction failed");
     }
     // The periodic check needs no trigger, so it may have raised the alarm already.
     wait_for_corrupt_alarm(&cluster, member).await;
-    let refused = call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request::put("k", "v")).await;
-    assert_eq!(refused.expect_err("writes should fail after a CORRUPT alarm").message(), "etcdserver: corrupt cluster");
+    let refused =
+        call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request::put("k", "v")).await;
+    assert_eq!(
+        refused.expect_err("writes should fail after a CORRUPT alarm").message(),
+        "etcdserver: corrupt cluster"
+    );
 }
 
 const PERIODIC_CHECK_FLAGS: &[&str] = &["--corrupt-check-time=1s"];
-const COMPACT_HASH_CHECK_FLAGS: &[&str] = &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
+const COMPACT_HASH_CHECK_FLAGS: &[&str] =
+    &["--feature-gates=CompactHashCheck=true", "--compact-hash-check-time=1s"];
 
 fn ours() -> [PathBuf; 3] {
     [oxetcd_binary(), oxetcd_binary(), oxetcd_binary()]
@@ -122,15 +152,22 @@ async fn compact_hash_check_detects_corruption() {
 #[tokio::test]
 async fn go_leader_detects_corrupted_oxetcd_member() {
     let Some(go) = go() else { return };
-    check_runtime_detection([go.clone(), oxetcd_binary(), go.clone()], 1, PERIODIC_CHECK_FLAGS).await;
+    check_runtime_detection([go.clone(), oxetcd_binary(), go.clone()], 1, PERIODIC_CHECK_FLAGS)
+        .await;
     check_runtime_detection([go.clone(), oxetcd_binary(), go], 1, COMPACT_HASH_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
 async fn oxetcd_leader_detects_corrupted_go_member() {
     let Some(go) = go() else { return };
-    check_runtime_detection([oxetcd_binary(), go.clone(), oxetcd_binary()], 1, PERIODIC_CHECK_FLAGS).await;
-    check_runtime_detection([oxetcd_binary(), go, oxetcd_binary()], 1, COMPACT_HASH_CHECK_FLAGS).await;
+    check_runtime_detection(
+        [oxetcd_binary(), go.clone(), oxetcd_binary()],
+        1,
+        PERIODIC_CHECK_FLAGS,
+    )
+    .await;
+    check_runtime_detection([oxetcd_binary(), go, oxetcd_binary()], 1, COMPACT_HASH_CHECK_FLAGS)
+        .await;
 }
 
 #[tokio::test]
@@ -152,14 +189,17 @@ async fn initial_check_detects_corruption() {
 async fn initial_check_does_not_pass_without_comparing() {
     let dir = TempDir::for_cluster("unchecked-start");
     let check = ["--feature-gates=InitialCorruptCheck=true"];
-    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &check);
+    let mut cluster =
+        TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &check);
     cluster.assert_consistent().await;
     cluster.stop(0);
     cluster.stop(1);
-    // A member serves its peers only after its own check, so at least the one that finishes first has compared nothing.
+    // A member serves its peers only after its own check, so at least the one that finishes first
+    // has compared nothing.
     cluster.start_members(&[0, 1]);
     let logs = [0, 1].map(|n| cluster.server(n).log());
-    let unchecked = logs.iter().find(|log| log.contains("initial corruption check was inconclusive"));
+    let unchecked =
+        logs.iter().find(|log| log.contains("initial corruption check was inconclusive"));
     assert!(unchecked.is_some_and(|log| !log.contains("checking passed")), "{logs:#?}");
 }
 
@@ -169,13 +209,19 @@ async fn corrupted_leader_is_blamed_instead_of_a_follower() {
     let mut cluster = start_cluster(&dir, ours(), &[]).await;
     let (member, launch) = corrupt_member(&mut cluster, 0).await;
     // Only this member runs the check, and only while it leads.
-    cluster.members.push(launch.with_flags(PERIODIC_CHECK_FLAGS).try_start().unwrap_or_else(|failure| panic!("{failure}")));
+    cluster.members.push(
+        launch
+            .with_flags(PERIODIC_CHECK_FLAGS)
+            .try_start()
+            .unwrap_or_else(|failure| panic!("{failure}")),
+    );
     let deadline = Instant::now() + Duration::from_secs(120);
     while status(&cluster.members[0]).await.errors.iter().all(|error| !error.contains("CORRUPT")) {
         for server in &cluster.members[..2] {
             let request = pb::MoveLeaderRequest { target_id: member };
             // Ignore errors, because only the current leader accepts MoveLeader.
-            let _moved = call::<pb::MoveLeaderResponse>(server, request::MOVE_LEADER, &request).await;
+            let _moved =
+                call::<pb::MoveLeaderResponse>(server, request::MOVE_LEADER, &request).await;
         }
         assert!(Instant::now() < deadline, "no alarm:\n{}", cluster.members[2].log());
     }

@@ -1,14 +1,15 @@
-//! Tests `etcdctl check doctor` and `etcdctl top` against oxetcd clusters with injected faults, and against Go etcd clusters if `OXETCD_REFERENCE` is set.
+//! Tests `etcdctl check doctor` and `etcdctl top` against oxetcd clusters with injected faults, and
+//! against Go etcd clusters if `OXETCD_REFERENCE` is set.
 
 mod tools;
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request as requests;
-use oxetcd_e2e::certs::{TestCa, CertSpec};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster, with_learner};
 use oxetcd_e2e::net;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, free_ports};
+use oxetcd_e2e::request as requests;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use serde_json::Value;
@@ -17,37 +18,59 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tools::{HINT, run_tool, our_etcdctl, our_etcdutl, wait_until, split_args};
+use tools::{HINT, our_etcdctl, our_etcdutl, run_tool, split_args, wait_until};
 
 /// A command timeout that is long enough to tolerate a stalled test machine.
 const LONG_TIMEOUT: &str = "--command-timeout=20s";
 
 /// Runs `check doctor` and returns its JSON report and exit code.
 fn run_doctor(dir: &Path, flags: &str) -> (Value, Option<i32>) {
-    let output = run_tool(&our_etcdctl(), dir, &[], &split_args(&format!("{flags} {LONG_TIMEOUT} check doctor -w json")), b"");
-    assert!(!output.err.contains(HINT), "check doctor should not print a hint in addition to its findings: {output:?}");
-    let report: Value = serde_json::from_str(&output.out).unwrap_or_else(|e| panic!("{e}: {output:?}"));
+    let output = run_tool(
+        &our_etcdctl(),
+        dir,
+        &[],
+        &split_args(&format!("{flags} {LONG_TIMEOUT} check doctor -w json")),
+        b"",
+    );
+    assert!(
+        !output.err.contains(HINT),
+        "check doctor should not print a hint in addition to its findings: {output:?}"
+    );
+    let report: Value =
+        serde_json::from_str(&output.out).unwrap_or_else(|e| panic!("{e}: {output:?}"));
     let critical = report["critical"].as_u64().expect("expected a JSON integer");
     assert_eq!(output.code, Some(i32::from(critical > 0)), "{output:?}");
     (report, output.code)
 }
 
-/// Formats each finding as `severity check member`. Omits disk, network and lag findings, which depend on the machine.
+/// Formats each finding as `severity check member`. Omits disk, network and lag findings, which
+/// depend on the machine.
 fn findings(report: &Value) -> Vec<String> {
     let all = report["findings"].as_array().expect("expected a JSON array").iter();
-    let relevant = all.filter(|finding| !matches!(finding["check"].as_str(), Some("disk" | "network" | "lag")));
-    let text = |finding: &Value, name: &str| finding[name].as_str().expect("expected a JSON string").to_owned();
-    relevant.map(|f| format!("{} {} {}", text(f, "severity"), text(f, "check"), text(f, "member"))).collect()
+    let relevant = all
+        .filter(|finding| !matches!(finding["check"].as_str(), Some("disk" | "network" | "lag")));
+    let text = |finding: &Value, name: &str| {
+        finding[name].as_str().expect("expected a JSON string").to_owned()
+    };
+    relevant
+        .map(|f| format!("{} {} {}", text(f, "severity"), text(f, "check"), text(f, "member")))
+        .collect()
 }
 
-/// Reruns `check doctor` until it reports exactly the expected findings. Retries are needed because a stall can briefly cost the cluster its leader, and the cluster version is set a few seconds after startup.
+/// Reruns `check doctor` until it reports exactly the expected findings. Retries are needed because
+/// a stall can briefly cost the cluster its leader, and the cluster version is set a few seconds
+/// after startup.
 fn assert_findings(dir: &Path, flags: &str, expected: &[&str]) -> Value {
     let mut last = Value::Null;
     let report = poll_findings(expected, &mut last, || run_doctor(dir, flags).0);
     report.unwrap_or_else(|| panic!("expected findings {expected:?} with {flags}, got: {last:#}"))
 }
 
-fn poll_findings(expected: &[&str], last: &mut Value, mut poll: impl FnMut() -> Value) -> Option<Value> {
+fn poll_findings(
+    expected: &[&str],
+    last: &mut Value,
+    mut poll: impl FnMut() -> Value,
+) -> Option<Value> {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     while Instant::now() < deadline {
         *last = poll();
@@ -67,7 +90,9 @@ fn programs() -> Vec<PathBuf> {
 
 #[test]
 fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
-    for (program, auth_enabled) in programs().iter().flat_map(|program| [(program, false), (program, true)]) {
+    for (program, auth_enabled) in
+        programs().iter().flat_map(|program| [(program, false), (program, true)])
+    {
         net::run(None, async {
             let dir = TempDir::for_cluster("doctor");
             let mut cluster = TestCluster::bootstrap(&vec![program.clone(); 3], dir.path(), &[]);
@@ -87,7 +112,11 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
                 assert_eq!(member["answers"], true, "{member}");
                 assert_eq!(member["hash"], members[0]["hash"], "{report:#}");
                 assert_eq!(member["version"], "3.7.5");
-                assert!(member["clockOffsetSeconds"].is_number() && member["roundTripSeconds"].is_number(), "{member}");
+                assert!(
+                    member["clockOffsetSeconds"].is_number()
+                        && member["roundTripSeconds"].is_number(),
+                    "{member}"
+                );
             }
             let line = split_args(&format!("{flags} {LONG_TIMEOUT} check doctor"));
             let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
@@ -96,19 +125,30 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             cluster.kill(2);
             let report = assert_findings(dir.path(), &flags, &["critical unreachable m3"]);
             let dead = cluster.url(2);
-            let found = report["findings"].as_array().expect("expected a JSON array").iter().find(|f| f["check"] == "unreachable");
-            let found = found.expect("expected an `unreachable` finding")["found"].as_str().expect("expected a JSON string").to_owned();
+            let found = report["findings"]
+                .as_array()
+                .expect("expected a JSON array")
+                .iter()
+                .find(|f| f["check"] == "unreachable");
+            let found = found.expect("expected an `unreachable` finding")["found"]
+                .as_str()
+                .expect("expected a JSON string")
+                .to_owned();
             assert_eq!(found, format!("{dead} is unreachable: connection refused"));
             cluster.kill(1);
             let all = ["critical quorum ", "critical unreachable m2", "critical unreachable m3"];
-            // With auth enabled, only the lost quorum is reported: listing members requires a login, and a login requires a leader.
+            // With auth enabled, only the lost quorum is reported: listing members requires a
+            // login, and a login requires a leader.
             assert_findings(dir.path(), &flags, &all[..if auth_enabled { 1 } else { 3 }]);
             let all = flags.replace(&cluster.url(0), &cluster.urls().join(","));
             let report = run_doctor(dir.path(), &all).0;
             assert!(findings(&report).contains(&"critical quorum ".to_owned()), "{report:#}");
             let line = split_args(&format!("{all} endpoint health -w json"));
             let health = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
-            assert!(health.code == Some(1) && health.out.contains(r#""health":false"#), "{health:?}");
+            assert!(
+                health.code == Some(1) && health.out.contains(r#""health":false"#),
+                "{health:?}"
+            );
         });
     }
 }
@@ -126,21 +166,30 @@ fn doctor_reports_even_size_and_unstarted_member() {
         let flags = format!("--endpoints={}", cluster.urls().join(","));
         assert_findings(dir.path(), &flags, &["warning size "]);
         let (client, port) = (Wire::connect(&cluster.url(0)).await, free_ports().0);
-        let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };
+        let request = pb::MemberAddRequest {
+            peer_ur_ls: vec![format!("http://127.0.0.1:{port}")],
+            is_learner: true,
+        };
         // MemberAdd is rejected until the peers have been connected for 5 s.
         let added = async {
             loop {
-                let added: Result<pb::MemberAddResponse, _> = client.unary(requests::MEMBER_ADD, &request).await;
+                let added: Result<pb::MemberAddResponse, _> =
+                    client.unary(requests::MEMBER_ADD, &request).await;
                 if added.is_ok() {
                     break;
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(120), added).await.expect("failed to add the learner");
+        tokio::time::timeout(Duration::from_secs(120), added)
+            .await
+            .expect("failed to add the learner");
         let report = run_doctor(dir.path(), &flags).0;
         let all = findings(&report);
         assert!(all.iter().any(|finding| finding.starts_with("critical unstarted ")), "{report:#}");
-        assert!(all.contains(&"warning size ".to_owned()), "a learner must not count as a voter: {report:#}");
+        assert!(
+            all.contains(&"warning size ".to_owned()),
+            "a learner must not count as a voter: {report:#}"
+        );
     });
 }
 
@@ -148,17 +197,22 @@ fn doctor_reports_even_size_and_unstarted_member() {
 fn doctor_reports_duplicate_member_ids_after_restore() {
     let dir = TempDir::new("doctor-restored");
     let source = Launch::new(&oxetcd_binary(), &dir.join("source")).start();
-    etcdctl_ok(dir.path(), &format!("--endpoints={} {LONG_TIMEOUT} snapshot save backup.db", source.client_url()));
+    etcdctl_ok(
+        dir.path(),
+        &format!("--endpoints={} {LONG_TIMEOUT} snapshot save backup.db", source.client_url()),
+    );
     let servers = ["m1", "m2", "m3"].map(|name| {
         let restore = split_args(&format!("snapshot restore backup.db --data-dir {name}"));
         assert_eq!(run_tool(&our_etcdutl(), dir.path(), &[], &restore, b"").code, Some(0));
         Launch::new(&oxetcd_binary(), &dir.join(name)).start()
     });
-    let flags = format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
+    let flags =
+        format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
     let report = assert_findings(dir.path(), &flags, &["critical duplicate-id ", "note size "]);
     assert_eq!(report["members"].as_array().expect("expected a JSON array").len(), 3, "{report:#}");
     // Two addresses of the same server must not be reported as duplicate member IDs.
-    let flags = format!("--endpoints={},localhost:{}", source.client_url(), source.launch().client_port);
+    let flags =
+        format!("--endpoints={},localhost:{}", source.client_url(), source.launch().client_port);
     assert_findings(dir.path(), &flags, &["note size "]);
 }
 
@@ -166,16 +220,25 @@ fn doctor_reports_duplicate_member_ids_after_restore() {
 fn doctor_ignores_member_list_of_stale_first_endpoint() {
     net::run(None, async {
         let dir = TempDir::for_cluster("doctor-stale");
-        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let mut cluster = TestCluster::bootstrap(
+            &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+            dir.path(),
+            &[],
+        );
         cluster.assert_consistent().await;
         let stale = cluster.url(0);
-        // m1 is cut off and keeps the old member list, while m2 goes on as a cluster of one on other ports.
+        // m1 is cut off and keeps the old member list, while m2 goes on as a cluster of one on
+        // other ports.
         cluster.kill(2);
         cluster.stop(1);
         let moved = Launch::new(&oxetcd_binary(), &cluster.launch(1).data_dir.clone());
         let current = moved.with_flags(&["--force-new-cluster"]).start();
         let flags = format!("--endpoints={stale},{}", current.client_url());
-        let report = assert_findings(dir.path(), &flags, &[&format!("critical unlisted {stale}"), "note size "]);
+        let report = assert_findings(
+            dir.path(),
+            &flags,
+            &[&format!("critical unlisted {stale}"), "note size "],
+        );
         assert!(!report.to_string().contains("etcdutl recover"), "{report:#}");
     });
 }
@@ -184,7 +247,11 @@ fn doctor_ignores_member_list_of_stale_first_endpoint() {
 fn only_the_diverged_member_is_blamed() {
     net::run(None, async {
         let dir = TempDir::for_cluster("doctor-diverged");
-        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let mut cluster = TestCluster::bootstrap(
+            &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+            dir.path(),
+            &[],
+        );
         cluster.put_with_retry(0, "planted-key").await;
         cluster.assert_consistent().await;
         cluster.stop(1);
@@ -195,7 +262,11 @@ fn only_the_diverged_member_is_blamed() {
         }
         std::fs::write(&db, bytes).expect("failed to write the file");
         cluster.start(1);
-        assert_findings(dir.path(), &format!("--endpoints={}", cluster.url(0)), &["critical hash m2"]);
+        assert_findings(
+            dir.path(),
+            &format!("--endpoints={}", cluster.url(0)),
+            &["critical hash m2"],
+        );
     });
 }
 
@@ -224,12 +295,19 @@ fn doctor_reports_expiring_certificate_and_unreachable_member() {
         (2, vec!["critical certificate default", "note size "]),
         (100, vec!["note size "]),
     ] {
-        let spec = CertSpec { days: Some((-1, days)), ..CertSpec::both("server", "etcd", &["127.0.0.1"]) };
+        let spec =
+            CertSpec { days: Some((-1, days)), ..CertSpec::both("server", "etcd", &["127.0.0.1"]) };
         let pair = ca.issue(&spec).flags("cert-file", "key-file");
-        let launch = Launch::new(&oxetcd_binary(), &dir.join(&format!("data{days}"))).with_tls(true, false);
+        let launch =
+            Launch::new(&oxetcd_binary(), &dir.join(&format!("data{days}"))).with_tls(true, false);
         let server = launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).start();
-        let report = assert_findings(dir.path(), &format!("{flags} --endpoints={}", server.client_url()), &expected);
-        let days_left = report["members"][0]["certificateDays"].as_i64().expect("expected a JSON integer");
+        let report = assert_findings(
+            dir.path(),
+            &format!("{flags} --endpoints={}", server.client_url()),
+            &expected,
+        );
+        let days_left =
+            report["members"][0]["certificateDays"].as_i64().expect("expected a JSON integer");
         assert!((days - 1..=days).contains(&days_left), "{report:#}");
     }
     let dead = free_ports().0;
@@ -244,16 +322,27 @@ fn doctor_reports_expiring_certificate_and_unreachable_member() {
 #[test]
 fn doctor_warns_before_quota_is_reached_and_reports_alarm() {
     let dir = TempDir::new("doctor-quota");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--quota-backend-bytes=500000"]).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&["--quota-backend-bytes=500000"])
+        .start();
     let flags = format!("--endpoints={}", server.client_url());
     let value = vec![b'v'; 20_000];
     let mut warned = false;
     wait_until("a full database", || {
-        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("{flags} {LONG_TIMEOUT} put filler")), &value);
+        let output = run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("{flags} {LONG_TIMEOUT} put filler")),
+            &value,
+        );
         let all = findings(&run_doctor(dir.path(), &flags).0);
-        warned |=
-            all.contains(&"warning quota default".to_owned()) || all.contains(&"critical quota default".to_owned());
-        assert!(output.code == Some(0) || output.err.contains("database space exceeded"), "{output:?}");
+        warned |= all.contains(&"warning quota default".to_owned())
+            || all.contains(&"critical quota default".to_owned());
+        assert!(
+            output.code == Some(0) || output.err.contains("database space exceeded"),
+            "{output:?}"
+        );
         (output.code != Some(0)).then_some(())
     });
     assert!(warned, "check doctor should warn before the quota is reached");
@@ -265,26 +354,44 @@ fn doctor_warns_before_quota_is_reached_and_reports_alarm() {
 fn top_prints_one_plain_frame_without_terminal() {
     net::run(None, async {
         let dir = TempDir::for_cluster("top");
-        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let mut cluster = TestCluster::bootstrap(
+            &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+            dir.path(),
+            &[],
+        );
         cluster.assert_consistent().await;
         let leader = cluster.leader().await;
         cluster.kill((leader + 1) % 3);
         let leader = format!("m{}", cluster.leader().await + 1);
-        let line = split_args(&format!("--endpoints={} {LONG_TIMEOUT} top --once", cluster.urls().join(",")));
+        let line = split_args(&format!(
+            "--endpoints={} {LONG_TIMEOUT} top --once",
+            cluster.urls().join(",")
+        ));
         let shown = wait_until("two responding members", || {
             let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
             let head = output.out.lines().next().unwrap_or_default().to_owned();
-            let matches = head.starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
+            let matches = head
+                .starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
                 && head.ends_with("leases: 0");
             matches.then_some(output)
         });
         assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{shown:?}");
-        assert!(!shown.out.contains('\x1b'), "the output should have no escape sequences: {shown:?}");
+        assert!(
+            !shown.out.contains('\x1b'),
+            "the output should have no escape sequences: {shown:?}"
+        );
         let lines: Vec<&str> = shown.out.lines().collect();
         assert_eq!(lines.len(), 5, "{shown:?}");
         assert!(lines[1].starts_with("MEMBER") && lines[1].contains("WATCHERS"), "{shown:?}");
-        assert_eq!(lines.iter().filter(|line| line.contains("  unreachable  ")).count(), 1, "{shown:?}");
-        assert!(lines.iter().any(|line| line.starts_with(&leader) && line.contains("leader  ")), "{shown:?}");
+        assert_eq!(
+            lines.iter().filter(|line| line.contains("  unreachable  ")).count(),
+            1,
+            "{shown:?}"
+        );
+        assert!(
+            lines.iter().any(|line| line.starts_with(&leader) && line.contains("leader  ")),
+            "{shown:?}"
+        );
     });
 }
 
@@ -298,14 +405,19 @@ fn top_quits_on_q_and_restores_terminal() {
         return;
     }
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
-    let line = format!("{} --endpoints={} top --interval=1h; stty -a", our_etcdctl().display(), server.client_url());
+    let line = format!(
+        "{} --endpoints={} top --interval=1h; stty -a",
+        our_etcdctl().display(),
+        server.client_url()
+    );
     let mut child = Command::new("script")
         .args(["-qefc", &line, "/dev/null"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .expect("failed to run the command");
-    let (mut screen, shown) = (child.stdout.take().expect("stdio should be piped"), Arc::new(Mutex::new(Vec::new())));
+    let (mut screen, shown) =
+        (child.stdout.take().expect("stdio should be piped"), Arc::new(Mutex::new(Vec::new())));
     let buffer = shown.clone();
     let reader = std::thread::spawn(move || {
         let mut chunk = [0; 4096];
@@ -317,7 +429,8 @@ fn top_quits_on_q_and_restores_terminal() {
     wait_until("a frame", || text().contains("q: quit").then_some(()));
     let mut keyboard = child.stdin.take().expect("stdio should be piped");
     keyboard.write_all(b"q").expect("write failed");
-    let status = wait_until("top to exit", || child.try_wait().expect("failed to wait for the process"));
+    let status =
+        wait_until("top to exit", || child.try_wait().expect("failed to wait for the process"));
     drop(keyboard);
     reader.join().expect("the thread panicked");
     let out = text();
@@ -326,7 +439,10 @@ fn top_quits_on_q_and_restores_terminal() {
         assert!(out.contains(text), "no {text:?}: {out}");
     }
     let after = out.rsplit("\x1b[?1049l").next().unwrap_or_default();
-    assert!(after.contains(" echo ") && after.contains(" icanon "), "the terminal settings were not restored: {after}");
+    assert!(
+        after.contains(" echo ") && after.contains(" icanon "),
+        "the terminal settings were not restored: {after}"
+    );
 }
 
 #[test]

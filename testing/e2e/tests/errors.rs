@@ -10,7 +10,8 @@ const CRATES: [&str; 5] = ["etcd", "server", "store", "wal", "bolt"];
 /// Source directories with startup errors caused by invalid configuration.
 const STARTUP_ERRORS: [&str; 2] = ["crates/server/src/runtime/join", "crates/server/src/config"];
 /// Source files of the URL parser, whose errors also abort startup.
-const URLS: [&str; 2] = ["crates/support/gocompat/src/url.rs", "crates/support/gocompat/src/member_url.rs"];
+const URLS: [&str; 2] =
+    ["crates/support/gocompat/src/url.rs", "crates/support/gocompat/src/member_url.rs"];
 /// Source directory of the logging setup, whose errors also abort startup.
 const LOGGING: &str = "crates/server/src/logging";
 const PROXIES: [&str; 2] = ["crates/cmd/proxy/src/grpc_proxy", "crates/cmd/proxy/src/gateway"];
@@ -31,7 +32,8 @@ const HANDSHAKES: &str = "crates/io/tls/src/errors.rs";
 /// Source files with `Display` implementations of error types.
 const DISPLAYS: [&str; 2] = ["crates/core/wal/src/error.rs", "crates/core/bolt/src/error.rs"];
 
-/// Parses the string literal at the start of `rest`, resolving escapes and replacing format placeholders with `…`.
+/// Parses the string literal at the start of `rest`, resolving escapes and replacing format
+/// placeholders with `…`.
 fn literal(rest: &str) -> Option<String> {
     let mut chars = rest.strip_prefix('"')?.chars().peekable();
     let mut text = String::new();
@@ -55,7 +57,8 @@ fn literal(rest: &str) -> Option<String> {
     None
 }
 
-/// Returns the string literals that follow any of `calls`, skipping a `format!(` or formatter argument in between.
+/// Returns the string literals that follow any of `calls`, skipping a `format!(` or formatter
+/// argument in between.
 fn literals(code: &str, calls: &[&str]) -> Vec<String> {
     let offsets_after = |call: &&str| {
         let call = (*call).to_owned();
@@ -63,7 +66,8 @@ fn literals(code: &str, calls: &[&str]) -> Vec<String> {
     };
     let found = calls.iter().flat_map(offsets_after).filter_map(|at| {
         let rest = code[at..].trim_start();
-        let rest = rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
+        let rest =
+            rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
         literal(rest.trim_start())
     });
     // Skip literals that contain only placeholders and punctuation.
@@ -91,16 +95,27 @@ fn code(text: &str) -> &str {
 /// Returns the string literals that follow any of `calls` in all Rust files under a directory.
 fn literals_below(dir: &str, calls: &[&str]) -> Vec<String> {
     let read = |path: PathBuf| std::fs::read_to_string(path).expect("failed to read the file");
-    rust_files(&source(dir)).into_iter().map(read).flat_map(|text| literals(code(&text), calls)).collect()
+    rust_files(&source(dir))
+        .into_iter()
+        .map(read)
+        .flat_map(|text| literals(code(&text), calls))
+        .collect()
 }
 
 fn fatal_texts() -> BTreeSet<String> {
     let mut texts = BTreeSet::new();
     for name in CRATES {
-        texts.extend(literals_below(&format!("crates/{name}/src"), &["Fatal::new(", "Error::Fatal("]));
+        texts.extend(literals_below(
+            &format!("crates/{name}/src"),
+            &["Fatal::new(", "Error::Fatal("],
+        ));
     }
     let joining = source("crates/server/src/runtime/join.rs");
-    for path in STARTUP_ERRORS.iter().flat_map(|dir| rust_files(&source(dir))).chain([joining]).chain(URLS.map(source))
+    for path in STARTUP_ERRORS
+        .iter()
+        .flat_map(|dir| rust_files(&source(dir)))
+        .chain([joining])
+        .chain(URLS.map(source))
     {
         let text = std::fs::read_to_string(&path).expect("failed to read the file");
         let is_tests = path.ends_with("tests.rs");
@@ -141,7 +156,11 @@ fn fatal_texts() -> BTreeSet<String> {
         texts.extend(literals(code(&read_source(path)), &calls));
     }
     // Skip TLS alert names, which come from the peer and appear only after "remote error".
-    texts.extend(literals(code(&read_source(HANDSHAKES)), &["=> ", "=> {"]).into_iter().filter(|t| t.contains(": ")));
+    texts.extend(
+        literals(code(&read_source(HANDSHAKES)), &["=> ", "=> {"])
+            .into_iter()
+            .filter(|t| t.contains(": ")),
+    );
     for path in DISPLAYS {
         texts.extend(literals(code(&read_source(path)), &["write!(", "f.write_str("]));
     }
@@ -172,7 +191,10 @@ fn errors_outside_the_api_table_are_documented() {
 #[test]
 fn fatal_server_errors_are_documented() {
     let texts = fatal_texts();
-    assert!(texts.len() > 50, "found too few messages; update this test's source patterns: {texts:?}");
+    assert!(
+        texts.len() > 50,
+        "found too few messages; update this test's source patterns: {texts:?}"
+    );
     let missing = missing(&read_source(PAGE), texts.iter().map(String::as_str));
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
@@ -183,15 +205,22 @@ fn fatal_proxy_errors_are_documented() {
     let page = read_source(PAGE);
     let texts = PROXIES.iter().flat_map(|dir| literals_below(dir, &["told(", "said(", "fatal("]));
     let texts: BTreeSet<String> = texts.collect();
-    assert!(texts.len() > 8, "found too few messages; update this test's source patterns: {texts:?}");
-    let missing: Vec<_> = texts.iter().filter(|text| !page.contains(&format!("`{}", text.trim_end()))).collect();
+    assert!(
+        texts.len() > 8,
+        "found too few messages; update this test's source patterns: {texts:?}"
+    );
+    let missing: Vec<_> =
+        texts.iter().filter(|text| !page.contains(&format!("`{}", text.trim_end()))).collect();
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
 
 /// Splits a Markdown table row into cells at each unescaped `|`.
 fn cells(row: &str) -> Vec<&str> {
     let inside = row.trim().trim_start_matches('|').trim_end_matches('|');
-    let bars = inside.match_indices('|').filter(|(at, _)| !inside[..*at].ends_with('\\')).map(|(at, _)| at);
+    let bars = inside
+        .match_indices('|')
+        .filter(|(at, _)| !inside[..*at].ends_with('\\'))
+        .map(|(at, _)| at);
     let bounds: Vec<usize> = bars.chain([inside.len()]).collect();
     let begins = std::iter::once(0).chain(bounds.iter().map(|end| end + 1));
     begins.zip(&bounds).map(|(begin, end)| inside[begin..*end].trim()).collect()
@@ -216,7 +245,8 @@ fn documented_errors_have_cause_and_remedy() {
 
 #[test]
 fn literal_parser_handles_escapes_and_placeholders() {
-    let code = "Fatal::new(format!(\n  \"a {x} \\\n   b {{c}} {}\"\n)); Fatal::new(\"d \\\"e\\\"\"); Fatal::new(why)";
+    let code = "Fatal::new(format!(\n  \"a {x} \\\n   b {{c}} {}\"\n)); Fatal::new(\"d \
+                \\\"e\\\"\"); Fatal::new(why)";
     assert_eq!(literals(code, &["Fatal::new("]), ["a … b {c} …", "d \"e\""]);
     assert_eq!(missing("| `one` | two |", ["one", "two"]), ["two"]);
 }

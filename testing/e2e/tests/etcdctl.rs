@@ -1,11 +1,12 @@
-//! Compares etcdctl with Go etcdctl 3.7.5. Stdout, stderr and the exit code must match, except for IDs, timestamps and durations. Requires `OXETCD_REFERENCE`.
+//! Compares etcdctl with Go etcdctl 3.7.5. Stdout, stderr and the exit code must match, except for
+//! IDs, timestamps and durations. Requires `OXETCD_REFERENCE`.
 //!
 //! Each tool has its own oxetcd server, so that mutating commands start from the same state.
 
 mod dialing;
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertSpec};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, text};
@@ -16,7 +17,10 @@ use std::net::TcpListener;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use tools::{HINT, RunningTool, SIGPIPE, ToolOutput, run_tool, our_etcdctl, our_etcdutl, mask_output, run_with_closed_output, wait_until, split_args};
+use tools::{
+    HINT, RunningTool, SIGPIPE, ToolOutput, mask_output, our_etcdctl, our_etcdutl, run_tool,
+    run_with_closed_output, split_args, wait_until,
+};
 
 /// An etcdctl binary with its own server.
 struct Fixture {
@@ -35,16 +39,24 @@ impl Fixture {
     fn run(&self, line: &str, input: &str, variables: &[(&str, &str)]) -> ToolOutput {
         let endpoint = self.server.client_address();
         let mut arguments = split_args(&line.replace("ENDPOINT", &endpoint));
-        let variables: Vec<(&str, String)> =
-            variables.iter().map(|(name, value)| (*name, value.replace("ENDPOINT", &endpoint))).collect();
-        let variables: Vec<(&str, &str)> = variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        let variables: Vec<(&str, String)> = variables
+            .iter()
+            .map(|(name, value)| (*name, value.replace("ENDPOINT", &endpoint)))
+            .collect();
+        let variables: Vec<(&str, &str)> =
+            variables.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let has_endpoints = arguments.iter().any(|word| word.starts_with("--endpoints"));
         if !has_endpoints && !variables.iter().any(|(name, _)| *name == "ETCDCTL_ENDPOINTS") {
             arguments.insert(0, format!("--endpoints={endpoint}"));
         }
-        let output = run_tool(&self.program, self.dir.path(), &variables, &arguments, input.as_bytes());
+        let output =
+            run_tool(&self.program, self.dir.path(), &variables, &arguments, input.as_bytes());
         let names = [(endpoint, "ENDPOINT"), (self.server.launch().peer_url(), "PEER")];
-        ToolOutput { code: output.code, out: mask_output(&output.out, &names), err: mask_output(&output.err, &names) }
+        ToolOutput {
+            code: output.code,
+            out: mask_output(&output.out, &names),
+            err: mask_output(&output.err, &names),
+        }
     }
 }
 
@@ -73,7 +85,8 @@ impl Comparison {
         lines.iter().for_each(|line| self.compare(line, "", &[]));
     }
 
-    /// Runs both tools against the same server, for output with server-specific bytes, sizes or indexes.
+    /// Runs both tools against the same server, for output with server-specific bytes, sizes or
+    /// indexes.
     fn compare_on_one_server(&mut self, line: &str) {
         let endpoint = self.ours.server.client_address();
         let arguments = split_args(&format!("--endpoints={endpoint} {line}"));
@@ -85,12 +98,22 @@ impl Comparison {
         self.equal += 1;
     }
 
-    /// Compares usage errors only up to the usage line, because the flag descriptions may differ from Go's.
+    /// Compares usage errors only up to the usage line, because the flag descriptions may differ
+    /// from Go's.
     fn compare_usage_errors(&mut self, lines: &[&str]) {
         for line in lines {
-            let head =
-                |output: ToolOutput| (output.code, output.out.is_empty(), output.err.lines().take(3).collect::<Vec<_>>().join("\n"));
-            assert_eq!(head(self.go.run(line, "", &[])), head(self.ours.run(line, "", &[])), "etcdctl {line}");
+            let head = |output: ToolOutput| {
+                (
+                    output.code,
+                    output.out.is_empty(),
+                    output.err.lines().take(3).collect::<Vec<_>>().join("\n"),
+                )
+            };
+            assert_eq!(
+                head(self.go.run(line, "", &[])),
+                head(self.ours.run(line, "", &[])),
+                "etcdctl {line}"
+            );
             self.equal += 1;
         }
     }
@@ -191,7 +214,9 @@ fn keys_and_values() {
         "compact 5 --physical",
         "get a --rev 1",
     ]);
-    for line in ["get --prefix '' -w protobuf", "get --prefix '' -w json", "--max-recv-bytes=10 get stdin"] {
+    for line in
+        ["get --prefix '' -w protobuf", "get --prefix '' -w json", "--max-recv-bytes=10 get stdin"]
+    {
         comparison.compare_on_one_server(line);
     }
     comparison.compare("put stdin", "from standard input\n", &[]);
@@ -271,7 +296,10 @@ fn leases() {
     // Lease IDs differ between the servers, so each tool uses its own.
     let ids: Vec<String> = [&comparison.go, &comparison.ours]
         .map(|fixture| {
-            let arguments = split_args(&format!("--endpoints={} lease grant 1000", fixture.server.client_address()));
+            let arguments = split_args(&format!(
+                "--endpoints={} lease grant 1000",
+                fixture.server.client_address()
+            ));
             let output = run_tool(&fixture.program, fixture.dir.path(), &[], &arguments, b"");
             output.out.split(' ').nth(1).expect("no lease ID in the output").to_owned()
         })
@@ -407,8 +435,19 @@ fn arguments_flags_and_env_vars() {
         "--max-request-bytes=10 put a bbbbbbbbbbbbbbbb",
         "--max-recv-bytes=10 --max-request-bytes=20 get a",
     ]);
-    for line in ["get a", "put a b", "endpoint health", "endpoint status", "endpoint hashkv -w json", "member list"] {
-        comparison.compare(&format!("--endpoints=127.0.0.1:{dead} --command-timeout=2s {line}"), "", &[]);
+    for line in [
+        "get a",
+        "put a b",
+        "endpoint health",
+        "endpoint status",
+        "endpoint hashkv -w json",
+        "member list",
+    ] {
+        comparison.compare(
+            &format!("--endpoints=127.0.0.1:{dead} --command-timeout=2s {line}"),
+            "",
+            &[],
+        );
     }
     comparison.compare(&format!("--endpoints=127.0.0.1:{dead},ENDPOINT get a"), "", &[]);
     comparison.compare_usage_errors(&[
@@ -494,12 +533,22 @@ fn users_and_roles() {
         ROLES.iter().for_each(|line| comparison.compare(&format!("-w {format} {line}"), "", &[]));
     }
     // Use one server for protobuf output, because it contains server-specific IDs.
-    for line in
-        ["role add r", "role grant-permission r write a z", "user add one --no-password", "user grant-role one r"]
-    {
+    for line in [
+        "role add r",
+        "role grant-permission r write a z",
+        "user add one --no-password",
+        "user grant-role one r",
+    ] {
         assert_eq!(comparison.ours.run(line, "", &[]).code, Some(0), "{line}");
     }
-    for line in ["auth status", "user list", "user get one", "user get one --detail", "role list", "role get r"] {
+    for line in [
+        "auth status",
+        "user list",
+        "user get one",
+        "user get one --detail",
+        "role list",
+        "role get r",
+    ] {
         comparison.compare_on_one_server(&format!("-w protobuf {line}"));
     }
     comparison.compare_all(&[
@@ -538,7 +587,8 @@ fn authentication_on_and_off() {
     comparison.compare("user add scripted --interactive=false", "  secret more\n", &[]);
     comparison.compare("user add root --interactive=false", "first\n", &[]);
     comparison.compare("user passwd root --interactive=false", "second\n", &[]);
-    // Interactive prompts read the password twice. Ignore the `stty` errors that Go etcdctl prints without a terminal.
+    // Interactive prompts read the password twice. Ignore the `stty` errors that Go etcdctl prints
+    // without a terminal.
     for (line, typed) in [
         ("user add typed", "same\nsame\n"),
         ("user add other", "same\ndifferent\n"),
@@ -548,7 +598,12 @@ fn authentication_on_and_off() {
     ] {
         let [go_result, ours] = [&comparison.go, &comparison.ours].map(|fixture| {
             let output = fixture.run(line, typed, &[]);
-            let err = output.err.lines().filter(|line| !line.starts_with("stty")).collect::<Vec<_>>().join("\n");
+            let err = output
+                .err
+                .lines()
+                .filter(|line| !line.starts_with("stty"))
+                .collect::<Vec<_>>()
+                .join("\n");
             ToolOutput { err, ..output }
         });
         assert_eq!(go_result, ours, "etcdctl {line}");
@@ -590,26 +645,48 @@ fn accepts_legacy_usage_that_go_rejects() {
     let dir = TempDir::new("kinder");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoint = server.client_address();
-    let etcdctl =
-        |line: &str, variables: &[(&str, &str)]| run_tool(&our_etcdctl(), dir.path(), variables, &split_args(line), b"");
-    let both = etcdctl(&format!("--endpoints={endpoint} member list"), &[("ETCDCTL_ENDPOINTS", "127.0.0.1:1")]);
+    let etcdctl = |line: &str, variables: &[(&str, &str)]| {
+        run_tool(&our_etcdctl(), dir.path(), variables, &split_args(line), b"")
+    };
+    let both = etcdctl(
+        &format!("--endpoints={endpoint} member list"),
+        &[("ETCDCTL_ENDPOINTS", "127.0.0.1:1")],
+    );
     assert!(both.code == Some(0) && both.out.contains("started, default"), "{both:?}");
-    assert!(both.err.contains("ETCDCTL_ENDPOINTS") && both.err.contains("\"level\":\"warn\""), "{both:?}");
+    assert!(
+        both.err.contains("ETCDCTL_ENDPOINTS") && both.err.contains("\"level\":\"warn\""),
+        "{both:?}"
+    );
     let api = etcdctl(&format!("--endpoints={endpoint} get a"), &[("ETCDCTL_API", "3")]);
     assert_eq!((api.code, api.err.as_str()), (Some(0), ""));
     let api = etcdctl(&format!("--endpoints={endpoint} get a"), &[("ETCDCTL_API", "2")]);
-    assert!(api.code == Some(0) && api.err.lines().count() == 1 && api.err.contains("the v2 API has been removed"), "{api:?}");
-    let old = etcdctl(&format!("--endpoints={endpoint} --cert-file= --key-file= --ca-file=nowhere get a"), &[]);
+    assert!(
+        api.code == Some(0)
+            && api.err.lines().count() == 1
+            && api.err.contains("the v2 API has been removed"),
+        "{api:?}"
+    );
+    let old = etcdctl(
+        &format!("--endpoints={endpoint} --cert-file= --key-file= --ca-file=nowhere get a"),
+        &[],
+    );
     assert_eq!(old.code, Some(128), "{old:?}");
-    assert!(old.err.contains("--ca-file is a deprecated alias of --cacert") && old.err.contains("open nowhere"), "{old:?}");
-    // Precedence: the legacy flag, then the current environment variable, then the legacy environment variable.
-    let old = etcdctl("--ca-file=typed get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
+    assert!(
+        old.err.contains("--ca-file is a deprecated alias of --cacert")
+            && old.err.contains("open nowhere"),
+        "{old:?}"
+    );
+    // Precedence: the legacy flag, then the current environment variable, then the legacy
+    // environment variable.
+    let old =
+        etcdctl("--ca-file=typed get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open typed: "), "{old:?}");
     assert_eq!(old.err.matches("ETCDCTL_CACERT").count(), 1, "{old:?}");
     let old = etcdctl("get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open set: "), "{old:?}");
     assert!(old.err.contains("ETCDCTL_CA_FILE is a deprecated alias of ETCDCTL_CACERT"), "{old:?}");
-    // If the lock key cannot be printed, the lock is released. Go etcdctl exits while holding it, which blocks the next client for a minute.
+    // If the lock key cannot be printed, the lock is released. Go etcdctl exits while holding it,
+    // which blocks the next client for a minute.
     let lock = etcdctl(&format!("--endpoints={endpoint} -w table lock name"), &[]);
     assert_eq!((lock.code, lock.out.as_str()), (Some(4), ""), "{lock:?}");
     let left = etcdctl(&format!("--endpoints={endpoint} get name --prefix"), &[]);
@@ -621,7 +698,8 @@ fn accepts_legacy_usage_that_go_rejects() {
     }
 }
 
-/// An unparsable environment variable leaves its flag at the default. Go etcdctl uses zero, which makes timeouts expire immediately.
+/// An unparsable environment variable leaves its flag at the default. Go etcdctl uses zero, which
+/// makes timeouts expire immediately.
 #[test]
 fn invalid_env_var_keeps_flag_default() {
     let dir = TempDir::new("variables");
@@ -635,7 +713,8 @@ fn invalid_env_var_keeps_flag_default() {
     ] {
         let output = run_tool(&our_etcdctl(), dir.path(), &[(variable, value)], &line, b"");
         assert_eq!((output.code, output.out.as_str()), (Some(0), "OK\n"), "{output:?}");
-        let (prefix, suffix) = (format!("Warning: {variable} is invalid ("), format!("); {kept}\n"));
+        let (prefix, suffix) =
+            (format!("Warning: {variable} is invalid ("), format!("); {kept}\n"));
         assert!(output.err.starts_with(&prefix) && output.err.ends_with(&suffix), "{output:?}");
         assert_eq!(output.err.lines().count(), 1, "{output:?}");
     }
@@ -646,10 +725,22 @@ fn invalid_env_var_keeps_flag_default() {
 fn removed_flags_hint_at_their_replacements() {
     let dir = TempDir::new("old-flags");
     for (line, hint) in [
-        ("role grant r --path /a --read", "--path was removed; replacement: etcdctl role grant-permission ROLE "),
-        ("role revoke r --path /a", "--path was removed; replacement: etcdctl role revoke-permission ROLE KEY"),
-        ("user grant u --roles r", "--roles was removed; replacement: etcdctl user grant-role USER ROLE"),
-        ("user revoke u --roles r", "--roles was removed; replacement: etcdctl user revoke-role USER ROLE"),
+        (
+            "role grant r --path /a --read",
+            "--path was removed; replacement: etcdctl role grant-permission ROLE ",
+        ),
+        (
+            "role revoke r --path /a",
+            "--path was removed; replacement: etcdctl role revoke-permission ROLE KEY",
+        ),
+        (
+            "user grant u --roles r",
+            "--roles was removed; replacement: etcdctl user grant-role USER ROLE",
+        ),
+        (
+            "user revoke u --roles r",
+            "--roles was removed; replacement: etcdctl user revoke-role USER ROLE",
+        ),
         ("defrag --data-dir d", "--data-dir was removed; replacement: etcdutl defrag --data-dir "),
         ("--version", "--version was removed; replacement: etcdctl version"),
         ("-v", "-v was removed; replacement: etcdctl version"),
@@ -663,25 +754,39 @@ fn removed_flags_hint_at_their_replacements() {
     ] {
         let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(line), b"");
         let last = output.err.lines().last().unwrap_or_default();
-        assert!(output.code == Some(1) && last.starts_with(&format!("{HINT}{hint}")), "{line}: {output:?}");
+        assert!(
+            output.code == Some(1) && last.starts_with(&format!("{HINT}{hint}")),
+            "{line}: {output:?}"
+        );
     }
 }
 
-/// A command suggested in a hint can be run as is: it repeats the failed command's TLS flags under their current names.
+/// A command suggested in a hint can be run as is: it repeats the failed command's TLS flags under
+/// their current names.
 #[test]
 fn suggested_commands_repeat_connection_flags() {
     let dir = TempDir::new("hinted-lines");
     let ca = TestCa::new(dir.path(), "ca");
-    let pair = ca.issue(&CertSpec::both("server", "etcd", &["127.0.0.1"])).flags("cert-file", "key-file");
+    let pair =
+        ca.issue(&CertSpec::both("server", "etcd", &["127.0.0.1"])).flags("cert-file", "key-file");
     let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
     let server = launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).start();
     let url = server.client_url();
-    let etcdctl = |line: &str| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={url} {line}")), b"");
+    let etcdctl = |line: &str| {
+        run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={url} {line}")),
+            b"",
+        )
+    };
     let added = etcdctl("--cacert=ca.crt member add second --peer-urls=http://127.0.0.1:9");
     assert_eq!(added.code, Some(0), "{added:?}");
-    for (flags, repeated) in
-        [("--ca-file=ca.crt", "--cacert=ca.crt"), ("--insecure-skip-tls-verify", "--insecure-skip-tls-verify=true")]
-    {
+    for (flags, repeated) in [
+        ("--ca-file=ca.crt", "--cacert=ca.crt"),
+        ("--insecure-skip-tls-verify", "--insecure-skip-tls-verify=true"),
+    ] {
         // Adding a third member fails because the second never started.
         let output = etcdctl(&format!("{flags} member add third --peer-urls=http://127.0.0.1:8"));
         let line = format!("type etcdctl --endpoints={url} {repeated} check doctor");
@@ -695,14 +800,35 @@ fn closed_stdout_causes_sigpipe_exit() {
     let dir = TempDir::new("unread");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoint = server.client_address();
-    let etcdctl =
-        |line: &str| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
+    let etcdctl = |line: &str| {
+        run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={endpoint} {line}")),
+            b"",
+        )
+    };
     assert_eq!(etcdctl("put k v").code, Some(0));
     let go = Reference::find().map(|reference| reference.program("3.7", "etcdctl"));
     for program in [our_etcdctl()].into_iter().chain(go) {
         let get = format!("--endpoints={endpoint} get k");
-        for line in ["version", "options", "help", "member", "completion bash", "__complete ''", "nonsense", &get] {
-            assert_eq!(run_with_closed_output(&program, dir.path(), line), Some(SIGPIPE), "{} {line}", program.display());
+        for line in [
+            "version",
+            "options",
+            "help",
+            "member",
+            "completion bash",
+            "__complete ''",
+            "nonsense",
+            &get,
+        ] {
+            assert_eq!(
+                run_with_closed_output(&program, dir.path(), line),
+                Some(SIGPIPE),
+                "{} {line}",
+                program.display()
+            );
         }
         let granted = etcdctl("lease grant 6").out;
         let lease = granted.split(' ').nth(1).expect("no lease ID in the output");
@@ -712,7 +838,11 @@ fn closed_stdout_causes_sigpipe_exit() {
             command.arg(format!("--endpoints={endpoint}")).args(split_args(line)).stdout(writer);
             let mut child = command.spawn().expect("failed to run the command");
             // Read one line, then drop the reader to close the pipe.
-            BufReader::new(reader).lines().next().expect("an expected output line is missing").expect("failed to read UTF-8 text");
+            BufReader::new(reader)
+                .lines()
+                .next()
+                .expect("an expected output line is missing")
+                .expect("failed to read UTF-8 text");
             let status = wait_until("the tool to exit after its stdout was closed", || {
                 etcdctl("put k v");
                 child.try_wait().expect("failed to wait for the process")
@@ -721,8 +851,10 @@ fn closed_stdout_causes_sigpipe_exit() {
         }
     }
     // A write error other than a broken pipe is reported on stderr.
-    let full = std::fs::File::options().write(true).open("/dev/full").expect("failed to open the file");
-    let output = Command::new(our_etcdctl()).arg("version").stdout(full).stderr(Stdio::piped()).output();
+    let full =
+        std::fs::File::options().write(true).open("/dev/full").expect("failed to open the file");
+    let output =
+        Command::new(our_etcdctl()).arg("version").stdout(full).stderr(Stdio::piped()).output();
     let output = output.expect("failed to run the command");
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(text(&output.stderr), "Error: write to standard output: no space left on device\n");
@@ -735,7 +867,10 @@ fn failed_snapshot_rename_removes_partial_file() {
     std::fs::create_dir(dir.join("taken")).expect("failed to create the directory");
     let line = split_args(&format!("--endpoints={} snapshot save taken", server.client_address()));
     let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
-    assert!(output.code == Some(5) && output.err.contains("could not rename taken.part to taken"), "{output:?}");
+    assert!(
+        output.code == Some(5) && output.err.contains("could not rename taken.part to taken"),
+        "{output:?}"
+    );
     assert!(!dir.join("taken.part").exists());
 }
 
@@ -751,8 +886,12 @@ fn snapshot_save_shows_progress_on_terminal() {
     let put = split_args(&format!("--endpoints={} put large", server.client_address()));
     assert_eq!(run_tool(&our_etcdctl(), dir.path(), &[], &put, &vec![b'v'; 1 << 20]).code, Some(0));
     let (program, snapshot) = (our_etcdctl(), dir.join("image.db"));
-    let line =
-        format!("{} --endpoints={} snapshot save {}", program.display(), server.client_address(), snapshot.display());
+    let line = format!(
+        "{} --endpoints={} snapshot save {}",
+        program.display(),
+        server.client_address(),
+        snapshot.display()
+    );
     let output = run(Command::new("script").args(["-qefc", &line, "/dev/null"]));
     let shown = text(&output.stdout);
     assert!(output.status.success() && snapshot.exists(), "{shown}");
@@ -785,7 +924,10 @@ fn interrupted_password_prompt_restores_terminal() {
     let mut script = Command::new("script");
     script.args(["-qefc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = script.spawn().expect("failed to run the command");
-    let (mut keyboard, screen) = (child.stdin.take().expect("stdin should be piped"), child.stdout.take().expect("stdout should be piped"));
+    let (mut keyboard, screen) = (
+        child.stdin.take().expect("stdin should be piped"),
+        child.stdout.take().expect("stdout should be piped"),
+    );
     let (mut screen, mut shown) = (BufReader::new(screen), Vec::new());
     screen.read_until(b':', &mut shown).expect("read failed");
     assert_eq!(text(&shown), "Password:");
@@ -805,7 +947,11 @@ fn flag_value_completion_matches_go() {
     let dir = TempDir::new("complete");
     for (tool, ours, lines) in [
         ("etcdctl", our_etcdctl(), &COMPLETION_INPUTS[..]),
-        ("etcdutl", our_etcdutl(), &["snapshot status -w ''", "-w=", "snapshot restore --name ''"][..]),
+        (
+            "etcdutl",
+            our_etcdutl(),
+            &["snapshot status -w ''", "-w=", "snapshot restore --name ''"][..],
+        ),
     ] {
         for line in lines.iter().map(|line| split_args(&format!("__complete {line}"))) {
             let [go_result, ours] = [&reference.program("3.7", tool), &ours].map(|program| {
@@ -867,19 +1013,41 @@ fn bash_completion_offers_matching_candidates() {
 fn help_lists_commands_and_exits_zero() {
     let dir = TempDir::new("help");
     let etcdctl = |line: &str| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(line), b"");
-    for line in
-        ["", "-h", "help", "get -h", "help member list", "member", "member foo", "lease grnt", "help foo", "options"]
-    {
+    for line in [
+        "",
+        "-h",
+        "help",
+        "get -h",
+        "help member list",
+        "member",
+        "member foo",
+        "lease grnt",
+        "help foo",
+        "options",
+    ] {
         let output = etcdctl(line);
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
     }
     let root = etcdctl("").out;
-    for name in
-        ["get", "put", "watch", "txn", "lease", "endpoint", "snapshot", "lock", "check", "completion", "version"]
-    {
+    for name in [
+        "get",
+        "put",
+        "watch",
+        "txn",
+        "lease",
+        "endpoint",
+        "snapshot",
+        "lock",
+        "check",
+        "completion",
+        "version",
+    ] {
         assert!(root.contains(&format!("\n  {name:11} ")), "no {name} in {root}");
     }
-    assert!(!root.contains("--endpoints") && etcdctl("options").out.contains("--endpoints strings"), "{root}");
+    assert!(
+        !root.contains("--endpoints") && etcdctl("options").out.contains("--endpoints strings"),
+        "{root}"
+    );
     for shell in ["bash", "zsh", "fish", "powershell"] {
         assert!(etcdctl(&format!("completion {shell}")).out.contains("__complete"), "{shell}");
     }
@@ -894,9 +1062,20 @@ fn watches_print_the_same_events() {
     let endpoint = server.client_address();
     let go = reference.program("3.7", "etcdctl");
     for line in ["put wk v1", "put wk 'v 2'", "put wk2 x", "del wk", "put wk v3"] {
-        assert_eq!(run_tool(&go, dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"").code, Some(0));
+        assert_eq!(
+            run_tool(
+                &go,
+                dir.path(),
+                &[],
+                &split_args(&format!("--endpoints={endpoint} {line}")),
+                b""
+            )
+            .code,
+            Some(0)
+        );
     }
-    let command = "echo $ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
+    let command =
+        "echo $ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
     let mut equal = 0;
     for (line, count) in [
         ("watch wk --rev=2".to_owned(), 12),
@@ -906,7 +1085,8 @@ fn watches_print_the_same_events() {
         ("watch wk wk3 --rev=3 --hex".to_owned(), 12),
         (format!("watch wk --rev=2 -- sh -c '{command}'"), 16),
     ] {
-        let mut both = [&go, &our_etcdctl()].map(|program| RunningTool::start(program, &endpoint, &line));
+        let mut both =
+            [&go, &our_etcdctl()].map(|program| RunningTool::start(program, &endpoint, &line));
         let [go_result, ours] = both.each_mut().map(|watch| watch.take(count));
         assert_eq!(go_result, ours, "{line}");
         equal += 1;
@@ -915,14 +1095,22 @@ fn watches_print_the_same_events() {
         let compact = format!("--endpoints={endpoint} compact 3");
         run_tool(&go, dir.path(), &[], &split_args(&compact), b"");
         let [go_result, ours] = [&go, &our_etcdctl()].map(|program| {
-            let output = run_tool(program, dir.path(), &[], &split_args(&format!("--endpoints={endpoint} watch wk {rev}")), b"");
+            let output = run_tool(
+                program,
+                dir.path(),
+                &[],
+                &split_args(&format!("--endpoints={endpoint} watch wk {rev}")),
+                b"",
+            );
             ToolOutput { out: mask_output(&output.out, &[]), ..output }
         });
         assert_eq!(go_result, ours, "watch wk {rev}");
         equal += 1;
     }
-    let mut both = [&go, &our_etcdctl()].map(|program| RunningTool::start(program, &endpoint, "watch -i"));
-    // The watch on the second input line starts at a compacted revision. It is canceled without affecting the next watch.
+    let mut both =
+        [&go, &our_etcdctl()].map(|program| RunningTool::start(program, &endpoint, "watch -i"));
+    // The watch on the second input line starts at a compacted revision. It is canceled without
+    // affecting the next watch.
     let lines = "nonsense\nwatch wk --rev=1\nwatch \"w\\x6b\" '--rev=3'\n";
     both.iter_mut().for_each(|watch| watch.write_stdin(lines));
     let [go_result, ours] = both.each_mut().map(|watch| watch.take(9));
@@ -941,7 +1129,10 @@ fn watch_resumes_after_server_restart() {
     let endpoint = server.client_address();
     let put = |value: &str| {
         let line = format!("--endpoints={endpoint} put k {value}");
-        assert_eq!(run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), b"").code, Some(0));
+        assert_eq!(
+            run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), b"").code,
+            Some(0)
+        );
     };
     put("before");
     let mut watch = RunningTool::start(&our_etcdctl(), &endpoint, "watch k --rev=2");
@@ -953,26 +1144,35 @@ fn watch_resumes_after_server_restart() {
     drop(server);
 }
 
-/// A restarted follower briefly has no leader. That must not permanently cancel a watch that requires a leader.
+/// A restarted follower briefly has no leader. That must not permanently cancel a watch that
+/// requires a leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_resumes_after_follower_restart() {
     let dir = TempDir::for_cluster("resume-follower");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    let mut watch = RunningTool::start(&our_etcdctl(), &cluster.server(follower).client_address(), "watch k --rev=1");
+    let mut watch = RunningTool::start(
+        &our_etcdctl(),
+        &cluster.server(follower).client_address(),
+        "watch k --rev=1",
+    );
     for n in 0..4 {
         if n > 0 {
             cluster.kill(follower);
             cluster.start(follower);
         }
         let line = format!("--endpoints={} put k {n}", cluster.server(leader).client_address());
-        assert_eq!(run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), b"").code, Some(0));
+        assert_eq!(
+            run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), b"").code,
+            Some(0)
+        );
         assert_eq!(watch.take(3), ["PUT", "k", &n.to_string()]);
     }
 }
 
-/// The kernel still accepts connections for a paused process, so a client must not treat a successful connect as a working endpoint.
+/// The kernel still accepts connections for a paused process, so a client must not treat a
+/// successful connect as a working endpoint.
 #[test]
 fn unresponsive_endpoint_fails_over_to_next() {
     let dir = TempDir::new("silent");
@@ -980,7 +1180,13 @@ fn unresponsive_endpoint_fails_over_to_next() {
     let silent = silent.local_addr().expect("the socket has no local address");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let etcdctl = |endpoints: &str, line: &str| {
-        run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoints} {line}")), b"")
+        run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={endpoints} {line}")),
+            b"",
+        )
     };
     let both = format!("{silent},{}", server.client_address());
     let output = etcdctl(&both, "--command-timeout=30s put a b");
@@ -995,14 +1201,17 @@ fn unresponsive_endpoint_fails_over_to_next() {
 fn command_waits_for_leader_until_timeout() {
     let dir = TempDir::for_cluster("patient");
     let flags = ["--heartbeat-interval=50", "--election-timeout=500"];
-    let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &flags);
+    let mut cluster =
+        TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &flags);
     let endpoint = format!("--endpoints={}", cluster.server(0).client_address());
     cluster.kill(1);
     let with_short_timeout = |line| {
         let line = split_args(&format!("{endpoint} --command-timeout=200ms {line}"));
         run_tool(&our_etcdctl(), dir.path(), &[], &line, b"").err
     };
-    wait_until("a member without a leader", || with_short_timeout("get k").contains("is running but has no leader").then_some(()));
+    wait_until("a member without a leader", || {
+        with_short_timeout("get k").contains("is running but has no leader").then_some(())
+    });
     assert!(with_short_timeout("put canceled v").contains("Error: context deadline exceeded"));
     let [put, get] = ["put k v", "get k"].map(|line| {
         let mut command = Command::new(our_etcdctl());
@@ -1013,29 +1222,48 @@ fn command_waits_for_leader_until_timeout() {
     cluster.start(1);
     put.expect_line("OK");
     assert_eq!([put.wait_for_exit().code(), get.wait_for_exit().code()], [Some(0); 2]);
-    let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("{endpoint} get canceled")), b"");
+    let output = run_tool(
+        &our_etcdctl(),
+        dir.path(),
+        &[],
+        &split_args(&format!("{endpoint} get canceled")),
+        b"",
+    );
     assert_eq!((output.code, output.out.as_str()), (Some(0), ""));
 }
 
-/// `etcdctl lock` always waits for its child command, even after losing the lock, because the command may be partway through its work.
+/// `etcdctl lock` always waits for its child command, even after losing the lock, because the
+/// command may be partway through its work.
 #[test]
 fn lock_waits_for_child_and_propagates_exit_code() {
     let dir = TempDir::new("locked-command");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoint = server.client_address();
-    let etcdctl =
-        |line: &str| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
+    let etcdctl = |line: &str| {
+        run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={endpoint} {line}")),
+            b"",
+        )
+    };
     // The child command prints its lock key, then exits with `code` once its FIFO is written to.
     let start = |name: &str, code: u8| {
-        let status = Command::new("mkfifo").arg(dir.join(name)).status().expect("failed to run the command");
+        let status =
+            Command::new("mkfifo").arg(dir.join(name)).status().expect("failed to run the command");
         assert!(status.success());
         let script = format!("echo held $ETCD_LOCK_KEY; read line < {name}; exit {code}");
         let mut command = Command::new(our_etcdctl());
-        command.current_dir(dir.path()).arg(format!("--endpoints={endpoint}")).arg("--command-timeout=500ms");
+        command
+            .current_dir(dir.path())
+            .arg(format!("--endpoints={endpoint}"))
+            .arg("--command-timeout=500ms");
         command.args(["lock", "--ttl=2", name, "--", "sh", "-c", &script]);
         Program::start(name, command)
     };
-    let release = |name: &str| std::fs::write(dir.join(name), "\n").expect("failed to write the file");
+    let release =
+        |name: &str| std::fs::write(dir.join(name), "\n").expect("failed to write the file");
 
     let lost = start("lost", 7);
     let lease = lost.expect_prefix("held lost/");
@@ -1053,7 +1281,11 @@ fn lock_waits_for_child_and_propagates_exit_code() {
     left.expect_prefix("held left/");
     server.kill();
     release("left");
-    assert_eq!(left.wait_for_exit().code(), Some(1), "etcdctl should fail when it cannot confirm the unlock");
+    assert_eq!(
+        left.wait_for_exit().code(),
+        Some(1),
+        "etcdctl should fail when it cannot confirm the unlock"
+    );
 }
 
 #[test]
@@ -1064,10 +1296,17 @@ fn etcd_client_debug_sets_client_log_level() {
         let variables = [("ETCD_CLIENT_DEBUG", level)];
         both.compare(&put, "", &variables);
         let output = both.ours.run(&put, "", &variables);
-        assert_eq!(output.err.matches("retrying of unary invoker").count(), lines, "{level}: {output:?}");
+        assert_eq!(
+            output.err.matches("retrying of unary invoker").count(),
+            lines,
+            "{level}: {output:?}"
+        );
     }
     let output = both.ours.run(&put, "", &[("ETCD_CLIENT_DEBUG", "loud")]);
-    assert!(output.err.contains("Invalid value for environment variable 'ETCD_CLIENT_DEBUG'"), "{output:?}");
+    assert!(
+        output.err.contains("Invalid value for environment variable 'ETCD_CLIENT_DEBUG'"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -1083,7 +1322,9 @@ fn locks_and_elections_of_both_tools_exclude_each_other() {
         let mut waiter = RunningTool::start(second, &endpoint, "lock name");
         // Wait for the second client's key, which shows that it is queued for the lock.
         let queue = format!("--endpoints={endpoint} get name/ --prefix --keys-only");
-        while run_tool(&go, dir.path(), &[], &split_args(&queue), b"").out.matches("name/").count() < 2 {}
+        while run_tool(&go, dir.path(), &[], &split_args(&queue), b"").out.matches("name/").count()
+            < 2
+        {}
         assert_eq!(holder.interrupt(), Some(0));
         assert!(waiter.next().starts_with("name/"), "the waiting client should acquire the lock");
         assert_eq!(waiter.interrupt(), Some(0));
@@ -1105,18 +1346,31 @@ fn locks_and_elections_of_both_tools_exclude_each_other() {
 #[test]
 fn debug_output_redacts_passwords() {
     let dir = TempDir::new("debug-options");
-    let line = split_args("--debug --user=root:planted --endpoints=127.0.0.1:1 --command-timeout=100ms get a");
+    let line = split_args(
+        "--debug --user=root:planted --endpoints=127.0.0.1:1 --command-timeout=100ms get a",
+    );
     let output = run_tool(&our_etcdctl(), dir.path(), &[("ETCDCTL_PASSWORD", "")], &line, b"");
-    assert!(output.err.contains("ETCDCTL_USER=root:***\n") && !output.err.contains("planted"), "{output:?}");
+    assert!(
+        output.err.contains("ETCDCTL_USER=root:***\n") && !output.err.contains("planted"),
+        "{output:?}"
+    );
 }
 
-/// As in clientv3 sessions, a TTL of 0 selects the 60 s default, because the lock would otherwise expire immediately.
+/// As in clientv3 sessions, a TTL of 0 selects the 60 s default, because the lock would otherwise
+/// expire immediately.
 #[test]
 fn lock_with_zero_ttl_uses_default() {
     let dir = TempDir::new("lock-ttl");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
-    for etcdctl in [Some(our_etcdctl()), Reference::find().map(|r| r.program("3.7", "etcdctl"))].into_iter().flatten() {
-        let ttl_command = format!("{} --endpoints={} lease timetolive", our_etcdctl().display(), server.client_address());
+    for etcdctl in [Some(our_etcdctl()), Reference::find().map(|r| r.program("3.7", "etcdctl"))]
+        .into_iter()
+        .flatten()
+    {
+        let ttl_command = format!(
+            "{} --endpoints={} lease timetolive",
+            our_etcdctl().display(),
+            server.client_address()
+        );
         let mut command = Command::new(&etcdctl);
         command.args([
             &format!("--endpoints={}", server.client_address()),
@@ -1134,7 +1388,8 @@ fn lock_with_zero_ttl_uses_default() {
     }
 }
 
-/// `check datascale` prints the same text as in Go etcdctl, apart from numbers, and deletes its keys afterwards.
+/// `check datascale` prints the same text as in Go etcdctl, apart from numbers, and deletes its
+/// keys afterwards.
 #[test]
 fn check_datascale_matches_go_and_cleans_up() {
     let dir = TempDir::new("datascale");
@@ -1142,11 +1397,16 @@ fn check_datascale_matches_go_and_cleans_up() {
     let found = [our_etcdctl()].into_iter().chain(go).enumerate().map(|(n, tool)| {
         let server = Launch::new(&oxetcd_binary(), &dir.join(&n.to_string())).start();
         let endpoint = server.client_address();
-        let line = format!("--endpoints={endpoint} check datascale --load=s --auto-compact --auto-defrag");
+        let line =
+            format!("--endpoints={endpoint} check datascale --load=s --auto-compact --auto-defrag");
         let output = run_tool(&tool, dir.path(), &[], &split_args(&line), b"");
         assert!(output.code == Some(0) && output.out.contains("\nPASS: "), "{output:?}");
         assert_eq!(key_count(&dir, &endpoint), 0);
-        output.out.replace(&endpoint, "ENDPOINT").split(|c: char| c.is_ascii_digit()).collect::<String>()
+        output
+            .out
+            .replace(&endpoint, "ENDPOINT")
+            .split(|c: char| c.is_ascii_digit())
+            .collect::<String>()
     });
     let found: Vec<String> = found.collect();
     assert!(found.iter().all(|one| *one == found[0]), "{found:#?}");
@@ -1161,7 +1421,11 @@ fn interrupted_check_deletes_its_keys() {
     for check in ["check perf --auto-compact --auto-defrag", "check datascale --load=m"] {
         let running = RunningTool::start(&our_etcdctl(), &endpoint, check);
         wait_until("the check to write keys", || (key_count(&dir, &endpoint) > 50).then_some(()));
-        assert_eq!(running.interrupt(), Some(130), "{check} should exit with code 130 when interrupted");
+        assert_eq!(
+            running.interrupt(),
+            Some(130),
+            "{check} should exit with code 130 when interrupted"
+        );
         assert_eq!(key_count(&dir, &endpoint), 0, "{check}");
     }
 }

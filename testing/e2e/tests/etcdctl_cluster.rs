@@ -1,6 +1,8 @@
-//! Compares etcdctl's cluster management commands with Go etcdctl 3.7.5 on a three-member Go etcd cluster. Requires `OXETCD_REFERENCE`.
+//! Compares etcdctl's cluster management commands with Go etcdctl 3.7.5 on a three-member Go etcd
+//! cluster. Requires `OXETCD_REFERENCE`.
 //!
-//! Both tools use the same cluster, so each mutating command is undone before the other tool runs it.
+//! Both tools use the same cluster, so each mutating command is undone before the other tool runs
+//! it.
 
 mod tools;
 
@@ -10,7 +12,9 @@ use oxetcd_e2e::process::{Launch, Server, free_ports};
 use oxetcd_e2e::temp::TempDir;
 use serde_json::Value;
 use std::path::PathBuf;
-use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl, mask_output, wait_until, split_args};
+use tools::{
+    ToolOutput, mask_output, our_etcdctl, retry_on_election, run_tool, split_args, wait_until,
+};
 
 /// A cluster shared by both tools, and the number of commands whose outputs matched.
 struct Fixture {
@@ -44,16 +48,21 @@ impl Fixture {
         }
     }
 
-    /// Runs a command. `ALL`, `ONE` and `DEAD` expand to endpoint flags; `PEERn` and `IDn` expand to the peer URL and ID of member n.
+    /// Runs a command. `ALL`, `ONE` and `DEAD` expand to endpoint flags; `PEERn` and `IDn` expand
+    /// to the peer URL and ID of member n.
     fn run(&self, tool: Tool, line: &str) -> ToolOutput {
         let mut line = line
             .replace("ALL", &format!("--endpoints={}", self.cluster.endpoints()))
             .replace("ONE", &format!("--endpoints={}", self.cluster.members[0].client_address()))
-            .replace("DEAD", &format!("--command-timeout=2s --endpoints=127.0.0.1:{}", self.dead_port));
+            .replace(
+                "DEAD",
+                &format!("--command-timeout=2s --endpoints=127.0.0.1:{}", self.dead_port),
+            );
         for (n, member) in (1..).zip(&self.cluster.members) {
             line = line.replace(&format!("PEER{n}"), &member.launch().peer_url());
             if line.contains(&format!("ID{n}")) {
-                line = line.replace(&format!("ID{n}"), &format!("{:x}", self.id_of(&format!("m{n}"))));
+                line =
+                    line.replace(&format!("ID{n}"), &format!("{:x}", self.id_of(&format!("m{n}"))));
             }
         }
         run_tool(&self.program(tool), self.dir.path(), &[], &split_args(&line), b"")
@@ -73,7 +82,11 @@ impl Fixture {
     /// Returns the IDs of the members that match the predicate `find`.
     fn members(&self, find: impl Fn(&Value) -> bool) -> Vec<u64> {
         let list = self.json("ONE member list");
-        let members = list["members"].as_array().expect("expected a JSON array").iter().filter(|member| find(member));
+        let members = list["members"]
+            .as_array()
+            .expect("expected a JSON array")
+            .iter()
+            .filter(|member| find(member));
         members.map(|member| member["ID"].as_u64().expect("expected a JSON integer")).collect()
     }
 
@@ -87,11 +100,14 @@ impl Fixture {
             let list = self.json("ALL endpoint status");
             let leaders = list.as_array()?.iter().map(|member| member["Status"]["leader"].as_u64());
             let leaders: Option<Vec<u64>> = leaders.collect();
-            leaders.filter(|leaders| leaders.iter().all(|leader| *leader == leaders[0])).map(|leaders| leaders[0])
+            leaders
+                .filter(|leaders| leaders.iter().all(|leader| *leader == leaders[0]))
+                .map(|leaders| leaders[0])
         })
     }
 
-    /// Waits until `endpoint status` stops changing, which indicates that all members have applied and persisted all entries.
+    /// Waits until `endpoint status` stops changing, which indicates that all members have applied
+    /// and persisted all entries.
     fn wait_until_idle(&self) {
         let status = || self.go("ALL endpoint status");
         wait_until("a stable endpoint status", || {
@@ -100,7 +116,8 @@ impl Fixture {
         });
     }
 
-    /// Asserts that both tools produce identical output, ignoring timestamps and durations on stderr.
+    /// Asserts that both tools produce identical output, ignoring timestamps and durations on
+    /// stderr.
     fn compare_exact(&mut self, line: &str) {
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let output = self.run(tool, line);
@@ -117,8 +134,14 @@ impl Fixture {
         self.equal += 1;
     }
 
-    /// Compares a mutating command. For each tool, `prepare` sets up the state and returns the command, and `undo` reverts its effect.
-    fn compare_mutation(&mut self, name: &str, prepare: &mut dyn FnMut(&Fixture) -> String, undo: &mut dyn FnMut(&Fixture)) {
+    /// Compares a mutating command. For each tool, `prepare` sets up the state and returns the
+    /// command, and `undo` reverts its effect.
+    fn compare_mutation(
+        &mut self,
+        name: &str,
+        prepare: &mut dyn FnMut(&Fixture) -> String,
+        undo: &mut dyn FnMut(&Fixture),
+    ) {
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let line = prepare(self);
             let output = self.run(tool, &line);
@@ -134,7 +157,9 @@ impl Fixture {
     }
 }
 
-/// Masks IDs and sorts lines and members, because random IDs determine their order. Also maps version 3.6 to 3.7, because a downgrade may take effect before the response reports the cluster version.
+/// Masks IDs and sorts lines and members, because random IDs determine their order. Also maps
+/// version 3.6 to 3.7, because a downgrade may take effect before the response reports the cluster
+/// version.
 fn normalize(output: ToolOutput) -> ToolOutput {
     let out = mask_output(&output.out, &[]).replace("3.6", "3.7");
     let mut lines: Vec<String> = out.lines().map(sorted_members).collect();
@@ -148,10 +173,15 @@ fn sorted_members(line: &str) -> String {
         items.sort_unstable();
         items.join(separator)
     };
-    if let Some(list) = line.strip_prefix("ETCD_INITIAL_CLUSTER=").map(|list| list.trim_matches('"')) {
+    if let Some(list) =
+        line.strip_prefix("ETCD_INITIAL_CLUSTER=").map(|list| list.trim_matches('"'))
+    {
         return format!("ETCD_INITIAL_CLUSTER=\"{}\"", sort(list, ","));
     }
-    match line.split_once("\"members\":[{").and_then(|(head, rest)| Some((head, rest.strip_suffix("}]}")?))) {
+    match line
+        .split_once("\"members\":[{")
+        .and_then(|(head, rest)| Some((head, rest.strip_suffix("}]}")?)))
+    {
         Some((head, list)) => format!("{head}\"members\":[{{{}}}]}}", sort(list, "},{")),
         None => line.to_owned(),
     }
@@ -167,7 +197,12 @@ fn endpoints_of_a_cluster() {
     }
     fixture.wait_until_idle();
     for format in FORMATS {
-        for line in ["ALL endpoint status", "ONE endpoint status --cluster", "ALL endpoint hashkv", "ONE member list"] {
+        for line in [
+            "ALL endpoint status",
+            "ONE endpoint status --cluster",
+            "ALL endpoint hashkv",
+            "ONE member list",
+        ] {
             fixture.compare_exact(&format!("{line} -w {format}"));
         }
     }
@@ -232,21 +267,32 @@ fn leaders_and_downgrades() {
     fixture.finish("leaders and downgrades");
 }
 
-/// Cancels a downgrade and waits for the cluster version to return to 3.7, because the downgrade may already have lowered it.
+/// Cancels a downgrade and waits for the cluster version to return to 3.7, because the downgrade
+/// may already have lowered it.
 fn cancel_downgrade(fixture: &Fixture) {
     fixture.go("ONE downgrade cancel");
-    wait_until("the cluster version to return to 3.7", || fixture.go("ONE downgrade cancel").contains("cluster version 3.7").then_some(()));
+    wait_until("the cluster version to return to 3.7", || {
+        fixture.go("ONE downgrade cancel").contains("cluster version 3.7").then_some(())
+    });
 }
 
 fn downgrades(fixture: &mut Fixture) {
     for format in FORMATS {
         let mut enable = |_: &Fixture| format!("ONE downgrade enable 3.6 -w {format}");
-        fixture.compare_mutation(&format!("downgrade enable -w {format}"), &mut enable, &mut cancel_downgrade);
+        fixture.compare_mutation(
+            &format!("downgrade enable -w {format}"),
+            &mut enable,
+            &mut cancel_downgrade,
+        );
         let mut cancel = |fixture: &Fixture| {
             fixture.go("ONE downgrade enable 3.6");
             format!("ONE downgrade cancel -w {format}")
         };
-        fixture.compare_mutation(&format!("downgrade cancel -w {format}"), &mut cancel, &mut cancel_downgrade);
+        fixture.compare_mutation(
+            &format!("downgrade cancel -w {format}"),
+            &mut cancel,
+            &mut cancel_downgrade,
+        );
     }
     fixture.go("ONE downgrade enable 3.6");
     fixture.compare_exact("ONE downgrade enable 3.6");
@@ -258,7 +304,10 @@ fn leaders(fixture: &mut Fixture) {
         let from = fixture.leader();
         let to = fixture.members(|member| member["ID"] != from)[0];
         let output = fixture.run(tool, &format!("ALL move-leader {to:x}"));
-        assert_eq!((output.code, output.out), (Some(0), format!("Leadership transferred from {from:x} to {to:x}\n")));
+        assert_eq!(
+            (output.code, output.out),
+            (Some(0), format!("Leadership transferred from {from:x} to {to:x}\n"))
+        );
         assert_eq!(fixture.leader(), to, "{tool:?}");
     }
     for format in &FORMATS[1..] {
@@ -279,7 +328,8 @@ fn leaders(fixture: &mut Fixture) {
     fixture.compare_exact(&format!("--endpoints={follower} move-leader 1234"));
 }
 
-/// Generates unique peer URLs. A member ID is derived from the URL and the current second, so reusing a URL could repeat an ID.
+/// Generates unique peer URLs. A member ID is derived from the URL and the current second, so
+/// reusing a URL could repeat an ID.
 struct Urls(u16);
 
 impl Urls {
@@ -299,8 +349,12 @@ fn remove_unstarted(fixture: &Fixture) {
 /// Waits until the members have been connected long enough for the cluster to be changed.
 fn wait_until_changeable(fixture: &Fixture, urls: &mut Urls) {
     wait_until("the cluster to accept membership changes", || {
-        let output = fixture.run(Tool::Go, &format!("ALL member add probe --peer-urls={}", urls.next()));
-        assert!(output.code == Some(0) || output.err.contains("etcdserver: unhealthy cluster"), "{output:?}");
+        let output =
+            fixture.run(Tool::Go, &format!("ALL member add probe --peer-urls={}", urls.next()));
+        assert!(
+            output.code == Some(0) || output.err.contains("etcdserver: unhealthy cluster"),
+            "{output:?}"
+        );
         output.code.filter(|code| *code == 0)
     });
     remove_unstarted(fixture);
@@ -328,7 +382,8 @@ fn membership_commands_match_go() {
     ] {
         fixture.compare_exact(line);
     }
-    // Use a single endpoint, because these commands fail on the server and the client logs that server's address.
+    // Use a single endpoint, because these commands fail on the server and the client logs that
+    // server's address.
     for line in [
         "ONE member add x --peer-urls=PEER1",
         "ONE member add x --learner --peer-urls=PEER2",
@@ -352,14 +407,22 @@ fn membership_commands_match_go() {
 }
 
 fn additions(fixture: &mut Fixture, urls: &mut Urls) {
-    for line in ["", "--learner", "-w json", "--learner -w json", "--hex -w json", "-w fields", "-w table"] {
-        // Give each tool its own URL and mask it in the output, because the same URL cannot be added twice within one second.
+    for line in
+        ["", "--learner", "-w json", "--learner -w json", "--hex -w json", "-w fields", "-w table"]
+    {
+        // Give each tool its own URL and mask it in the output, because the same URL cannot be
+        // added twice within one second.
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let url = urls.next();
-            let output = fixture.run(tool, &format!("ONE member add 'm 4' --peer-urls={url},{url}0 {line}"));
+            let output =
+                fixture.run(tool, &format!("ONE member add 'm 4' --peer-urls={url},{url}0 {line}"));
             remove_unstarted(fixture);
             let masked = |text: &str| text.replace(&url, "NEW");
-            normalize(ToolOutput { code: output.code, out: masked(&output.out), err: masked(&output.err) })
+            normalize(ToolOutput {
+                code: output.code,
+                out: masked(&output.out),
+                err: masked(&output.err),
+            })
         });
         assert_eq!(go_result, ours, "member add {line}");
         fixture.equal += 1;
@@ -393,12 +456,19 @@ struct Learner {
 }
 
 fn learner(fixture: &Fixture, n: usize) -> Learner {
-    let launch = Launch::new(&fixture.reference.program("3.7", "etcd"), &fixture.dir.join(&format!("learner{n}")));
+    let launch = Launch::new(
+        &fixture.reference.program("3.7", "etcd"),
+        &fixture.dir.join(&format!("learner{n}")),
+    );
     let add = format!("ALL member add learner --learner --peer-urls={}", launch.peer_url());
     let added = fixture.go(&add);
-    // Configure the learner from the environment variables that `member add` printed, as a user would.
+    // Configure the learner from the environment variables that `member add` printed, as a user
+    // would.
     let env_value = |name: &str| {
-        let line = added.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).expect("member add did not print the variable");
+        let line = added
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("{name}=")))
+            .expect("member add did not print the variable");
         line.trim_matches('"').to_owned()
     };
     let flags = [
@@ -418,15 +488,20 @@ fn learners_are_promoted() {
     for (n, format) in ["simple", "json"].into_iter().enumerate() {
         let [go_result, ours] = [(Tool::Go, 2 * n), (Tool::Ours, 2 * n + 1)].map(|(tool, n)| {
             let learner = learner(&fixture, n);
-            let names = [(learner.server.client_url(), "CLIENT"), (learner.server.launch().peer_url(), "PEER")];
+            let names = [
+                (learner.server.client_url(), "CLIENT"),
+                (learner.server.launch().peer_url(), "PEER"),
+            ];
             let line = format!("ONE member promote {:x} -w {format}", learner.id);
             // Retry the promotion until the learner has caught up with the leader.
             let output = wait_until("a learner in sync", || {
-                Some(fixture.run(tool, &line)).filter(|output| !output.err.contains("in sync with leader"))
+                Some(fixture.run(tool, &line))
+                    .filter(|output| !output.err.contains("in sync with leader"))
             });
             fixture.go(&format!("ALL member remove {:x}", learner.id));
             learner.server.kill();
-            let out = names.iter().fold(output.out.clone(), |out, (text, name)| out.replace(text, name));
+            let out =
+                names.iter().fold(output.out.clone(), |out, (text, name)| out.replace(text, name));
             normalize(ToolOutput { out, ..output })
         });
         assert_eq!(go_result.code, Some(0), "{go_result:?}");

@@ -1,4 +1,6 @@
-//! Compares `make-mirror` with Go etcdctl 3.7.5. Each tool mirrors one three-member Go etcd cluster to its own server, and both must end up with the same keys, values and revisions. Requires `OXETCD_REFERENCE`.
+//! Compares `make-mirror` with Go etcdctl 3.7.5. Each tool mirrors one three-member Go etcd cluster
+//! to its own server, and both must end up with the same keys, values and revisions. Requires
+//! `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -7,7 +9,10 @@ use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::temp::TempDir;
 use std::path::PathBuf;
-use tools::{RunningTool, ToolOutput, run_tool, retry_on_election, our_etcdctl, mask_output, wait_until, split_args};
+use tools::{
+    RunningTool, ToolOutput, mask_output, our_etcdctl, retry_on_election, run_tool, split_args,
+    wait_until,
+};
 
 /// An etcdctl binary and the server that it mirrors to.
 struct Mirror {
@@ -41,7 +46,9 @@ impl Mirrors {
     /// Runs Go etcdctl against `endpoint`, asserts success and returns its stdout.
     fn run_at(&self, endpoint: &str, line: &str, input: &str) -> String {
         let line = format!("--endpoints={endpoint} {line}");
-        let output = retry_on_election(|| run_tool(&self.go, self.dir.path(), &[], &split_args(&line), input.as_bytes()));
+        let output = retry_on_election(|| {
+            run_tool(&self.go, self.dir.path(), &[], &split_args(&line), input.as_bytes())
+        });
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
         output.out
     }
@@ -53,24 +60,38 @@ impl Mirrors {
 
     /// Returns all keys of a destination server, with values and revisions, as JSON.
     fn copied(&self, side: &Mirror) -> String {
-        mask_output(&self.run_at(&side.destination.client_address(), "get '' --prefix -w json", ""), &[])
+        mask_output(
+            &self.run_at(&side.destination.client_address(), "get '' --prefix -w json", ""),
+            &[],
+        )
     }
 
     /// Waits until both destinations have the key.
     fn wait_for(&self, key: &str) {
         for side in &self.sides {
             let endpoint = side.destination.client_address();
-            wait_until(key, || (!self.run_at(&endpoint, &format!("get {key}"), "").is_empty()).then_some(()));
+            wait_until(key, || {
+                (!self.run_at(&endpoint, &format!("get {key}"), "").is_empty()).then_some(())
+            });
         }
     }
 
-    /// Runs both mirrors, applies `changes` to the source and compares the destinations. The destination key `first` marks the end of the initial sync, and `last` marks the final change.
+    /// Runs both mirrors, applies `changes` to the source and compares the destinations. The
+    /// destination key `first` marks the end of the initial sync, and `last` marks the final
+    /// change.
     fn compare(&self, flags: &str, first: Option<&str>, changes: &[&str], last: &str) {
         self.compare_with_flags([flags, flags], first, changes, last);
     }
 
-    /// Like `compare`, but with separate flags for Go etcdctl (first) and oxetcd's etcdctl (second).
-    fn compare_with_flags(&self, flags: [&str; 2], first: Option<&str>, changes: &[&str], last: &str) {
+    /// Like `compare`, but with separate flags for Go etcdctl (first) and oxetcd's etcdctl
+    /// (second).
+    fn compare_with_flags(
+        &self,
+        flags: [&str; 2],
+        first: Option<&str>,
+        changes: &[&str],
+        last: &str,
+    ) {
         let source = self.source.endpoints();
         let running = [0, 1].map(|n| {
             let (side, flags) = (&self.sides[n], flags[n]);
@@ -94,7 +115,11 @@ impl Mirrors {
     fn compare_failure(&self, line: &str) {
         let [go_result, ours] = self.sides.each_ref().map(|side| {
             let endpoint = side.destination.client_address();
-            let line = format!("--endpoints={} {}", self.source.endpoints(), line.replace("DESTINATION", &endpoint));
+            let line = format!(
+                "--endpoints={} {}",
+                self.source.endpoints(),
+                line.replace("DESTINATION", &endpoint)
+            );
             let output = run_tool(&side.tool, self.dir.path(), &[], &split_args(&line), b"");
             ToolOutput { err: mask_output(&output.err, &[(endpoint, "DESTINATION")]), ..output }
         });
@@ -112,11 +137,19 @@ fn mirrored_data_matches_go() {
     }
     mirrors.change(&["put a/1 one", "put a/2 two", "put a/a/3 three", "put b x"]);
     // The initial sync spans three pages of keys and is followed by live changes.
-    mirrors.compare("", Some("bulk/2099"), &["put a/4 four", "del a/1", "put a/2 again", "put z last"], "z");
+    mirrors.compare(
+        "",
+        Some("bulk/2099"),
+        &["put a/4 four", "del a/1", "put a/2 again", "put z last"],
+        "z",
+    );
 
     let revision = mirrors.run_at(&mirrors.source.endpoints(), "get b -w fields", "");
-    let revision =
-        revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).expect("no revision in the output").to_owned();
+    let revision = revision
+        .lines()
+        .find_map(|line| line.strip_prefix("\"Revision\" : "))
+        .expect("no revision in the output")
+        .to_owned();
     let mut equal = 1;
     // Each round ends by writing a unique marker key, `a/end<n>`.
     for (flags, first, last) in [
@@ -131,7 +164,8 @@ fn mirrored_data_matches_go() {
         ("--rev=REVISION --max-txn-ops=2", None, "a/end"),
     ] {
         // A revision with several changes, one of them to a key outside the prefix.
-        let many = format!("\nput a/5 {equal}\nput a/6 x\nput a/7 x\nput a/8 x\nput b {equal}\n\n\n");
+        let many =
+            format!("\nput a/5 {equal}\nput a/6 x\nput a/7 x\nput a/8 x\nput b {equal}\n\n\n");
         let flags = flags.replace("REVISION", &revision);
         if first.is_none() {
             mirrors.run_at(&mirrors.source.endpoints(), "txn", &many);

@@ -1,4 +1,6 @@
-//! Compares etcdutl with Go etcdutl 3.7.5 on the same files, covering its output and the data that both servers serve after a restore. The comparisons require `OXETCD_REFERENCE`; the corruption tests do not.
+//! Compares etcdutl with Go etcdutl 3.7.5 on the same files, covering its output and the data that
+//! both servers serve after a restore. The comparisons require `OXETCD_REFERENCE`; the corruption
+//! tests do not.
 
 mod tools;
 
@@ -7,14 +9,24 @@ use oxetcd_e2e::process::{Launch, run, text};
 use oxetcd_e2e::temp::{TempDir, copy_dir};
 use std::path::Path;
 use std::process::Command;
-use tools::{HINT, SIGPIPE, ToolOutput, run_tool, our_etcdctl, our_etcdutl, normalize_etcdutl, run_with_closed_output, without_hints, split_args};
+use tools::{
+    HINT, SIGPIPE, ToolOutput, normalize_etcdutl, our_etcdctl, our_etcdutl, run_tool,
+    run_with_closed_output, split_args, without_hints,
+};
 
-/// Runs puts, deletes, a lease grant and a compaction on a server, then saves a database snapshot to `image.db`.
+/// Runs puts, deletes, a lease grant and a compaction on a server, then saves a database snapshot
+/// to `image.db`.
 fn create_snapshot(dir: &TempDir) {
     let server = Launch::new(&oxetcd_binary(), &dir.join("source")).start();
     let endpoint = server.client_address();
     let etcdctl = |line: &str| {
-        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
+        let output = run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={endpoint} {line}")),
+            b"",
+        );
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
         output.out
     };
@@ -31,14 +43,20 @@ fn create_snapshot(dir: &TempDir) {
     etcdctl("snapshot save image.db");
 }
 
-/// Runs a command with both tools, each on its own copy of the files. Returns their directories and outputs, Go's first.
-fn run_both(reference: &Reference, source: &TempDir, line: &str) -> ([TempDir; 2], [ToolOutput; 2]) {
+/// Runs a command with both tools, each on its own copy of the files. Returns their directories and
+/// outputs, Go's first.
+fn run_both(
+    reference: &Reference,
+    source: &TempDir,
+    line: &str,
+) -> ([TempDir; 2], [ToolOutput; 2]) {
     let dirs = [TempDir::new("utl-go"), TempDir::new("utl-ours")];
     let programs = [reference.program("3.7", "etcdutl"), our_etcdutl()];
     let output = [0, 1].map(|i| {
         for file in ["image.db", "bare.db", "bad.db"] {
             if source.join(file).exists() {
-                std::fs::copy(source.join(file), dirs[i].join(file)).expect("failed to copy the file");
+                std::fs::copy(source.join(file), dirs[i].join(file))
+                    .expect("failed to copy the file");
             }
         }
         normalize_etcdutl(run_tool(&programs[i], dirs[i].path(), &[], &split_args(line), b""))
@@ -52,8 +70,13 @@ fn output_matches_go() {
     let source = TempDir::new("utl");
     create_snapshot(&source);
     let snapshot_bytes = std::fs::read(source.join("image.db")).expect("failed to read the file");
-    std::fs::write(source.join("bare.db"), &snapshot_bytes[..snapshot_bytes.len() - 32]).expect("failed to write the file");
-    std::fs::write(source.join("bad.db"), [&snapshot_bytes[..9000], &[1], &snapshot_bytes[9001..]].concat()).expect("failed to write the file");
+    std::fs::write(source.join("bare.db"), &snapshot_bytes[..snapshot_bytes.len() - 32])
+        .expect("failed to write the file");
+    std::fs::write(
+        source.join("bad.db"),
+        [&snapshot_bytes[..9000], &[1], &snapshot_bytes[9001..]].concat(),
+    )
+    .expect("failed to write the file");
     let mut equal = 0;
     for line in [
         "snapshot status",
@@ -144,7 +167,8 @@ fn restored_data_dir_works_with_both_servers() {
                 copy_dir(&dir.join("restored"), &data).expect("failed to copy the directory");
                 let mut launch = launch.clone().with_binary(&server);
                 launch.data_dir = data;
-                let running = launch.try_start().unwrap_or_else(|e| panic!("restored by {tool}: {e}"));
+                let running =
+                    launch.try_start().unwrap_or_else(|e| panic!("restored by {tool}: {e}"));
                 found.push(state(&running.client_address(), dir.path()));
             }
         }
@@ -154,14 +178,29 @@ fn restored_data_dir_works_with_both_servers() {
 
 /// Returns the server's keys, member IDs and revision as printed by etcdctl.
 fn state(endpoint: &str, dir: &Path) -> Vec<String> {
-    ["get --prefix key", "get leased", "member list", "get last -w json", "put more x", "get more -w json"]
-        .map(|line| {
-            let output = run_tool(&our_etcdctl(), dir, &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
-            let out =
-                output.out.split("\"raft_term\":").map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));
-            out.collect::<Vec<_>>().join("").replace(endpoint, "ENDPOINT")
-        })
-        .to_vec()
+    [
+        "get --prefix key",
+        "get leased",
+        "member list",
+        "get last -w json",
+        "put more x",
+        "get more -w json",
+    ]
+    .map(|line| {
+        let output = run_tool(
+            &our_etcdctl(),
+            dir,
+            &[],
+            &split_args(&format!("--endpoints={endpoint} {line}")),
+            b"",
+        );
+        let out = output
+            .out
+            .split("\"raft_term\":")
+            .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));
+        out.collect::<Vec<_>>().join("").replace(endpoint, "ENDPOINT")
+    })
+    .to_vec()
 }
 
 /// Returns the sorted paths under a directory, each with its permission bits.
@@ -178,20 +217,46 @@ fn go_tools_read_defragmented_db() {
     let source = TempDir::new("utl-defrag");
     create_snapshot(&source);
     let go = reference.program("3.7", "etcdutl");
-    let hash = || run_tool(&our_etcdutl(), source.path(), &[], &split_args("hashkv source/member/snap/db"), b"").out;
+    let hash = || {
+        run_tool(
+            &our_etcdutl(),
+            source.path(),
+            &[],
+            &split_args("hashkv source/member/snap/db"),
+            b"",
+        )
+        .out
+    };
     let before = hash();
-    let size = || std::fs::metadata(source.join("source/member/snap/db")).expect("failed to stat the file").len();
+    let size = || {
+        std::fs::metadata(source.join("source/member/snap/db"))
+            .expect("failed to stat the file")
+            .len()
+    };
     let size_before = size();
-    let output = run_tool(&our_etcdutl(), source.path(), &[], &split_args("defrag --data-dir source"), b"");
-    assert!(output.code == Some(0) && output.err.contains("finished defragmenting directory"), "{output:?}");
+    let output =
+        run_tool(&our_etcdutl(), source.path(), &[], &split_args("defrag --data-dir source"), b"");
+    assert!(
+        output.code == Some(0) && output.err.contains("finished defragmenting directory"),
+        "{output:?}"
+    );
     assert!(size() <= size_before && hash() == before, "{size_before} → {}", size());
-    let check = run(Command::new(reference.tool("bbolt")).arg("check").arg(source.join("source/member/snap/db")));
+    let check = run(Command::new(reference.tool("bbolt"))
+        .arg("check")
+        .arg(source.join("source/member/snap/db")));
     assert!(text(&check.stdout).contains("OK"), "{check:?}");
-    let status = run_tool(&go, source.path(), &[], &split_args("snapshot status source/member/snap/db"), b"");
+    let status = run_tool(
+        &go,
+        source.path(),
+        &[],
+        &split_args("snapshot status source/member/snap/db"),
+        b"",
+    );
     assert_eq!(status.code, Some(0), "{status:?}");
 }
 
-/// Corrupted database snapshots produce an error message instead of a panic, and a failed restore creates no files.
+/// Corrupted database snapshots produce an error message instead of a panic, and a failed restore
+/// creates no files.
 #[test]
 fn damaged_files_are_refused_with_a_reason() {
     let source = TempDir::new("utl-damage");
@@ -214,14 +279,24 @@ fn damaged_files_are_refused_with_a_reason() {
             "snapshot restore damaged.db --skip-hash-check --data-dir out",
         ] {
             let output = run_tool(&our_etcdutl(), source.path(), &[], &split_args(line), b"");
-            assert!(matches!(output.code, Some(0 | 1)) && !output.err.contains("panicked"), "step {step} {line}: {output:?}");
+            assert!(
+                matches!(output.code, Some(0 | 1)) && !output.err.contains("panicked"),
+                "step {step} {line}: {output:?}"
+            );
             refused += usize::from(output.code == Some(1));
             let _ = std::fs::remove_dir_all(source.join("out"));
         }
     }
     assert!(refused > 20, "{refused}");
-    // With checksum verification enabled, the restore detects the corruption and creates no data directory.
-    let output = run_tool(&our_etcdutl(), source.path(), &[], &split_args("snapshot restore damaged.db --data-dir out"), b"");
+    // With checksum verification enabled, the restore detects the corruption and creates no data
+    // directory.
+    let output = run_tool(
+        &our_etcdutl(),
+        source.path(),
+        &[],
+        &split_args("snapshot restore damaged.db --data-dir out"),
+        b"",
+    );
     assert!(output.code == Some(1) && output.err.contains("expected sha256"), "{output:?}");
     assert!(!source.join("out").exists());
 }
@@ -233,15 +308,27 @@ fn snapshot_status_refuses_what_restore_refuses() {
     let snapshot_bytes = std::fs::read(source.join("image.db")).expect("failed to read the file");
     let run = |command: &str, bytes: &[u8]| {
         std::fs::write(source.join("backup.db"), bytes).expect("failed to write the file");
-        run_tool(&our_etcdutl(), source.path(), &[], &split_args(&format!("{command} backup.db")), b"")
+        run_tool(
+            &our_etcdutl(),
+            source.path(),
+            &[],
+            &split_args(&format!("{command} backup.db")),
+            b"",
+        )
     };
     let intact = run("snapshot status", &snapshot_bytes);
     assert_eq!((intact.code, intact.err.as_str()), (Some(0), ""), "{intact:?}");
 
     // A changed byte inside a value leaves the structure intact.
     let mut changed = snapshot_bytes.clone();
-    changed[snapshot_bytes.windows(7).position(|bytes| bytes == b"value39").expect("the value is in the file")] ^= 1;
-    for (bytes, reason) in [(&changed[..], "expected sha256"), (&snapshot_bytes[..snapshot_bytes.len() - 1], "truncated")] {
+    changed[snapshot_bytes
+        .windows(7)
+        .position(|bytes| bytes == b"value39")
+        .expect("the value is in the file")] ^= 1;
+    for (bytes, reason) in [
+        (&changed[..], "expected sha256"),
+        (&snapshot_bytes[..snapshot_bytes.len() - 1], "truncated"),
+    ] {
         let output = run("snapshot status", bytes);
         assert!(output.code == Some(1) && output.out.is_empty(), "{output:?}");
         assert!(output.err.contains(reason) && output.err.contains("backup.db"), "{output:?}");
@@ -260,19 +347,26 @@ fn errors_about_a_database_name_its_path() {
     let db = source.join("source/member/snap/db");
     let mut bytes = std::fs::read(&db).expect("failed to read the file");
     // Keeps the two meta pages, so that the file opens and its first page read fails.
-    let page_size = u32::from_le_bytes(bytes[24..28].try_into().expect("the slice has four bytes")) as usize;
+    let page_size =
+        u32::from_le_bytes(bytes[24..28].try_into().expect("the slice has four bytes")) as usize;
     bytes[2 * page_size..].fill(0xff);
     std::fs::write(&db, bytes).expect("failed to write the file");
     for line in ["hashkv source/member/snap/db", "defrag --data-dir source"] {
         let output = run_tool(&our_etcdutl(), source.path(), &[], &split_args(line), b"");
-        assert!(output.code == Some(1) && output.err.contains("source/member/snap/db"), "{line}: {output:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("source/member/snap/db"),
+            "{line}: {output:?}"
+        );
     }
-    let failure = Launch::new(&oxetcd_binary(), &source.join("source")).try_start().expect_err("starting with a corrupted backend should fail");
+    let failure = Launch::new(&oxetcd_binary(), &source.join("source"))
+        .try_start()
+        .expect_err("starting with a corrupted backend should fail");
     let fatal = failure.log.lines().find(|line| line.contains("\"fatal\"")).unwrap_or_default();
     assert!(fatal.contains("source/member/snap/db"), "{failure}");
 }
 
-/// Compares only the first and last lines of stderr. Both hold the error; the usage text between them may differ from Go's.
+/// Compares only the first and last lines of stderr. Both hold the error; the usage text between
+/// them may differ from Go's.
 #[test]
 fn usage_errors_match_go() {
     let Some(reference) = Reference::find() else { return };
@@ -300,8 +394,12 @@ fn usage_errors_match_go() {
     ] {
         let [go_result, ours] = [&go, &our_etcdutl()].map(|program| {
             let output = run_tool(program, dir.path(), &[], &split_args(line), b"");
-            let ends =
-                |text: &str| text.lines().next().zip(text.lines().last()).map(|(a, b)| (a.to_owned(), b.to_owned()));
+            let ends = |text: &str| {
+                text.lines()
+                    .next()
+                    .zip(text.lines().last())
+                    .map(|(a, b)| (a.to_owned(), b.to_owned()))
+            };
             (output.code, output.out.is_empty(), ends(&without_hints(&output.err)))
         });
         assert_eq!(go_result, ours, "etcdutl {line}");
@@ -313,12 +411,24 @@ fn usage_errors_match_go() {
 #[test]
 fn removed_backup_command_hints_at_snapshot_save() {
     let dir = TempDir::new("utl-backup");
-    let output = run_tool(&our_etcdutl(), dir.path(), &[], &split_args("backup --data-dir a --backup-dir b"), b"");
+    let output = run_tool(
+        &our_etcdutl(),
+        dir.path(),
+        &[],
+        &split_args("backup --data-dir a --backup-dir b"),
+        b"",
+    );
     let last = output.err.lines().last().unwrap_or_default();
-    assert!(last.starts_with(&format!("{HINT}backup was removed; replacement: etcdctl snapshot save FILE")), "{output:?}");
+    assert!(
+        last.starts_with(&format!(
+            "{HINT}backup was removed; replacement: etcdctl snapshot save FILE"
+        )),
+        "{output:?}"
+    );
 }
 
-/// Like Go's tools, every tool exits on SIGPIPE when its output is closed. The commands cover each output path.
+/// Like Go's tools, every tool exits on SIGPIPE when its output is closed. The commands cover each
+/// output path.
 #[test]
 fn closed_stdout_causes_sigpipe_exit() {
     let source = TempDir::new("utl-unread");
@@ -339,13 +449,26 @@ fn closed_stdout_causes_sigpipe_exit() {
                 "nonsense",
             ][..],
         ),
-        ("etcd-dump-db", &["list-bucket source", "iterate-bucket source key", "scan-keys source 1", "hash source"]),
+        (
+            "etcd-dump-db",
+            &[
+                "list-bucket source",
+                "iterate-bucket source key",
+                "scan-keys source 1",
+                "hash source",
+            ],
+        ),
         ("etcd-dump-logs", &["source", "-raw source", "-help", "no-such-folder"]),
         ("etcd-dump-metrics", &["-help"]),
     ] {
         for line in lines {
             let program = our_etcdutl().with_file_name(program);
-            assert_eq!(run_with_closed_output(&program, source.path(), line), Some(SIGPIPE), "{} {line}", program.display());
+            assert_eq!(
+                run_with_closed_output(&program, source.path(), line),
+                Some(SIGPIPE),
+                "{} {line}",
+                program.display()
+            );
         }
     }
 }
@@ -364,11 +487,22 @@ fn files_of_a_running_server_are_refused() {
         "bbolt compact -o copy data/member/snap/db",
         "auth reset-root --data-dir data --disable",
     ] {
-        let output = run_tool(&our_etcdutl(), dir.path(), &[], &split_args(&format!("{line} --timeout=50ms")), b"");
-        let text = "timeout: data/member/snap/db is locked, probably by a running server; stop the server";
-        assert!(output.code == Some(1) && output.out.is_empty() && output.err.contains(text), "{line}: {output:?}");
+        let output = run_tool(
+            &our_etcdutl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("{line} --timeout=50ms")),
+            b"",
+        );
+        let text =
+            "timeout: data/member/snap/db is locked, probably by a running server; stop the server";
+        assert!(
+            output.code == Some(1) && output.out.is_empty() && output.err.contains(text),
+            "{line}: {output:?}"
+        );
     }
     server.stop();
-    let output = run_tool(&our_etcdutl(), dir.path(), &[], &split_args("hashkv data/member/snap/db"), b"");
+    let output =
+        run_tool(&our_etcdutl(), dir.path(), &[], &split_args("hashkv data/member/snap/db"), b"");
     assert_eq!(output.code, Some(0), "{output:?}");
 }

@@ -1,4 +1,5 @@
-//! Compares `etcdutl bbolt` and `etcd-dump-db` with Go's tools on intact and corrupted databases written by both servers. Requires `OXETCD_REFERENCE`.
+//! Compares `etcdutl bbolt` and `etcd-dump-db` with Go's tools on intact and corrupted databases
+//! written by both servers. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -6,9 +7,10 @@ use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::{TempDir, copy_dir};
 use std::path::{Path, PathBuf};
-use tools::{ToolOutput, run_tool, our_etcdctl, our_etcdutl, split_args};
+use tools::{ToolOutput, our_etcdctl, our_etcdutl, run_tool, split_args};
 
-/// Populates a server and stops it. The returned directory has its data directory in `data` and a copy of its backend in `db`.
+/// Populates a server and stops it. The returned directory has its data directory in `data` and a
+/// copy of its backend in `db`.
 fn create_fixture(label: &str, server: &Path) -> TempDir {
     let dir = TempDir::new(label);
     let launch = Launch::new(server, &dir.join("data"));
@@ -38,14 +40,18 @@ fn create_fixture(label: &str, server: &Path) -> TempDir {
         etcdctl(line);
     }
     server.stop();
-    std::fs::copy(dir.join("data/member/snap/db"), dir.join("db")).expect("failed to copy the file");
+    std::fs::copy(dir.join("data/member/snap/db"), dir.join("db"))
+        .expect("failed to copy the file");
     dir
 }
 
 /// Returns Go's tools and two fixtures, one written by Go etcd and one by oxetcd.
 fn create_fixtures() -> Option<(Reference, Vec<TempDir>)> {
     let reference = Reference::find()?;
-    let fixtures = vec![create_fixture("bbolt-go", &reference.program("3.7", "etcd")), create_fixture("bbolt-ours", &oxetcd_binary())];
+    let fixtures = vec![
+        create_fixture("bbolt-go", &reference.program("3.7", "etcd")),
+        create_fixture("bbolt-ours", &oxetcd_binary()),
+    ];
     Some((reference, fixtures))
 }
 
@@ -53,11 +59,21 @@ fn run(program: &Path, dir: &TempDir, line: &str) -> ToolOutput {
     run_tool(program, dir.path(), &[], &split_args(line), b"")
 }
 
-/// Returns the parts of the output that are compared: exit code, stdout and the first line of stderr.
+/// Returns the parts of the output that are compared: exit code, stdout and the first line of
+/// stderr.
 fn comparable(output: &ToolOutput) -> (Option<i32>, String, String) {
     // Correct a typo in the output of the reference `bbolt` version.
     let out = output.out.replace("Prining", "Printing");
-    (output.code, out, output.err.lines().next().unwrap_or_default().replace("clear-page-element ", "clear-page-elements "))
+    (
+        output.code,
+        out,
+        output
+            .err
+            .lines()
+            .next()
+            .unwrap_or_default()
+            .replace("clear-page-element ", "clear-page-elements "),
+    )
 }
 
 #[test]
@@ -108,11 +124,14 @@ fn bbolt_output_matches_go() {
             lines.push(format!("get db meta term --format {format}"));
             lines.push(format!("page db --all --format-value {format}"));
         }
-        // Skip `check --from-page` on free pages. They hold stale data with dangling references, so the tools may report different errors.
+        // Skip `check --from-page` on free pages. They hold stale data with dangling references, so
+        // the tools may report different errors.
         let pages = run(&go, dir, "pages db").out;
         let is_free = |page: u32| {
             let mut rows = pages.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
-            rows.any(|row| row.first() == Some(&page.to_string().as_str()) && row.get(1) == Some(&"free"))
+            rows.any(|row| {
+                row.first() == Some(&page.to_string().as_str()) && row.get(1) == Some(&"free")
+            })
         };
         for page in 2..8 {
             if !is_free(page) {
@@ -127,7 +146,10 @@ fn bbolt_output_matches_go() {
             let ours = run(&our_etcdutl(), dir, &format!("bbolt {line}"));
             // Go's `bbolt` panics on a page ID that points into another page's overflow.
             if go_result.out.starts_with("panic: assertion failed: Page expected to be") {
-                assert!(ours.code == go_result.code && ours.out.contains("unexpected Page id"), "bbolt {line}: {ours:?}");
+                assert!(
+                    ours.code == go_result.code && ours.out.contains("unexpected Page id"),
+                    "bbolt {line}: {ours:?}"
+                );
                 continue;
             }
             assert_eq!(comparable(&go_result), comparable(&ours), "bbolt {line}");
@@ -142,7 +164,8 @@ fn page_of(line: &str) -> &str {
     line.split("--pageId ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("0")
 }
 
-/// Each surgery command writes the same output file as Go's `bbolt` and leaves the source file unchanged.
+/// Each surgery command writes the same output file as Go's `bbolt` and leaves the source file
+/// unchanged.
 #[test]
 fn bbolt_surgery_matches_go() {
     let Some((reference, fixtures)) = create_fixtures() else { return };
@@ -172,8 +195,12 @@ fn bbolt_surgery_matches_go() {
         .to_vec();
         for page in 2..8 {
             lines.push(format!("clear-page db --pageId {page}"));
-            for (from, to) in [(0, 1), (0, -1), (1, 2), (2, 3), (3, 3), (4, 2), (3, 10_000), (500, 600)] {
-                lines.push(format!("clear-page-elements db --pageId {page} --from-index {from} --to-index {to}"));
+            for (from, to) in
+                [(0, 1), (0, -1), (1, 2), (2, 3), (3, 3), (4, 2), (3, 10_000), (500, 600)]
+            {
+                lines.push(format!(
+                    "clear-page-elements db --pageId {page} --from-index {from} --to-index {to}"
+                ));
             }
         }
         for line in lines {
@@ -185,11 +212,15 @@ fn bbolt_surgery_matches_go() {
             ];
             assert_eq!(comparable(&outputs[0]), comparable(&outputs[1]), "bbolt surgery {line}");
             if outputs[0].code == Some(0) {
-                let [go_result, ours] = [go_result, ours].map(|path| std::fs::read(path).expect("failed to read the file"));
-                // When trailing elements are cleared, Go's `bbolt` does not repack the page, so compare decoded pages instead of bytes.
-                let shown = |copy: &str| run(&go, dir, &format!("page {copy} {}", page_of(&line))).out;
-                let matching =
-                    go_result == ours || line.starts_with("clear-page-elements") && shown("copy-go") == shown("copy-ours");
+                let [go_result, ours] = [go_result, ours]
+                    .map(|path| std::fs::read(path).expect("failed to read the file"));
+                // When trailing elements are cleared, Go's `bbolt` does not repack the page, so
+                // compare decoded pages instead of bytes.
+                let shown =
+                    |copy: &str| run(&go, dir, &format!("page {copy} {}", page_of(&line))).out;
+                let matching = go_result == ours
+                    || line.starts_with("clear-page-elements")
+                        && shown("copy-go") == shown("copy-ours");
                 assert!(matching, "bbolt surgery {line}: the copies differ");
             }
             equal += 1;
@@ -198,17 +229,25 @@ fn bbolt_surgery_matches_go() {
         std::fs::write(dir.join("taken"), "existing").expect("failed to write the file");
         for output in ["db", "taken"] {
             let line = format!("surgery freelist abandon db --output {output}");
-            let outputs = [run(&go, dir, &line), run(&our_etcdutl(), dir, &format!("bbolt {line}"))];
+            let outputs =
+                [run(&go, dir, &line), run(&our_etcdutl(), dir, &format!("bbolt {line}"))];
             assert_eq!(comparable(&outputs[0]), comparable(&outputs[1]), "bbolt {line}");
-            assert!(outputs[1].code == Some(1) && outputs[1].err.contains("already exists"), "{outputs:?}");
+            assert!(
+                outputs[1].code == Some(1) && outputs[1].err.contains("already exists"),
+                "{outputs:?}"
+            );
         }
-        assert!(std::fs::read(dir.join("db")).expect("failed to read the file") == source, "the source changed");
+        assert!(
+            std::fs::read(dir.join("db")).expect("failed to read the file") == source,
+            "the source changed"
+        );
         assert_eq!(std::fs::read(dir.join("taken")).expect("failed to read the file"), b"existing");
     }
     println!("bbolt surgery: {equal} equal command lines");
 }
 
-/// For commands whose output file is not byte-identical to Go's, checks that Go's `bbolt` accepts the file.
+/// For commands whose output file is not byte-identical to Go's, checks that Go's `bbolt` accepts
+/// the file.
 #[test]
 fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
     let Some((reference, fixtures)) = create_fixtures() else { return };
@@ -238,11 +277,13 @@ fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
         assert_eq!(succeeds(&go, "check empty"), "OK\n");
         assert_eq!(succeeds(&go, "keys empty key -f hex"), succeeds(&go, "keys db key -f hex"));
 
-        // Clear a page's trailing elements. Compare the decoded pages, because Go's `bbolt` does not repack the remaining elements.
+        // Clear a page's trailing elements. Compare the decoded pages, because Go's `bbolt` does
+        // not repack the remaining elements.
         let leaf = succeeds(&go, "pages db");
         let leaf = leaf.lines().filter(|line| line.contains("leaf")).find_map(|line| {
             let mut fields = line.split_whitespace();
-            Some((fields.next()?.to_owned(), fields.nth(1)?.parse::<u64>().ok()?)).filter(|(_, items)| *items > 3)
+            Some((fields.next()?.to_owned(), fields.nth(1)?.parse::<u64>().ok()?))
+                .filter(|(_, items)| *items > 3)
         });
         let (page, items) = leaf.expect("no leaf page has more than three elements");
         let cut = format!("--pageId {page} --from-index {} --to-index -1", items - 2);
@@ -257,43 +298,62 @@ fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
 #[test]
 fn corruption_reports_match_go() {
     let Some((reference, fixtures)) = create_fixtures() else { return };
-    let (go, ours, status) = (reference.tool("bbolt"), our_etcdutl(), reference.program("3.7", "etcdutl"));
+    let (go, ours, status) =
+        (reference.tool("bbolt"), our_etcdutl(), reference.program("3.7", "etcdutl"));
     let (mut matching, mut go_panics) = (0, 0);
     for dir in &fixtures {
-        // Persist a freelist first. Without one, Go's `bbolt` scans the tree on open and panics at the first error.
+        // Persist a freelist first. Without one, Go's `bbolt` scans the tree on open and panics at
+        // the first error.
         assert_eq!(run(&go, dir, "surgery freelist rebuild db --output listed").code, Some(0));
         let pages = run(&go, dir, "pages listed").out;
         let leaves: Vec<&str> = pages
             .lines()
             .filter(|line| line.contains("leaf") && line.split_whitespace().count() == 3)
             .filter_map(|line| line.split_whitespace().next())
-            // Skip leaves with bucket entries, because Go's `bbolt` looks those up by name and misses them in a misplaced page.
+            // Skip leaves with bucket entries, because Go's `bbolt` looks those up by name and
+            // misses them in a misplaced page.
             .filter(|page| !run(&go, dir, &format!("page listed {page}")).out.contains("<pgid="))
             .collect();
-        // Copy only leaves, because a branch page copied over a leaf could send Go's `bbolt` into an infinite loop.
+        // Copy only leaves, because a branch page copied over a leaf could send Go's `bbolt` into
+        // an infinite loop.
         for from in &leaves {
             for to in leaves.iter().filter(|to| *to != from) {
                 let _ = std::fs::remove_file(dir.join("bad"));
-                let line = format!("bbolt surgery copy-page listed --from-page {from} --to-page {to} --output bad");
+                let line = format!(
+                    "bbolt surgery copy-page listed --from-page {from} --to-page {to} --output bad"
+                );
                 assert_eq!(run(&ours, dir, &line).code, Some(0));
                 let check = [run(&go, dir, "check bad"), run(&ours, dir, "bbolt check bad")];
-                let shown = [run(&status, dir, "snapshot status bad"), run(&ours, dir, "snapshot status bad")];
+                let shown = [
+                    run(&status, dir, "snapshot status bad"),
+                    run(&ours, dir, "snapshot status bad"),
+                ];
                 for [go_result, ours] in [check, shown] {
                     assert_eq!(ours.code, Some(1), "{line}: {ours:?}");
-                    if go_result.code == Some(2) || (go_result.out.clone() + &go_result.err).contains("panic") {
+                    if go_result.code == Some(2)
+                        || (go_result.out.clone() + &go_result.err).contains("panic")
+                    {
                         go_panics += 1;
                         continue;
                     }
                     assert_eq!(comparable(&go_result), comparable(&ours), "{line}");
-                    let error_count = |output: &ToolOutput| output.err.lines().filter(|line| !line.is_empty()).count();
-                    assert!(ours.err.contains("invalid value") || error_count(&go_result) == error_count(&ours), "{line}");
+                    let error_count = |output: &ToolOutput| {
+                        output.err.lines().filter(|line| !line.is_empty()).count()
+                    };
+                    assert!(
+                        ours.err.contains("invalid value")
+                            || error_count(&go_result) == error_count(&ours),
+                        "{line}"
+                    );
                     matching += 1;
                 }
             }
         }
     }
     assert!(matching > 0, "nothing was compared; Go's tools panicked {go_panics} times");
-    println!("bbolt: {matching} matching corruption reports; Go's tools panicked {go_panics} times");
+    println!(
+        "bbolt: {matching} matching corruption reports; Go's tools panicked {go_panics} times"
+    );
 }
 
 fn dump_db() -> PathBuf {
@@ -306,13 +366,19 @@ fn dump_db_output_matches_go() {
     let go = reference.tool("etcd-dump-db");
     let mut equal = 0;
     for dir in &fixtures {
-        // Give Go's tool its own copy, because it opens the file for writing and bbolt then persists a freelist.
+        // Give Go's tool its own copy, because it opens the file for writing and bbolt then
+        // persists a freelist.
         std::fs::copy(dir.join("db"), dir.join("go-db")).expect("failed to copy the file");
         copy_dir(&dir.join("data"), &dir.join("go-data")).expect("failed to copy the directory");
-        let mut lines: Vec<String> =
-            ["list-bucket", "hash", "scan-keys FILE", "iterate-bucket FILE", "list-bucket no-such-db"]
-                .map(str::to_owned)
-                .to_vec();
+        let mut lines: Vec<String> = [
+            "list-bucket",
+            "hash",
+            "scan-keys FILE",
+            "iterate-bucket FILE",
+            "list-bucket no-such-db",
+        ]
+        .map(str::to_owned)
+        .to_vec();
         for file in ["FILE", "DATA"] {
             lines.extend(["list-bucket", "hash"].map(|command| format!("{command} {file}")));
             lines.extend(["0", "20", "9999", "x"].map(|start| format!("scan-keys {file} {start}")));
@@ -330,16 +396,24 @@ fn dump_db_output_matches_go() {
                 "no-such-bucket",
             ] {
                 let line = format!("iterate-bucket {file} {bucket}");
-                lines.extend(["", " --decode", " --limit 2", " --decode --limit=3"].map(|more| line.clone() + more));
+                lines.extend(
+                    ["", " --decode", " --limit 2", " --decode --limit=3"]
+                        .map(|more| line.clone() + more),
+                );
             }
         }
         for line in lines {
-            let go_result = run(&go, dir, &line.replace("FILE", "go-db").replace("DATA", "go-data"));
+            let go_result =
+                run(&go, dir, &line.replace("FILE", "go-db").replace("DATA", "go-data"));
             let ours = run(&dump_db(), dir, &line.replace("FILE", "db").replace("DATA", "data"));
             let plain = |output: ToolOutput| {
                 // Go's protobuf text format varies the number of spaces between fields.
-                let out = output.out.replace("  ", " ").replace("go-db", "db").replace("go-data", "data");
-                let err = output.err.lines().map(|line| line.get(20..).unwrap_or(line).replace("go-data", "data"));
+                let out =
+                    output.out.replace("  ", " ").replace("go-db", "db").replace("go-data", "data");
+                let err = output
+                    .err
+                    .lines()
+                    .map(|line| line.get(20..).unwrap_or(line).replace("go-data", "data"));
                 let err: Vec<String> = err.map(|line| line.replace("go-db", "db")).collect();
                 (output.code, out, if line.starts_with("scan-keys") { Vec::new() } else { err })
             };
@@ -348,7 +422,10 @@ fn dump_db_output_matches_go() {
         }
         let before = std::fs::read(dir.join("db")).expect("failed to read the file");
         assert_eq!(run(&dump_db(), dir, "hash db").code, Some(0));
-        assert!(std::fs::read(dir.join("db")).expect("failed to read the file") == before, "reading changed the file");
+        assert!(
+            std::fs::read(dir.join("db")).expect("failed to read the file") == before,
+            "reading changed the file"
+        );
     }
     println!("etcd-dump-db: {equal} equal command lines");
 }
@@ -356,17 +433,30 @@ fn dump_db_output_matches_go() {
 #[test]
 fn bbolt_bench_reports_operations_and_cleans_up() {
     let dir = TempDir::new("bbolt-bench");
-    let bench = |flags: &str| run(&our_etcdutl(), &dir, &format!("bbolt bench --path bench.db --count 300 {flags}"));
-    for flags in
-        ["", "--batch-size 100 --write-mode rnd --read-mode rnd", "--fill-percent 0.9 --page-size 8192 --no-sync"]
-    {
+    let bench = |flags: &str| {
+        run(&our_etcdutl(), &dir, &format!("bbolt bench --path bench.db --count 300 {flags}"))
+    };
+    for flags in [
+        "",
+        "--batch-size 100 --write-mode rnd --read-mode rnd",
+        "--fill-percent 0.9 --page-size 8192 --no-sync",
+    ] {
         let output = bench(flags);
         assert_eq!(output.code, Some(0), "{flags}: {output:?}");
         let lines: Vec<&str> = output.out.lines().collect();
         assert!(lines[0].starts_with("# Write\t300(ops)\t"), "{flags}: {output:?}");
-        // The read count is a multiple of the write count. A random key that was written twice is also read twice.
-        let reads = lines[1].strip_prefix("# Read\t").and_then(|rest| rest.split_once("(ops)")).expect("failed to get the count").0;
-        assert_eq!(reads.parse::<u64>().expect("expected a number") % 300, 0, "{flags}: {output:?}");
+        // The read count is a multiple of the write count. A random key that was written twice is
+        // also read twice.
+        let reads = lines[1]
+            .strip_prefix("# Read\t")
+            .and_then(|rest| rest.split_once("(ops)"))
+            .expect("failed to get the count")
+            .0;
+        assert_eq!(
+            reads.parse::<u64>().expect("expected a number") % 300,
+            0,
+            "{flags}: {output:?}"
+        );
         assert!(output.err.contains("Finished write iteration 0\n"), "{output:?}");
         assert!(!dir.join("bench.db").exists());
     }

@@ -1,13 +1,14 @@
-//! Runs every program in `examples/` and checks that the implementations in different languages interoperate. A language whose toolchain is missing is reported as skipped.
+//! Runs every program in `examples/` and checks that the implementations in different languages
+//! interoperate. A language whose toolchain is missing is reported as skipped.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::forwarder::Forwarder;
 use oxetcd_e2e::paths::{build_examples, oxetcd_binary, source};
 use oxetcd_e2e::process::{Launch, text};
 use oxetcd_e2e::program::Program;
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use std::path::{Path, PathBuf};
@@ -53,8 +54,12 @@ fn languages() -> &'static [Language] {
         let mut found = vec![compiled("rust", build_examples())];
         found.extend(has_curl().then(|| scripts("curl", "bash", "")));
         found.extend(
-            has_tool("python", "python3", &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"])
-                .then(|| scripts("python", "python3", ".py")),
+            has_tool(
+                "python",
+                "python3",
+                &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"],
+            )
+            .then(|| scripts("python", "python3", ".py")),
         );
         found.extend(go_programs().map(|dir| compiled("go", dir)));
         found
@@ -63,7 +68,8 @@ fn languages() -> &'static [Language] {
 
 /// Returns whether `tool` succeeds with `arguments`. If not, reports the language as skipped.
 fn has_tool(language: &str, tool: &str, arguments: &[&str]) -> bool {
-    let available = Command::new(tool).args(arguments).output().is_ok_and(|output| output.status.success());
+    let available =
+        Command::new(tool).args(arguments).output().is_ok_and(|output| output.status.success());
     if !available {
         oxetcd_e2e::skipped!("{language} examples: {tool} is missing or fails with {arguments:?}");
     }
@@ -71,13 +77,19 @@ fn has_tool(language: &str, tool: &str, arguments: &[&str]) -> bool {
 }
 
 fn has_curl() -> bool {
-    let tools = [("bash", "--version"), ("curl", "--version"), ("flock", "--version"), ("base64", "--version")];
+    let tools = [
+        ("bash", "--version"),
+        ("curl", "--version"),
+        ("flock", "--version"),
+        ("base64", "--version"),
+    ];
     // `--fail-with-body` requires curl 7.76 or later.
     tools.iter().all(|(tool, flag)| has_tool("curl", tool, &[flag]))
         && has_tool("curl", "curl", &["--fail-with-body", "--version"])
 }
 
-/// Builds the Go examples, downloading modules only if the cache lacks them. Returns `None` if Go or the modules are unavailable, and panics on a compile error.
+/// Builds the Go examples, downloading modules only if the cache lacks them. Returns `None` if Go
+/// or the modules are unavailable, and panics on a compile error.
 fn go_programs() -> Option<PathBuf> {
     if !has_tool("go", "go", &["version"]) {
         return None;
@@ -115,28 +127,40 @@ async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
 }
 
 async fn put(client: &Wire, key: &str, value: &str) -> i64 {
-    let result: pb::PutResponse = client.unary(request::PUT, &request::put(key, value)).await.expect("put failed");
+    let result: pb::PutResponse =
+        client.unary(request::PUT, &request::put(key, value)).await.expect("put failed");
     result.header.expect("missing response header").revision
 }
 
 async fn delete(client: &Wire, key: &str) {
-    let _: pb::DeleteRangeResponse = client.unary(request::DELETE, &request::delete(key, "")).await.expect("delete failed");
+    let _: pb::DeleteRangeResponse =
+        client.unary(request::DELETE, &request::delete(key, "")).await.expect("delete failed");
 }
 
 /// Returns the key-value pairs with the given prefix.
 async fn get_prefix(client: &Wire, prefix: &str) -> Vec<KeyValue> {
     let request = request::range(prefix, &request::prefix_end(prefix));
-    let response: pb::RangeResponse = client.unary(request::RANGE, &request).await.expect("range request failed");
+    let response: pb::RangeResponse =
+        client.unary(request::RANGE, &request).await.expect("range request failed");
     response.kvs
 }
 
 async fn revoke(client: &Wire, id: i64) {
-    let result: Result<pb::LeaseRevokeResponse, _> = client.unary(request::REVOKE, &pb::LeaseRevokeRequest { id }).await;
-    // The lease may already be gone, because the request was retried or the lease expired during a stall.
-    assert!(result.as_ref().err().is_none_or(|e| e.message() == "etcdserver: requested lease not found"), "{result:?}");
+    let result: Result<pb::LeaseRevokeResponse, _> =
+        client.unary(request::REVOKE, &pb::LeaseRevokeRequest { id }).await;
+    // The lease may already be gone, because the request was retried or the lease expired during a
+    // stall.
+    assert!(
+        result
+            .as_ref()
+            .err()
+            .is_none_or(|e| e.message() == "etcdserver: requested lease not found"),
+        "{result:?}"
+    );
 }
 
-/// A three-member cluster whose endpoint list can be rotated so that each client prefers a different member.
+/// A three-member cluster whose endpoint list can be rotated so that each client prefers a
+/// different member.
 struct Members {
     cluster: TestCluster,
     _dir: TempDir,
@@ -145,7 +169,10 @@ struct Members {
 impl Members {
     fn bootstrap(label: &str) -> Members {
         let dir = TempDir::for_cluster(label);
-        Members { cluster: TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]), _dir: dir }
+        Members {
+            cluster: TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]),
+            _dir: dir,
+        }
     }
 
     fn endpoints(&self, first: usize) -> String {
@@ -156,19 +183,22 @@ impl Members {
     }
 }
 
-/// `config_watch` prints the initial state and then each change once and in order, across disconnects and compactions.
+/// `config_watch` prints the initial state and then each change once and in order, across
+/// disconnects and compactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn config_watch_misses_nothing() {
     let dir = TempDir::new("examples-config");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let forwarder = Forwarder::start(&server.client_address());
     let client = Wire::connect(&server.client_url()).await;
-    for (key, value) in [("app/color", "red"), ("app/gone", "soon"), ("apple", "no"), ("ap", "no")] {
+    for (key, value) in [("app/color", "red"), ("app/gone", "soon"), ("apple", "no"), ("ap", "no")]
+    {
         put(&client, key, value).await;
     }
     let start = |language: &Language| language.start("config_watch", &[&forwarder.url(), "app/"]);
     let programs: Vec<Program> = languages().iter().map(start).collect();
-    let expect_from_all = |line: &str| programs.iter().for_each(|program| program.expect_line(line));
+    let expect_from_all =
+        |line: &str| programs.iter().for_each(|program| program.expect_line(line));
     programs.iter().for_each(|program| drop(program.expect_prefix("read at revision ")));
     put(&client, "app/size", "two words & <more>").await;
     delete(&client, "app/size").await;
@@ -185,7 +215,8 @@ async fn config_watch_misses_nothing() {
     delete(&client, "app/gone").await;
     put(&client, "app/new", "").await;
     let last = put(&client, "app/color", "4").await;
-    let _: pb::CompactionResponse = client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
+    let _: pb::CompactionResponse =
+        client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
     forwarder.open();
     expect_from_all(&format!("read at revision {last}"));
     put(&client, "app/color", "5").await;
@@ -222,13 +253,19 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
     let mut waiting = Vec::new();
     for (n, language) in (0..).zip(languages()) {
         let endpoints = members.endpoints(n);
-        waiting.push(language.start("lock", &[&endpoints, "jobs", &store.to_string_lossy(), language.name]));
-        wait_until("the client to queue for the lock", async || get_prefix(&client, "jobs/").await.len() == n + 1).await;
+        waiting.push(
+            language.start("lock", &[&endpoints, "jobs", &store.to_string_lossy(), language.name]),
+        );
+        wait_until("the client to queue for the lock", async || {
+            get_prefix(&client, "jobs/").await.len() == n + 1
+        })
+        .await;
     }
     let mut last = 0;
     for (n, language) in (0..).zip(languages()) {
         let mut holder = waiting.remove(0);
-        let token: i64 = holder.expect_prefix("locked jobs, token ").parse().expect("expected a number");
+        let token: i64 =
+            holder.expect_prefix("locked jobs, token ").parse().expect("expected a number");
         assert!(token > last, "{token} after {last}: {}", holder.output());
         assert_eq!(get_prefix(&client, "jobs/").await.len(), languages().len() - n);
         for other in &waiting {
@@ -244,7 +281,8 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
     }
 }
 
-/// The store rejects the fencing token of a client that lost the lock unknowingly, even if the newer holder uses another language.
+/// The store rejects the fencing token of a client that lost the lock unknowingly, even if the
+/// newer holder uses another language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_rejects_stale_fencing_token() {
     let dir = TempDir::new("examples-fence");
@@ -253,8 +291,9 @@ async fn store_rejects_stale_fencing_token() {
     let all = languages();
     for (n, language) in (0..).zip(all) {
         let (name, store) = (format!("fence{n}"), dir.join(&format!("store{n}")));
-        let start =
-            |language: &Language| language.start("lock", &[&server.client_url(), &name, &store.to_string_lossy(), "x"]);
+        let start = |language: &Language| {
+            language.start("lock", &[&server.client_url(), &name, &store.to_string_lossy(), "x"])
+        };
         let mut stale = start(language);
         let old = stale.expect_prefix(&format!("locked {name}, token "));
         revoke(&client, get_prefix(&client, &format!("{name}/")).await[0].lease).await;
@@ -266,26 +305,38 @@ async fn store_rejects_stale_fencing_token() {
         stale.press_enter();
         stale.expect_line(&format!("refused: token {old} is older than {new}"));
         assert_eq!(stale.wait_for_exit().code(), Some(1));
-        assert_eq!(std::fs::read_to_string(&store).expect("failed to read the file"), format!("{new}\nx\n"));
+        assert_eq!(
+            std::fs::read_to_string(&store).expect("failed to read the file"),
+            format!("{new}\nx\n")
+        );
     }
 }
 
-/// Candidates in all languages become leader in turn, and observers in all languages see each change.
+/// Candidates in all languages become leader in turn, and observers in all languages see each
+/// change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_works_across_languages() {
     let members = Members::bootstrap("examples-election");
     let client = Wire::retrying(&members.cluster.url(0));
     let mut candidates = Vec::new();
-    let observers: Vec<Program> =
-        languages().iter().map(|language| language.start("election", &[&members.endpoints(0), "chief"])).collect();
+    let observers: Vec<Program> = languages()
+        .iter()
+        .map(|language| language.start("election", &[&members.endpoints(0), "chief"]))
+        .collect();
     for (n, language) in (0..).zip(languages()) {
-        candidates.push(language.start("election", &[&members.endpoints(n), "chief", language.name]));
-        wait_until("the candidate to join the election", async || get_prefix(&client, "chief/").await.len() == n + 1).await;
+        candidates
+            .push(language.start("election", &[&members.endpoints(n), "chief", language.name]));
+        wait_until("the candidate to join the election", async || {
+            get_prefix(&client, "chief/").await.len() == n + 1
+        })
+        .await;
     }
     for language in languages() {
         let mut leader = candidates.remove(0);
         leader.expect_line(&format!("elected {}", language.name));
-        observers.iter().for_each(|observer| observer.expect_line(&format!("leader {}", language.name)));
+        observers
+            .iter()
+            .for_each(|observer| observer.expect_line(&format!("leader {}", language.name)));
         for other in &candidates {
             assert_eq!(other.lines(), [""; 0], "{} beside {}", other.name(), leader.name());
         }
@@ -293,8 +344,11 @@ async fn election_works_across_languages() {
         leader.expect_line("resigned");
         assert!(leader.wait_for_exit().success());
     }
-    let names: Vec<String> = languages().iter().map(|language| format!("leader {}", language.name)).collect();
-    observers.iter().for_each(|observer| assert_eq!(observer.lines(), names, "{}", observer.output()));
+    let names: Vec<String> =
+        languages().iter().map(|language| format!("leader {}", language.name)).collect();
+    observers
+        .iter()
+        .for_each(|observer| assert_eq!(observer.lines(), names, "{}", observer.output()));
 }
 
 /// An election leader exits with an error when its lease is revoked.
@@ -304,7 +358,9 @@ async fn election_leader_exits_when_session_is_lost() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
     let name = |language: &Language| format!("lost-{}", language.name);
-    let start = |language: &Language| language.start("election", &[&server.client_url(), &name(language), "me"]);
+    let start = |language: &Language| {
+        language.start("election", &[&server.client_url(), &name(language), "me"])
+    };
     let leaders: Vec<Program> = languages().iter().map(start).collect();
     for (leader, language) in leaders.iter().zip(languages()) {
         leader.expect_line("elected me");
@@ -317,7 +373,8 @@ async fn election_leader_exits_when_session_is_lost() {
     }
 }
 
-/// Service instances registered in any language are discovered in every language, even after a member crash or a lost lease.
+/// Service instances registered in any language are discovered in every language, even after a
+/// member crash or a lost lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_registry_works_across_languages() {
     let mut members = Members::bootstrap("examples-registry");
@@ -330,7 +387,9 @@ async fn service_registry_works_across_languages() {
     let address = |name: &str| format!("{name}.example:80");
     let instance = |language: &Language| start(language, &[language.name, &address(language.name)]);
     let mut instances: Vec<Program> = languages().iter().map(instance).collect();
-    let expect_from_all = |line: &str, times| watchers.iter().for_each(|watcher| watcher.expect_line_times(line, times));
+    let expect_from_all = |line: &str, times| {
+        watchers.iter().for_each(|watcher| watcher.expect_line_times(line, times))
+    };
     let added = |name: &str| format!("+ {name} {}", address(name));
     languages().iter().for_each(|language| expect_from_all(&added(language.name), 1));
     members.cluster.kill(0);
@@ -364,7 +423,8 @@ async fn service_registry_works_across_languages() {
     assert_eq!(get_prefix(&client, "shop/").await, []);
 }
 
-/// Registry watchers pick up instances that were added or removed in compacted revisions, and ignore malformed values.
+/// Registry watchers pick up instances that were added or removed in compacted revisions, and
+/// ignore malformed values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn registry_watchers_resync_after_compaction() {
     let dir = TempDir::new("examples-compacted");
@@ -372,7 +432,8 @@ async fn registry_watchers_resync_after_compaction() {
     let forwarder = Forwarder::start(&server.client_address());
     let client = Wire::connect(&server.client_url()).await;
     let register = async |name: &str, address: &str| {
-        let value = format!("{{\"Op\":0,\"Addr\":\"{address}\",\"Metadata\":{{\"weight\":[1,\"&\"]}}}}");
+        let value =
+            format!("{{\"Op\":0,\"Addr\":\"{address}\",\"Metadata\":{{\"weight\":[1,\"&\"]}}}}");
         put(&client, &format!("shop/{name}"), &value).await
     };
     register("a", "a:1").await;
@@ -380,13 +441,15 @@ async fn registry_watchers_resync_after_compaction() {
     put(&client, "shop/junk", "junk").await;
     let start = |language: &Language| language.start("registry", &[&forwarder.url(), "shop"]);
     let watchers: Vec<Program> = languages().iter().map(start).collect();
-    let expect_from_all = |line: &str| watchers.iter().for_each(|watcher| watcher.expect_line(line));
+    let expect_from_all =
+        |line: &str| watchers.iter().for_each(|watcher| watcher.expect_line(line));
     ["+ a a:1", "+ b b:1"].into_iter().for_each(expect_from_all);
     forwarder.cut();
     delete(&client, "shop/a").await;
     register("b", "b:2").await;
     let last = register("c", "c:1").await;
-    let _: pb::CompactionResponse = client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
+    let _: pb::CompactionResponse =
+        client.unary(request::COMPACT, &request::compact(last)).await.expect("compaction failed");
     forwarder.open();
     ["- a", "+ b b:2", "+ c c:1"].into_iter().for_each(expect_from_all);
     put(&client, "shop/b", "junk").await;
@@ -397,6 +460,11 @@ async fn registry_watchers_resync_after_compaction() {
         // Lines that result from a single read can be in any order.
         lines[..2].sort();
         lines[2..5].sort();
-        assert_eq!(lines, ["+ a a:1", "+ b b:1", "+ b b:2", "+ c c:1", "- a", "- b"], "{}", watcher.name());
+        assert_eq!(
+            lines,
+            ["+ a a:1", "+ b b:1", "+ b b:2", "+ c c:1", "- a", "- b"],
+            "{}",
+            watcher.name()
+        );
     }
 }

@@ -1,15 +1,18 @@
-//! Measures how long a three-member cluster has no leader after SIGTERM (leadership transfer) and after `kill -9`. Timings are printed, and only generous upper bounds are asserted. Set `OXETCD_FAILOVERS=50` for more rounds.
+//! Measures how long a three-member cluster has no leader after SIGTERM (leadership transfer) and
+//! after `kill -9`. Timings are printed, and only generous upper bounds are asserted. Set
+//! `OXETCD_FAILOVERS=50` for more rounds.
 
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{env_count, oxetcd_binary};
-use oxetcd_e2e::recorder::{WorkloadConfig, Recorder, verify_history};
+use oxetcd_e2e::recorder::{Recorder, WorkloadConfig, verify_history};
 use oxetcd_e2e::temp::TempDir;
 use std::time::{Duration, Instant};
 
 const BOUND: Duration = Duration::from_secs(10);
 /// Maximum failover time after a leader crash, which allows for split votes.
 const ELECTION_BOUND: Duration = Duration::from_secs(15);
-/// Logged when a member starts an election on its own. The target of a leadership transfer skips pre-vote and does not log it.
+/// Logged when a member starts an election on its own. The target of a leadership transfer skips
+/// pre-vote and does not log it.
 const PRE_CANDIDATE_LOG: &str = "became pre-candidate at term";
 
 /// Returns how many pre-vote campaigns the running members other than `except` have started.
@@ -19,8 +22,13 @@ fn pre_vote_count(cluster: &TestCluster, except: usize) -> usize {
 }
 
 fn load(cluster: &TestCluster) -> Recorder {
-    // Use a short client timeout, so that requests stuck at one member do not inflate the measured failover time.
-    let workload = WorkloadConfig { clients: 8, timeout: Duration::from_millis(300), ..WorkloadConfig::default() };
+    // Use a short client timeout, so that requests stuck at one member do not inflate the measured
+    // failover time.
+    let workload = WorkloadConfig {
+        clients: 8,
+        timeout: Duration::from_millis(300),
+        ..WorkloadConfig::default()
+    };
     Recorder::start(workload, cluster.urls())
 }
 
@@ -42,7 +50,8 @@ async fn leader_transfers_leadership_on_sigterm() {
             start.elapsed()
         });
         let failover_time = loop {
-            let status = cluster.status(cluster.running()[0]).await.expect("failed to get the status");
+            let status =
+                cluster.status(cluster.running()[0]).await.expect("failed to get the status");
             if status.leader != 0 && status.leader != old {
                 break start.elapsed();
             }
@@ -52,10 +61,13 @@ async fn leader_transfers_leadership_on_sigterm() {
         let shutdown = shutdown.await.expect("the task panicked");
         assert!(shutdown < BOUND, "the process took {shutdown:?} to exit");
         transfers += usize::from(pre_vote_count(&cluster, leader) == before);
-        println!("SIGTERM: new leader after {failover_time:.1?}, process exited after {shutdown:.1?}");
+        println!(
+            "SIGTERM: new leader after {failover_time:.1?}, process exited after {shutdown:.1?}"
+        );
         cluster.start(leader);
     }
-    // Require only one clean transfer, because a machine stall can cause a regular election instead.
+    // Require only one clean transfer, because a machine stall can cause a regular election
+    // instead.
     assert!(transfers > 0, "no leader transferred leadership before exiting\n{}", cluster.logs());
     let summary = verify_history(&cluster, &load.finish().await).await;
     println!("{summary:?}, {transfers} leadership transfers");
@@ -72,16 +84,25 @@ async fn a_leader_that_is_killed_is_replaced() {
         let leader = cluster.leader().await;
         let start = Instant::now();
         cluster.kill(leader);
-        let served = load.wait_for_writes(1, ELECTION_BOUND).await.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+        let served = load
+            .wait_for_writes(1, ELECTION_BOUND)
+            .await
+            .unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
         times.push(served - start);
         cluster.start(leader);
     }
     let logs = cluster.logs();
-    let logged = [PRE_CANDIDATE_LOG, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
+    let logged =
+        [PRE_CANDIDATE_LOG, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
     assert_eq!(logged, [true; 3], "elections should be logged:\n{logs}");
     times.sort_unstable();
     let percentile = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
-    println!("kill -9: time to next write: p50 {:.3?}, p95 {:.3?} over {} rounds", percentile(50), percentile(95), times.len());
+    println!(
+        "kill -9: time to next write: p50 {:.3?}, p95 {:.3?} over {} rounds",
+        percentile(50),
+        percentile(95),
+        times.len()
+    );
     let summary = verify_history(&cluster, &load.finish().await).await;
     println!("{summary:?}");
 }

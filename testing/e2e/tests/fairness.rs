@@ -1,16 +1,21 @@
 //! Checks that stalled clients and defragmentation do not block other clients.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message as _;
 use tonic::Status;
 
-/// Sends a request over HTTP/2 and never reads the response body, so that the flow-control window fills up.
-async fn send_without_reading(address: &str, path: &str, message: Vec<u8>) -> h2::client::ResponseFuture {
+/// Sends a request over HTTP/2 and never reads the response body, so that the flow-control window
+/// fills up.
+async fn send_without_reading(
+    address: &str,
+    path: &str,
+    message: Vec<u8>,
+) -> h2::client::ResponseFuture {
     let tcp = tokio::net::TcpStream::connect(address).await.expect("failed to connect");
     let (client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2 handshake failed");
     tokio::spawn(connection);
@@ -20,7 +25,8 @@ async fn send_without_reading(address: &str, path: &str, message: Vec<u8>) -> h2
         .header("te", "trailers")
         .body(())
         .expect("invalid HTTP request");
-    let (response, mut body) = client.send_request(request, false).expect("failed to send the request");
+    let (response, mut body) =
+        client.send_request(request, false).expect("failed to send the request");
     let mut frame = vec![0];
     frame.extend(u32::try_from(message.len()).expect("the length is out of range").to_be_bytes());
     frame.extend(message);
@@ -35,16 +41,37 @@ async fn stalled_streams_do_not_block_reads_or_writes() {
     let connection = Wire::connect(&server.client_url()).await;
     let value = "v".repeat(1_000_000);
     for n in 0..30 {
-        let result: Result<pb::PutResponse, Status> = connection.unary(request::PUT, &request::put(&format!("big{n}"), &value)).await;
+        let result: Result<pb::PutResponse, Status> =
+            connection.unary(request::PUT, &request::put(&format!("big{n}"), &value)).await;
         result.expect("put failed");
     }
     let mut stalled = Vec::new();
     for _ in 0..8 {
         let address = server.client_address();
-        let watch = pb::WatchCreateRequest { start_revision: 1, ..request::watch(request::FROM, request::FROM) };
-        stalled.push(send_without_reading(&address, request::SNAPSHOT, pb::SnapshotRequest {}.encode_to_vec()).await);
-        stalled.push(send_without_reading(&address, request::RANGE_STREAM, request::all_keys().encode_to_vec()).await);
-        stalled.push(send_without_reading(&address, request::WATCH, request::create(watch).encode_to_vec()).await);
+        let watch = pb::WatchCreateRequest {
+            start_revision: 1,
+            ..request::watch(request::FROM, request::FROM)
+        };
+        stalled.push(
+            send_without_reading(
+                &address,
+                request::SNAPSHOT,
+                pb::SnapshotRequest {}.encode_to_vec(),
+            )
+            .await,
+        );
+        stalled.push(
+            send_without_reading(
+                &address,
+                request::RANGE_STREAM,
+                request::all_keys().encode_to_vec(),
+            )
+            .await,
+        );
+        stalled.push(
+            send_without_reading(&address, request::WATCH, request::create(watch).encode_to_vec())
+                .await,
+        );
     }
     // Wait for the response headers, which show that every stream has started.
     let mut bodies = Vec::new();
@@ -52,18 +79,26 @@ async fn stalled_streams_do_not_block_reads_or_writes() {
         bodies.push(response.await.expect("expected response headers"));
     }
     for n in 0..50 {
-        let result: Result<pb::PutResponse, Status> = connection.unary(request::PUT, &request::put("small", &n.to_string())).await;
+        let result: Result<pb::PutResponse, Status> =
+            connection.unary(request::PUT, &request::put("small", &n.to_string())).await;
         result.expect("put failed");
-        let read: Result<pb::RangeResponse, Status> = connection.unary(request::RANGE, &request::get("small")).await;
+        let read: Result<pb::RangeResponse, Status> =
+            connection.unary(request::RANGE, &request::get("small")).await;
         assert_eq!(read.expect("range request failed").kvs[0].value, n.to_string());
     }
-    let mut stream = connection.stream(request::WATCH, request::create(request::watch("small", "")).encode_to_vec().into(), &[]);
-    let created: Option<pb::WatchResponse> = stream.next().await.expect("failed to create the watch");
+    let mut stream = connection.stream(
+        request::WATCH,
+        request::create(request::watch("small", "")).encode_to_vec().into(),
+        &[],
+    );
+    let created: Option<pb::WatchResponse> =
+        stream.next().await.expect("failed to create the watch");
     assert!(created.is_some_and(|c| c.created));
     drop(bodies);
 }
 
-/// With more clients than reader threads, identical Range requests queue up and share a result. A client must not get a result that was started before its request, which could miss its write.
+/// With more clients than reader threads, identical Range requests queue up and share a result. A
+/// client must not get a result that was started before its request, which could miss its write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coalesced_ranges_include_each_clients_own_write() {
     const CLIENTS: usize = 32;
@@ -75,24 +110,38 @@ async fn coalesced_ranges_include_each_clients_own_write() {
     let client = |client: usize, url: String| async move {
         let (connection, key) = (Wire::connect(&url).await, |n: usize| format!("{n:05}"));
         for n in (client..KEYS).step_by(CLIENTS) {
-            let _: pb::PutResponse = connection.unary(request::PUT, &request::put(&key(n), "filler")).await.expect("put failed");
+            let _: pb::PutResponse = connection
+                .unary(request::PUT, &request::put(&key(n), "filler"))
+                .await
+                .expect("put failed");
         }
         connection
     };
-    let connections: tokio::task::JoinSet<_> = (0..CLIENTS).map(|n| client(n, url.clone())).collect();
+    let connections: tokio::task::JoinSet<_> =
+        (0..CLIENTS).map(|n| client(n, url.clone())).collect();
     let reader = |(client, connection): (usize, Wire)| async move {
         for round in 0..ROUNDS {
             let put = request::put(&format!("{client:05}"), &round.to_string());
-            let _: pb::PutResponse = connection.unary(request::PUT, &put).await.expect("put failed");
-            let list: pb::RangeResponse = connection.unary(request::RANGE, &request::all_keys()).await.expect("list request failed");
-            assert_eq!((list.kvs.len(), &list.kvs[client].value), (KEYS, &put.value), "client {client}");
+            let _: pb::PutResponse =
+                connection.unary(request::PUT, &put).await.expect("put failed");
+            let list: pb::RangeResponse = connection
+                .unary(request::RANGE, &request::all_keys())
+                .await
+                .expect("list request failed");
+            assert_eq!(
+                (list.kvs.len(), &list.kvs[client].value),
+                (KEYS, &put.value),
+                "client {client}"
+            );
         }
     };
-    let readers: tokio::task::JoinSet<_> = connections.join_all().await.into_iter().enumerate().map(reader).collect();
+    let readers: tokio::task::JoinSet<_> =
+        connections.join_all().await.into_iter().enumerate().map(reader).collect();
     readers.join_all().await;
 }
 
-/// Reads and writes succeed during defragmentation. The health service reports NOT_SERVING only if `StopGRPCServiceOnDefrag` is enabled.
+/// Reads and writes succeed during defragmentation. The health service reports NOT_SERVING only if
+/// `StopGRPCServiceOnDefrag` is enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defrag_does_not_block_requests() {
     for stop_on_defrag in [false, true] {
@@ -107,7 +156,8 @@ async fn check_requests_during_defrag(stop_on_defrag: bool) {
     let connection = Wire::connect(&server.client_url()).await;
     let value = "v".repeat(1_000_000);
     for n in 0..60 {
-        let result: Result<pb::PutResponse, Status> = connection.unary(request::PUT, &request::put(&format!("big{n}"), &value)).await;
+        let result: Result<pb::PutResponse, Status> =
+            connection.unary(request::PUT, &request::put(&format!("big{n}"), &value)).await;
         result.expect("put failed");
     }
     let (mut rounds, mut not_serving) = (0, 0);
@@ -119,15 +169,28 @@ async fn check_requests_during_defrag(stop_on_defrag: bool) {
         }
     }
     assert!(rounds >= 10, "only {rounds} request rounds completed during defragmentation");
-    assert_eq!(not_serving > 0, stop_on_defrag, "NOT_SERVING was reported in {not_serving} of {rounds} rounds");
-    let health = connection.bytes("/grpc.health.v1.Health/Check", bytes::Bytes::new(), &[]).await.expect("health check failed");
+    assert_eq!(
+        not_serving > 0,
+        stop_on_defrag,
+        "NOT_SERVING was reported in {not_serving} of {rounds} rounds"
+    );
+    let health = connection
+        .bytes("/grpc.health.v1.Health/Check", bytes::Bytes::new(), &[])
+        .await
+        .expect("health check failed");
     assert_eq!(health.as_ref(), [8, 1], "the member should report SERVING after defragmentation");
 }
 
 const DEFRAGMENTATIONS_MAX: usize = 10;
 
-/// Runs one defragmentation. Counts the request rounds completed meanwhile, and those in which the member reported NOT_SERVING.
-async fn send_requests_during_defrag(server: &Server, connection: &Wire, rounds: &mut usize, not_serving: &mut usize) {
+/// Runs one defragmentation. Counts the request rounds completed meanwhile, and those in which the
+/// member reported NOT_SERVING.
+async fn send_requests_during_defrag(
+    server: &Server,
+    connection: &Wire,
+    rounds: &mut usize,
+    not_serving: &mut usize,
+) {
     let defragmenter = Wire::connect(&server.client_url()).await;
     let defragmentation = tokio::spawn(async move {
         let result: Result<pb::DefragmentResponse, Status> =
@@ -135,13 +198,19 @@ async fn send_requests_during_defrag(server: &Server, connection: &Wire, rounds:
         result.expect("defragmentation failed");
     });
     while !defragmentation.is_finished() {
-        let result: Result<pb::PutResponse, Status> = connection.unary(request::PUT, &request::put("small", "v")).await;
+        let result: Result<pb::PutResponse, Status> =
+            connection.unary(request::PUT, &request::put("small", "v")).await;
         result.expect("put failed");
-        let read: Result<pb::RangeResponse, Status> = connection.unary(request::RANGE, &request::get("small")).await;
+        let read: Result<pb::RangeResponse, Status> =
+            connection.unary(request::RANGE, &request::get("small")).await;
         assert_eq!(read.expect("range request failed").count, 1);
-        let health = connection.bytes("/grpc.health.v1.Health/Check", bytes::Bytes::new(), &[]).await.expect("health check failed");
+        let health = connection
+            .bytes("/grpc.health.v1.Health/Check", bytes::Bytes::new(), &[])
+            .await
+            .expect("health check failed");
         match health.as_ref() {
-            // An encoded `HealthCheckResponse { status: SERVING }`, which is also expected just before and after the defragmentation.
+            // An encoded `HealthCheckResponse { status: SERVING }`, which is also expected just
+            // before and after the defragmentation.
             [8, 1] => {}
             // An encoded `HealthCheckResponse { status: NOT_SERVING }`.
             [8, 2] => *not_serving += 1,
@@ -152,7 +221,8 @@ async fn send_requests_during_defrag(server: &Server, connection: &Wire, rounds:
     defragmentation.await.expect("defragmentation failed");
 }
 
-/// The WAL accepts writes faster than the backend can flush them. Backpressure must delay writes briefly instead of letting memory grow until requests are rejected.
+/// The WAL accepts writes faster than the backend can flush them. Backpressure must delay writes
+/// briefly instead of letting memory grow until requests are rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backpressure_bounds_memory_under_sustained_large_writes() {
     const WRITERS: usize = 32;
@@ -166,7 +236,8 @@ async fn backpressure_bounds_memory_under_sustained_large_writes() {
         writers.push(tokio::spawn(async move {
             for n in 0..PUTS_PER_WRITER {
                 let put = request::put(&format!("{writer}/{n}"), &value);
-                let result: Result<pb::PutResponse, Status> = connection.unary(request::PUT, &put).await;
+                let result: Result<pb::PutResponse, Status> =
+                    connection.unary(request::PUT, &put).await;
                 result.unwrap_or_else(|e| panic!("write {n} of {PUTS_PER_WRITER}: {e}"));
             }
         }));
@@ -175,5 +246,9 @@ async fn backpressure_bounds_memory_under_sustained_large_writes() {
         writer.await.expect("put failed");
     }
     let peak = server.memory_peak_kib() >> 10;
-    assert!(peak < 400, "{peak} MiB of memory for {} MiB of writes", (WRITERS * PUTS_PER_WRITER * value.len()) >> 20);
+    assert!(
+        peak < 400,
+        "{peak} MiB of memory for {} MiB of writes",
+        (WRITERS * PUTS_PER_WRITER * value.len()) >> 20
+    );
 }

@@ -1,4 +1,6 @@
-//! Runs Go etcd and oxetcd alternately on one data directory. Data, history and HashKV must be preserved, and Go's offline tools must accept the files. Requires `OXETCD_REFERENCE`. Set `OXETCD_FILES=200` for more seeds.
+//! Runs Go etcd and oxetcd alternately on one data directory. Data, history and HashKV must be
+//! preserved, and Go's offline tools must accept the files. Requires `OXETCD_REFERENCE`. Set
+//! `OXETCD_FILES=200` for more seeds.
 
 use oxetcd_e2e::history::History;
 use oxetcd_e2e::paths::{Reference, env_count, oxetcd_binary};
@@ -9,7 +11,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Checks the backend with Go's `bbolt` and `etcdutl`, and compares its revision and hash with the model.
+/// Checks the backend with Go's `bbolt` and `etcdutl`, and compares its revision and hash with the
+/// model.
 fn inspect(reference: &Reference, data: &Path, history: &History) {
     let db = data.join("member/snap/db");
     let check = stdout_of(Command::new(reference.tool("bbolt")).arg("check").arg(&db));
@@ -24,7 +27,10 @@ fn inspect(reference: &Reference, data: &Path, history: &History) {
     let (revision, compacted) = (number("hashRevision"), number("compactRevision"));
     let model = history.hash(revision, compacted);
     assert_eq!(number("hash"), i64::from(model), "etcdutl hashkv {hash}");
-    assert_eq!(revision, history.revision, "a graceful shutdown should flush all writes to the backend");
+    assert_eq!(
+        revision, history.revision,
+        "a graceful shutdown should flush all writes to the backend"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,8 +42,8 @@ async fn data_dir_is_interchangeable_with_go() {
         let mut rng = Rng::new(seed);
         let dir = TempDir::new("files");
         let data = dir.join("data");
-        let mut launch =
-            Launch::new(&ours, &data).with_flags(&["--snapshot-count=100", "--snapshot-catchup-entries=20"]);
+        let mut launch = Launch::new(&ours, &data)
+            .with_flags(&["--snapshot-count=100", "--snapshot-catchup-entries=20"]);
         launch.binary = if seed % 2 == 0 { ours.clone() } else { go.clone() };
         let mut history = History::new(seed);
         let mut server = launch.start();
@@ -53,7 +59,8 @@ async fn data_dir_is_interchangeable_with_go() {
                 history.verify(&server).await;
                 server.stop();
             }
-            // Restart and verify first, so that the model knows which writes reached the WAL before the files are inspected.
+            // Restart and verify first, so that the model knows which writes reached the WAL before
+            // the files are inspected.
             let other = if rng.one_in(2) { &go } else { &ours };
             server = launch.clone().with_binary(other).start();
             history.verify(&server).await;

@@ -1,15 +1,21 @@
 //! Fills the disk of a follower and then of the leader in a three-member cluster.
 //!
-//! A member with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm, so the error clears once space is freed. It still serves reads and deletes, and transfers leadership if it is the leader. It exits only when its preallocated WAL space also runs out, and can be restarted once there is space. No acknowledged write is lost.
+//! A member with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm,
+//! so the error clears once space is freed. It still serves reads and deletes, and transfers
+//! leadership if it is the leader. It exits only when its preallocated WAL space also runs out, and
+//! can be restarted once there is space. No acknowledged write is lost.
 //!
-//! Go etcd (v3.7.1) rejects nothing in advance. Leader or not, it exits at the first failed backend or WAL write (`failed to commit tx`, level fatal, about a second after the first large puts). The other members continue, and it can rejoin once there is space. `go_member_exits_on_full_disk` verifies this.
+//! Go etcd (v3.7.1) rejects nothing in advance. Leader or not, it exits at the first failed backend
+//! or WAL write (`failed to commit tx`, level fatal, about a second after the first large puts).
+//! The other members continue, and it can rejoin once there is space.
+//! `go_member_exits_on_full_disk` verifies this.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::{self, TestCluster};
 use oxetcd_e2e::mount::SmallDisk;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use std::collections::BTreeMap;
@@ -22,7 +28,8 @@ const FLAGS: [&str; 2] = ["--heartbeat-interval=100", "--election-timeout=4000"]
 /// Size of each member's disk: several times the WAL and backend space that these tests need.
 const DISK_BYTES: u64 = 900 << 20;
 const VALUE_BYTES: usize = 512 << 10;
-/// Number of large puts that exceeds two 64 MiB segments, which is more than the preallocated WAL space.
+/// Number of large puts that exceeds two 64 MiB segments, which is more than the preallocated WAL
+/// space.
 const PUTS_TO_EXHAUST_WAL: usize = 300;
 const SPACE_EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
 /// The ENOSPC message without its first letter, which Rust and Go capitalize differently.
@@ -45,16 +52,22 @@ impl Fixture {
             let data_dir = dir.join(&format!("disk{n}")).join("data");
             Launch { data_dir, ..launch }.with_flags(&FLAGS)
         };
-        let cluster = TestCluster::bootstrap_with(&vec![binary.to_owned(); 3], dir.path(), configure);
+        let cluster =
+            TestCluster::bootstrap_with(&vec![binary.to_owned(); 3], dir.path(), configure);
         Some(Fixture { cluster, disks, acknowledged: BTreeMap::new(), _dir: dir })
     }
 
     /// Sends a large put to a member. Cycles through ten keys so that values get overwritten.
     async fn put(&mut self, member: usize, n: usize) -> Result<(), Status> {
         let key = format!("k{}", n % 10);
-        let request =
-            pb::PutRequest { key: key.clone().into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
-        let result: pb::PutResponse = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT).unary(request::PUT, &request).await?;
+        let request = pb::PutRequest {
+            key: key.clone().into(),
+            value: vec![7; VALUE_BYTES].into(),
+            ..Default::default()
+        };
+        let result: pb::PutResponse = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT)
+            .unary(request::PUT, &request)
+            .await?;
         self.acknowledged.insert(key, result.header.expect("missing response header").revision);
         Ok(())
     }
@@ -62,7 +75,9 @@ impl Fixture {
     async fn load(&mut self, member: usize, puts: usize) {
         for n in 0..puts {
             let result = self.put(member, n).await;
-            result.unwrap_or_else(|e| panic!("put {n} through {member}: {e}\n{}", self.cluster.logs()));
+            result.unwrap_or_else(|e| {
+                panic!("put {n} through {member}: {e}\n{}", self.cluster.logs())
+            });
         }
     }
 
@@ -72,7 +87,11 @@ impl Fixture {
         for n in 0.. {
             match self.put(member, n).await {
                 Err(e) if e.message() == SPACE_EXCEEDED => return,
-                other => assert!(Instant::now() < deadline, "member {member} does not reject puts: {other:?}\n{}", self.cluster.logs()),
+                other => assert!(
+                    Instant::now() < deadline,
+                    "member {member} does not reject puts: {other:?}\n{}",
+                    self.cluster.logs()
+                ),
             }
         }
     }
@@ -80,10 +99,13 @@ impl Fixture {
     /// Asserts that a member still serves reads and deletes.
     async fn assert_serves_reads_and_deletes(&self, member: usize) {
         let client = Wire::lazy(&self.cluster.url(member), RPC_TIMEOUT);
-        let found: pb::RangeResponse = client.unary(request::RANGE, &request::get("k1")).await.expect("range request failed");
+        let found: pb::RangeResponse =
+            client.unary(request::RANGE, &request::get("k1")).await.expect("range request failed");
         assert_eq!(found.count, 1);
-        let deleted: pb::DeleteRangeResponse =
-            client.unary(request::DELETE, &request::delete("nothing", "")).await.expect("delete failed");
+        let deleted: pb::DeleteRangeResponse = client
+            .unary(request::DELETE, &request::delete("nothing", ""))
+            .await
+            .expect("delete failed");
         assert_eq!(deleted.deleted, 0);
     }
 
@@ -93,15 +115,23 @@ impl Fixture {
         for n in self.cluster.running() {
             let client = Wire::lazy(&self.cluster.url(n), RPC_TIMEOUT);
             for (key, revision) in &self.acknowledged {
-                let found: pb::RangeResponse = client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
+                let found: pb::RangeResponse = client
+                    .unary(request::RANGE, &request::get(key))
+                    .await
+                    .expect("range request failed");
                 let stored = found.kvs.first().map(|kv| kv.mod_revision);
-                // The stored revision may be newer, because a put that returned an error may still have been applied.
-                assert!(stored >= Some(*revision), "{key} at {n}: {stored:?}, acknowledged at {revision}");
+                // The stored revision may be newer, because a put that returned an error may still
+                // have been applied.
+                assert!(
+                    stored >= Some(*revision),
+                    "{key} at {n}: {stored:?}, acknowledged at {revision}"
+                );
             }
         }
     }
 
-    /// Waits for a leader other than `before`, which is transferring leadership, and returns its index.
+    /// Waits for a leader other than `before`, which is transferring leadership, and returns its
+    /// index.
     async fn wait_for_new_leader(&self, before: usize) -> usize {
         let deadline = Instant::now() + RPC_TIMEOUT;
         loop {
@@ -109,11 +139,16 @@ impl Fixture {
             if now != before {
                 return now;
             }
-            assert!(Instant::now() < deadline, "the leader did not change\n{}", self.cluster.logs());
+            assert!(
+                Instant::now() < deadline,
+                "the leader did not change\n{}",
+                self.cluster.logs()
+            );
         }
     }
 
-    /// Waits for member `n` to fail with ENOSPC, frees its disk, restarts it and checks that no write was lost.
+    /// Waits for member `n` to fail with ENOSPC, frees its disk, restarts it and checks that no
+    /// write was lost.
     async fn assert_exits_and_recovers(&mut self, n: usize) {
         let exited = self.cluster.server(n).wait_for_log(ENOSPC_TEXT, Duration::from_secs(120));
         assert!(exited, "member {n} did not run out of disk space\n{}", self.cluster.logs());
@@ -136,14 +171,21 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
     fixture.put_until_rejected(follower).await;
     fixture.load(leader, 20).await;
     fixture.assert_serves_reads_and_deletes(follower).await;
-    assert_eq!(fixture.cluster.leader().await, leader, "a follower's full disk should not change the leader");
+    assert_eq!(
+        fixture.cluster.leader().await,
+        leader,
+        "a follower's full disk should not change the leader"
+    );
     fixture.disks[follower].clear();
     fixture.cluster.put_with_retry(follower, "room").await;
     fixture.assert_no_lost_writes().await;
 
     fixture.disks[leader].fill();
     fixture.put_until_rejected(leader).await;
-    let transferred = fixture.cluster.server(leader).wait_for_log("the disk is full; transferring leadership to", RPC_TIMEOUT);
+    let transferred = fixture
+        .cluster
+        .server(leader)
+        .wait_for_log("the disk is full; transferring leadership to", RPC_TIMEOUT);
     assert!(transferred, "{}", fixture.cluster.logs());
     let next = fixture.wait_for_new_leader(leader).await;
     fixture.load(next, 20).await;
@@ -170,7 +212,9 @@ async fn go_member_exits_on_full_disk() {
     let deadline = Instant::now() + RPC_TIMEOUT;
     for n in 0.. {
         match fixture.put(leader, n).await {
-            Ok(()) => assert!(Instant::now() < deadline, "the leader did not run out of disk space"),
+            Ok(()) => {
+                assert!(Instant::now() < deadline, "the leader did not run out of disk space")
+            }
             Err(e) => {
                 assert_ne!(e.message(), SPACE_EXCEEDED);
                 break;

@@ -1,4 +1,5 @@
-//! Compares the HTTP/JSON gateway with Go etcd 3.7: all paths, errors, streams and WebSockets. Requires `OXETCD_REFERENCE`.
+//! Compares the HTTP/JSON gateway with Go etcd 3.7: all paths, errors, streams and WebSockets.
+//! Requires `OXETCD_REFERENCE`.
 
 use oxetcd_e2e::differential_tests;
 use oxetcd_e2e::script::gateway;
@@ -15,9 +16,13 @@ use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::web;
 use std::io::{Read as _, Write as _};
 
-/// Builds a masked WebSocket text frame (RFC 6455 section 5.2) of less than 126 bytes. The all-zero mask leaves the payload unchanged.
+/// Builds a masked WebSocket text frame (RFC 6455 section 5.2) of less than 126 bytes. The all-zero
+/// mask leaves the payload unchanged.
 fn text_frame(text: &str) -> Vec<u8> {
-    let length = u8::try_from(text.len()).ok().filter(|n| *n < 126).expect("the payload must be shorter than 126 bytes");
+    let length = u8::try_from(text.len())
+        .ok()
+        .filter(|n| *n < 126)
+        .expect("the payload must be shorter than 126 bytes");
     [&[0x81, 0x80 | length, 0, 0, 0, 0], text.as_bytes()].concat()
 }
 
@@ -52,7 +57,8 @@ fn upgraded(address: &str, path: &str) -> web::StreamingReply {
     web::open(address, "GET", path, &UPGRADE, "")
 }
 
-/// WebSockets count against the connection limit, so that they cannot exhaust the member's file descriptors.
+/// WebSockets count against the connection limit, so that they cannot exhaust the member's file
+/// descriptors.
 #[test]
 fn websockets_count_against_connection_limit() {
     const DESCRIPTORS: usize = 200;
@@ -63,7 +69,8 @@ fn websockets_count_against_connection_limit() {
     launch.wrapper = vec!["sh".into(), "-c".into(), script];
     let server = launch.start();
     let address = server.client_address();
-    let fields: String = UPGRADE.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    let fields: String =
+        UPGRADE.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let connect = |_| {
         let mut stream = std::net::TcpStream::connect(&address).expect("failed to connect");
         let request = format!("GET /v3/watch HTTP/1.1\r\nHost: {address}\r\n{fields}\r\n");
@@ -76,13 +83,20 @@ fn websockets_count_against_connection_limit() {
     let wait = |all: &[std::net::TcpStream], count: usize| {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
         while all.iter().filter(|stream| has_response(stream)).count() < count {
-            assert!(std::time::Instant::now() < deadline, "timed out waiting for {count} upgrade responses");
+            assert!(
+                std::time::Instant::now() < deadline,
+                "timed out waiting for {count} upgrade responses"
+            );
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     };
     wait(&all, MAX_CONNECTIONS);
     std::thread::sleep(std::time::Duration::from_millis(300));
-    assert_eq!(all.iter().filter(|stream| has_response(stream)).count(), MAX_CONNECTIONS, "connections beyond the limit should wait");
+    assert_eq!(
+        all.iter().filter(|stream| has_response(stream)).count(),
+        MAX_CONNECTIONS,
+        "connections beyond the limit should wait"
+    );
     // Closing the accepted connections lets the waiting ones in.
     let (accepted, waiting): (Vec<_>, Vec<_>) = all.into_iter().partition(has_response);
     drop(accepted);
@@ -100,13 +114,19 @@ fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
     let upgrade = |path: &str| {
         let response = upgraded(&address, path);
         let accept = response.head.headers.get("sec-websocket-accept").cloned();
-        let shown =
-            format!("{} {accept:?} {:?}", response.head.status, response.head.headers.get("sec-websocket-protocol"));
+        let shown = format!(
+            "{} {accept:?} {:?}",
+            response.head.status,
+            response.head.headers.get("sec-websocket-protocol")
+        );
         (shown, response.into_parts().1)
     };
     let (head, mut watch) = upgrade("/v3/watch");
     seen.push(head);
-    watch.get_mut().write_all(&text_frame(r#"{"create_request":{"key":"Zm9v"}}"#)).expect("write failed");
+    watch
+        .get_mut()
+        .write_all(&text_frame(r#"{"create_request":{"key":"Zm9v"}}"#))
+        .expect("write failed");
     seen.push(read_text(&mut watch));
     web::post(&address, "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
     seen.push(read_text(&mut watch));
@@ -116,7 +136,10 @@ fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
     seen.push(read_text(&mut unknown_path));
     let spaces = |text: String| text.replace(": ", ":").replace(", ", ",");
     // Remove digits, because IDs and terms differ between servers.
-    seen.into_iter().map(spaces).map(|text| text.replace(|c: char| c.is_ascii_digit(), "")).collect()
+    seen.into_iter()
+        .map(spaces)
+        .map(|text| text.replace(|c: char| c.is_ascii_digit(), ""))
+        .collect()
 }
 
 #[test]
@@ -126,7 +149,8 @@ fn websocket_responses_match_go() {
     assert_eq!(websocket(&oxetcd_binary(), "websocket-ours"), go_result);
 }
 
-/// An idle server-streaming call holds a connection slot, a watch and a task. These must be released when the WebSocket client disconnects.
+/// An idle server-streaming call holds a connection slot, a watch and a task. These must be
+/// released when the WebSocket client disconnects.
 #[test]
 fn websocket_disconnect_releases_watch() {
     let dir = TempDir::new("websocket-gone");
@@ -134,7 +158,8 @@ fn websocket_disconnect_releases_watch() {
     let address = server.client_address();
     let watchers = || {
         let page = web::send(&address, "GET", "/metrics", &[], "").body;
-        oxetcd_e2e::scrape::value(&page, "etcd_debugging_mvcc_watcher_total").expect("the metric is missing")
+        oxetcd_e2e::scrape::value(&page, "etcd_debugging_mvcc_watcher_total")
+            .expect("the metric is missing")
     };
     let wait = |count: f64| {
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(120);
@@ -150,7 +175,8 @@ fn websocket_disconnect_releases_watch() {
     wait(0.0);
 }
 
-/// Unary calls work over WebSockets. Go etcd reads until the client disconnects and so never responds (docs/COMPAT.md).
+/// Unary calls work over WebSockets. Go etcd reads until the client disconnects and so never
+/// responds (docs/COMPAT.md).
 #[test]
 fn unary_calls_work_over_websockets() {
     let dir = TempDir::new("websocket-unary");
@@ -160,9 +186,14 @@ fn unary_calls_work_over_websockets() {
     for text in [r#"{"key":"Zm9v","#, r#""value":"YmFy"}"#] {
         put.get_mut().write_all(&text_frame(text)).expect("write failed");
     }
-    let response: serde_json::Value = serde_json::from_str(&read_text(&mut put)).expect("invalid JSON");
+    let response: serde_json::Value =
+        serde_json::from_str(&read_text(&mut put)).expect("invalid JSON");
     assert_eq!(response["header"]["revision"], "2");
-    assert_eq!(put.read_to_end(&mut Vec::new()).ok(), Some(0), "the server should close the connection after the response");
+    assert_eq!(
+        put.read_to_end(&mut Vec::new()).ok(),
+        Some(0),
+        "the server should close the connection after the response"
+    );
 }
 
 /// Walkthrough for clients without gRPC: writes, reads and watches using only HTTP and JSON.
@@ -184,7 +215,8 @@ fn walkthrough_plain_http_client() {
         let text = oxetcd_e2e::process::stdout_of(&mut command);
         serde_json::from_str::<serde_json::Value>(&text).unwrap_or_else(|e| panic!("{e}: {text}"))
     };
-    let mut watch = web::open(&address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"bXlrZXk="}}"#);
+    let mut watch =
+        web::open(&address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"bXlrZXk="}}"#);
     assert!(watch.lines(1)[0].contains(r#""created":true"#));
     curl("/v3/kv/put", r#"{"key": "bXlrZXk=", "value": "bXl2YWx1ZQ=="}"#);
     let event: serde_json::Value = serde_json::from_str(&watch.lines(1)[0]).expect("invalid JSON");
@@ -194,21 +226,30 @@ fn walkthrough_plain_http_client() {
     assert_eq!(curl("/v3/kv/range", r#"{"key": "bXk=", "range_end": "bXo="}"#)["count"], "1");
     assert_eq!(curl("/v3/kv/deleterange", r#"{"key": "bXlrZXk="}"#)["deleted"], "1");
     let lease = curl("/v3/lease/grant", r#"{"TTL": 600}"#);
-    assert_eq!(curl("/v3/lease/keepalive", &format!(r#"{{"ID": {}}}"#, lease["ID"]))["result"]["TTL"], "600");
+    assert_eq!(
+        curl("/v3/lease/keepalive", &format!(r#"{{"ID": {}}}"#, lease["ID"]))["result"]["TTL"],
+        "600"
+    );
 }
 
 /// An oversized JSON request is rejected without being buffered in full.
 #[test]
 fn oversized_json_request_is_rejected() {
     let dir = TempDir::new("gateway-endless");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--max-request-bytes=1000"]).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_flags(&["--max-request-bytes=1000"])
+        .start();
     let body = format!(r#"{{"x":[{}"#, "{},".repeat(1 << 19));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
     // Streaming calls also return the error instead of silently ignoring the request.
     for path in ["/v3/watch", "/v3/lease/keepalive"] {
         let reply = web::post(&server.client_address(), path, &body);
-        assert!(reply.body.contains("oxetcd: the JSON of this request needs more than"), "{path}: {}", reply.body);
+        assert!(
+            reply.body.contains("oxetcd: the JSON of this request needs more than"),
+            "{path}: {}",
+            reply.body
+        );
     }
 }
 
@@ -247,13 +288,25 @@ fn integers_with_a_fraction_or_an_exponent_are_exact() {
 fn json_may_nest_10000_levels_deep() {
     on_both_servers("gateway-depth", &["--max-txn-ops=5000"], |address| {
         let txn = |innermost: &str| {
-            let body = r#"{"success":[{"request_txn":"#.repeat(3332) + innermost + &"}]}".repeat(3332);
+            let body =
+                r#"{"success":[{"request_txn":"#.repeat(3332) + innermost + &"}]}".repeat(3332);
             web::post(address, "/v3/kv/txn", &body)
         };
-        let reply = txn(r#"{"compare":[{"key":"YQ==","version":7}],"failure":[{"request_put":{"key":"YQ=="}}]}"#);
+        let reply = txn(
+            r#"{"compare":[{"key":"YQ==","version":7}],"failure":[{"request_put":{"key":"YQ=="}}]}"#,
+        );
         let count = |text| reply.body.matches(text).count();
-        assert_eq!((count("response_txn"), count("response_put")), (3332, 1), "{:.300}", reply.body);
-        assert_eq!(txn(r#"{"success":[{"request_put":{"key":"YQ==","x":[]}}]}"#).status, 400, "exceeding the nesting limit should fail");
+        assert_eq!(
+            (count("response_txn"), count("response_put")),
+            (3332, 1),
+            "{:.300}",
+            reply.body
+        );
+        assert_eq!(
+            txn(r#"{"success":[{"request_put":{"key":"YQ==","x":[]}}]}"#).status,
+            400,
+            "exceeding the nesting limit should fail"
+        );
         assert_eq!(txn(r#"{"success":1}"#).status, 400);
     });
 }
@@ -261,7 +314,11 @@ fn json_may_nest_10000_levels_deep() {
 #[test]
 fn whitespace_and_escapes_do_not_count_against_the_request_size() {
     on_both_servers("gateway-verbose", &["--max-request-bytes=400000"], |address| {
-        let body = format!(r#"{{"key":"YQ==",{}"value":"{}"}}"#, " ".repeat(2 << 20), r"\u0041".repeat(500_000));
+        let body = format!(
+            r#"{{"key":"YQ==",{}"value":"{}"}}"#,
+            " ".repeat(2 << 20),
+            r"\u0041".repeat(500_000)
+        );
         let reply = web::post(address, "/v3/kv/put", &body);
         assert_eq!(reply.status, 200, "{reply:?}");
     });

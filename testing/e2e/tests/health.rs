@@ -1,4 +1,5 @@
-//! Compares the HTTP health endpoints and the host and CORS checks with Go etcd 3.7. Requires `OXETCD_REFERENCE`.
+//! Compares the HTTP health endpoints and the host and CORS checks with Go etcd 3.7. Requires
+//! `OXETCD_REFERENCE`.
 
 mod checks {
     use oxetcd_e2e::differential_tests;

@@ -1,4 +1,5 @@
-//! Kills the server at random points under load. After each restart, every acknowledged write must be present and the store must match a model. Set `OXETCD_KILLS=300` for more rounds.
+//! Kills the server at random points under load. After each restart, every acknowledged write must
+//! be present and the store must match a model. Set `OXETCD_KILLS=300` for more rounds.
 
 use oxetcd_e2e::history::History;
 use oxetcd_e2e::paths::{env_count, oxetcd_binary};
@@ -12,7 +13,8 @@ async fn no_acknowledged_write_is_lost() {
     let seed = env_count("OXETCD_SEED", 1);
     let mut rng = Rng::new(seed);
     let dir = TempDir::new("kills");
-    // Use small limits so that raft log truncation, raft snapshots, compactions and backend flushes all occur between kills.
+    // Use small limits so that raft log truncation, raft snapshots, compactions and backend flushes
+    // all occur between kills.
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[
         "--snapshot-count=200",
         "--snapshot-catchup-entries=50",

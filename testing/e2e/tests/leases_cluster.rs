@@ -1,9 +1,11 @@
-//! Tests leases in a cluster: any member accepts lease requests, the leader tracks expiry, and leases survive leader changes. If `OXETCD_REFERENCE` is set, also tests forwarding between oxetcd and Go etcd members in both directions.
+//! Tests leases in a cluster: any member accepts lease requests, the leader tracks expiry, and
+//! leases survive leader changes. If `OXETCD_REFERENCE` is set, also tests forwarding between
+//! oxetcd and Go etcd members in both directions.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{Stream, Wire};
 use prost::Message;
@@ -17,7 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 async fn grant(client: &Wire, ttl: i64, key: &str) -> i64 {
     loop {
         let (request, start) = (pb::LeaseGrantRequest { ttl, id: 0 }, Instant::now());
-        let granted: pb::LeaseGrantResponse = client.unary(request::GRANT, &request).await.expect("lease grant failed");
+        let granted: pb::LeaseGrantResponse =
+            client.unary(request::GRANT, &request).await.expect("lease grant failed");
         let put = pb::PutRequest { lease: granted.id, ..request::put(key, "v") };
         let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &put).await;
         let may_have_expired = start.elapsed().as_secs() >= ttl as u64;
@@ -33,11 +36,12 @@ async fn grant(client: &Wire, ttl: i64, key: &str) -> i64 {
 async fn time_to_live(client: &Wire, id: i64) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let response = client.unary(request::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys: true }).await;
-        if !response
-            .as_ref()
-            .is_err_and(|e: &Status| e.message() == "etcdserver: leader changed" && Instant::now() < deadline)
-        {
+        let response = client
+            .unary(request::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys: true })
+            .await;
+        if !response.as_ref().is_err_and(|e: &Status| {
+            e.message() == "etcdserver: leader changed" && Instant::now() < deadline
+        }) {
             return response;
         }
     }
@@ -58,7 +62,13 @@ async fn wait_until_gone(cluster: &TestCluster, key: &str) {
     let serializable = pb::RangeRequest { serializable: true, ..request::get(key) };
     for n in cluster.running() {
         let client = cluster.retrying(n);
-        while !client.unary::<_, pb::RangeResponse>(request::RANGE, &serializable).await.expect("range request failed").kvs.is_empty() {
+        while !client
+            .unary::<_, pb::RangeResponse>(request::RANGE, &serializable)
+            .await
+            .expect("range request failed")
+            .kvs
+            .is_empty()
+        {
             assert!(Instant::now() < deadline, "{key} was not deleted:\n{}", cluster.logs());
         }
     }
@@ -66,11 +76,13 @@ async fn wait_until_gone(cluster: &TestCluster, key: &str) {
 
 async fn keep_alive(stream: &mut Stream, id: i64) -> i64 {
     stream.send(&pb::LeaseKeepAliveRequest { id });
-    let response: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
+    let response: pb::LeaseKeepAliveResponse =
+        stream.next().await.expect("lease keep-alive failed").expect("expected a response");
     response.ttl
 }
 
-/// Renews a 2 s lease for 3 s. Returns `false` if two renewals were more than 1 s apart, because the lease may then have expired legitimately.
+/// Renews a 2 s lease for 3 s. Returns `false` if two renewals were more than 1 s apart, because
+/// the lease may then have expired legitimately.
 async fn renew_beyond_ttl(granted: Instant, first_ttl: i64, stream: &mut Stream, id: i64) -> bool {
     let deadline = Instant::now() + Duration::from_secs(3);
     let (mut renewed_at, mut ttl) = (granted, first_ttl);
@@ -85,7 +97,8 @@ async fn renew_beyond_ttl(granted: Instant, first_ttl: i64, stream: &mut Stream,
     true
 }
 
-/// Checks lease renewal, expiry and failover with member 0 as leader and requests sent to member 1. In a mixed cluster, these two run different implementations.
+/// Checks lease renewal, expiry and failover with member 0 as leader and requests sent to member 1.
+/// In a mixed cluster, these two run different implementations.
 async fn check_leases(binaries: [PathBuf; 3]) {
     let dir = TempDir::for_cluster("leases");
     let mut cluster = TestCluster::bootstrap(&binaries, dir.path(), &[]);
@@ -100,7 +113,8 @@ async fn check_leases(binaries: [PathBuf; 3]) {
         let short = grant(&follower, 2, "short").await;
         let request = pb::LeaseKeepAliveRequest { id: short };
         let mut stream = follower.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]);
-        let first_response: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
+        let first_response: pb::LeaseKeepAliveResponse =
+            stream.next().await.expect("lease keep-alive failed").expect("expected a response");
         if renew_beyond_ttl(start, first_response.ttl, &mut stream, short).await {
             break (stream, short);
         }
@@ -119,9 +133,16 @@ async fn check_leases(binaries: [PathBuf; 3]) {
     assert_alive(&cluster, long, 60, "long").await;
     let expiring = grant(&cluster.retrying(0), 2, "expiring").await;
     wait_until_gone(&cluster, "expiring").await;
-    assert_eq!(time_to_live(&cluster.retrying(second), expiring).await.expect("expected a response").ttl, -1);
+    assert_eq!(
+        time_to_live(&cluster.retrying(second), expiring).await.expect("expected a response").ttl,
+        -1
+    );
     let revoke = pb::LeaseRevokeRequest { id: long };
-    cluster.retrying(0).unary::<_, pb::LeaseRevokeResponse>(request::REVOKE, &revoke).await.expect("lease revoke failed");
+    cluster
+        .retrying(0)
+        .unary::<_, pb::LeaseRevokeResponse>(request::REVOKE, &revoke)
+        .await
+        .expect("lease revoke failed");
     wait_until_gone(&cluster, "long").await;
     cluster.assert_consistent().await;
 }
@@ -131,23 +152,33 @@ async fn leases_survive_leader_changes() {
     check_leases([oxetcd_binary(), oxetcd_binary(), oxetcd_binary()]).await;
 }
 
-/// A session manager renews all of its leases at once. They arrive faster than a follower can forward them.
+/// A session manager renews all of its leases at once. They arrive faster than a follower can
+/// forward them.
 #[tokio::test]
 async fn a_follower_queues_a_burst_of_keepalives() {
     const PER_STREAM: usize = 1000;
     let dir = TempDir::for_cluster("keepalive-burst");
     // The request timeout grows with the election timeout.
-    let cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &["--election-timeout=10000"]);
+    let cluster = TestCluster::bootstrap(
+        &[oxetcd_binary(), oxetcd_binary()],
+        dir.path(),
+        &["--election-timeout=10000"],
+    );
     let follower = cluster.leader().await ^ 1;
     let client = cluster.retrying(follower);
     let request = pb::LeaseKeepAliveRequest { id: grant(&client, 600, "k").await };
-    let mut streams = [(); 6].map(|()| client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]));
+    let mut streams =
+        [(); 6].map(|()| client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]));
     for stream in &mut streams {
         (1..PER_STREAM).for_each(|_| stream.send(&request));
     }
     for stream in &mut streams {
         for _ in 0..PER_STREAM {
-            let response: pb::LeaseKeepAliveResponse = stream.next().await.expect("the request was rejected").expect("expected a response");
+            let response: pb::LeaseKeepAliveResponse = stream
+                .next()
+                .await
+                .expect("the request was rejected")
+                .expect("expected a response");
             assert_eq!(response.ttl, 600);
         }
     }

@@ -1,4 +1,6 @@
-//! Compares the metric names, types, labels and buckets on `/metrics` with Go etcd 3.7 after the same requests. `testdata/metrics/differences.txt` lists each known difference with its reason. Requires `OXETCD_REFERENCE`.
+//! Compares the metric names, types, labels and buckets on `/metrics` with Go etcd 3.7 after the
+//! same requests. `testdata/metrics/differences.txt` lists each known difference with its reason.
+//! Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
@@ -16,7 +18,8 @@ use std::time::{Duration, Instant};
 
 const DIFFERENCES: &str = include_str!("../testdata/metrics/differences.txt");
 
-/// One request of each kind. They are sent through the HTTP gateway, whose requests are counted like gRPC requests.
+/// One request of each kind. They are sent through the HTTP gateway, whose requests are counted
+/// like gRPC requests.
 const LOAD: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     ("kv/range", r#"{"key":"Zm9v"}"#),
@@ -65,14 +68,18 @@ fn metric_schema_matches_go_except_known_differences() {
     let rows = DIFFERENCES.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let explained: BTreeSet<String> = rows
         .map(|row| {
-            let (difference, reason) = row.split_once(" # ").expect("expected `difference # reason`");
+            let (difference, reason) =
+                row.split_once(" # ").expect("expected `difference # reason`");
             assert!(!reason.trim().is_empty(), "{row} has no reason");
             difference.trim().to_owned()
         })
         .collect();
     let unexplained: Vec<_> = found.difference(&explained).collect();
     let stale: Vec<_> = explained.difference(&found).collect();
-    assert!(unexplained.is_empty() && stale.is_empty(), "unlisted differences: {unexplained:#?}\nobsolete entries: {stale:#?}");
+    assert!(
+        unexplained.is_empty() && stale.is_empty(),
+        "unlisted differences: {unexplained:#?}\nobsolete entries: {stale:#?}"
+    );
     println!("{} differences, all explained", found.len());
 }
 
@@ -83,7 +90,10 @@ const REFUSED: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"Yg==","ignore_value":true}"#),
     ("kv/range", "{}"),
     ("kv/txn", r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#),
-    ("kv/txn", r#"{"success":[{"request_range":{"key":"YQ=="}},{"request_range":{"key":"Yg=="}}]}"#),
+    (
+        "kv/txn",
+        r#"{"success":[{"request_range":{"key":"YQ=="}},{"request_range":{"key":"Yg=="}}]}"#,
+    ),
     ("kv/compaction", r#"{"revision":99}"#),
     ("lease/revoke", r#"{"ID":77}"#),
     ("auth/user/delete", r#"{"name":"nobody"}"#),
@@ -102,8 +112,11 @@ const REFUSED: &[(&str, &str)] = &[
 
 /// Returns the request counter series, with sorted labels, and their values.
 fn counts(page: &str) -> BTreeSet<(String, String)> {
-    const COUNTS: [&str; 3] =
-        ["etcd_server_request_duration_seconds_count", "grpc_server_msg_sent_total", "etcd_mvcc_range_total"];
+    const COUNTS: [&str; 3] = [
+        "etcd_server_request_duration_seconds_count",
+        "grpc_server_msg_sent_total",
+        "etcd_mvcc_range_total",
+    ];
     // Ignore the member's internal cluster requests, whose timing is nondeterministic.
     let lines = page.lines().filter(|line| !line.contains("type=\"Cluster"));
     let lines = lines.filter(|line| COUNTS.iter().any(|name| line.starts_with(name)));
@@ -129,13 +142,19 @@ fn rejected_requests_are_counted_as_in_go() {
     let Some(reference) = Reference::find() else { return };
     let counted = |binary: &Path, label: &str| {
         let dir = TempDir::new(label);
-        let server = Launch::new(binary, &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+        let server =
+            Launch::new(binary, &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
         let page = || counts(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body);
         let mut before = page();
         let mut changes = Vec::new();
-        let calls = REFUSED.iter().map(|call| (call, NO_HEADERS)).chain(INVALID_TOKEN_REQUESTS.iter().map(|call| (call, INVALID_TOKEN_HEADER)));
+        let calls = REFUSED
+            .iter()
+            .map(|call| (call, NO_HEADERS))
+            .chain(INVALID_TOKEN_REQUESTS.iter().map(|call| (call, INVALID_TOKEN_HEADER)));
         for ((path, body), headers) in calls {
-            let status = web::send(&server.client_address(), "POST", &format!("/v3/{path}"), headers, body).status;
+            let status =
+                web::send(&server.client_address(), "POST", &format!("/v3/{path}"), headers, body)
+                    .status;
             let after = page();
             let changed: Vec<_> = after.difference(&before).collect();
             changes.push(format!("{path} {body} {status}: {changed:?}"));
@@ -143,25 +162,33 @@ fn rejected_requests_are_counted_as_in_go() {
         }
         changes
     };
-    let (go, ours) = (counted(&reference.program("3.7", "etcd"), "refused-go"), counted(&oxetcd_binary(), "refused"));
+    let (go, ours) = (
+        counted(&reference.program("3.7", "etcd"), "refused-go"),
+        counted(&oxetcd_binary(), "refused"),
+    );
     for (go, ours) in go.iter().zip(&ours) {
         assert_eq!(ours, go);
     }
 }
 
-/// Compares peer network metrics with Go etcd's, and checks that a paused leader counts its late heartbeats.
+/// Compares peer network metrics with Go etcd's, and checks that a paused leader counts its late
+/// heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_metrics_match_go() {
     let Some(reference) = Reference::find() else { return };
     let mut pages = Vec::new();
     for binary in [reference.program("3.7", "etcd"), oxetcd_binary()] {
         let dir = TempDir::for_cluster("metrics-peers");
-        let cluster = TestCluster::bootstrap(&vec![binary; 3], dir.path(), &["--election-timeout=5000"]);
+        let cluster =
+            TestCluster::bootstrap(&vec![binary; 3], dir.path(), &["--election-timeout=5000"]);
         cluster.assert_consistent().await;
         let leader = cluster.leader().await;
         let address = cluster.server(leader).client_address();
         let page = || web::send(&address, "GET", "/metrics", &[], "").body;
-        let heartbeat_failures = || value(&page(), "etcd_server_heartbeat_send_failures_total").expect("the metric is missing");
+        let heartbeat_failures = || {
+            value(&page(), "etcd_server_heartbeat_send_failures_total")
+                .expect("the metric is missing")
+        };
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         let before = heartbeat_failures();
         while heartbeat_failures() <= before {
@@ -172,15 +199,19 @@ async fn peer_metrics_match_go() {
         }
         pages.push(page());
     }
-    // These metrics may be absent: the round-trip time is probed every 30 s, and the others appear only after a failure.
+    // These metrics may be absent: the round-trip time is probed every 30 s, and the others appear
+    // only after a failure.
     const CONDITIONAL_METRICS: [&str; 4] = [
         "etcd_network_peer_round_trip_time_seconds",
         "etcd_network_peer_sent_failures_total",
         "etcd_network_peer_received_failures_total",
         "etcd_network_disconnected_peers_total",
     ];
-    let is_conditional = |line: &String| CONDITIONAL_METRICS.iter().any(|name| line.starts_with(name));
-    let found = differences(&pages[0], &pages[1]).into_iter().filter(|line| line.starts_with("etcd_network_"));
+    let is_conditional =
+        |line: &String| CONDITIONAL_METRICS.iter().any(|name| line.starts_with(name));
+    let found = differences(&pages[0], &pages[1])
+        .into_iter()
+        .filter(|line| line.starts_with("etcd_network_"));
     let found: Vec<String> = found.filter(|line| !is_conditional(line)).collect();
     assert!(found.is_empty(), "{found:#?}");
 }
@@ -192,7 +223,8 @@ fn requests_update_metrics() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
     let before = web::send(&server.client_address(), "GET", "/metrics", &[], "").body;
     let page = page_after_load(&server);
-    let increase = |series: &str| value(&page, series).unwrap_or(0.0) - value(&before, series).unwrap_or(0.0);
+    let increase =
+        |series: &str| value(&page, series).unwrap_or(0.0) - value(&before, series).unwrap_or(0.0);
     for (series, count) in [
         ("etcd_mvcc_put_total", 3.0),
         ("etcd_mvcc_delete_total", 1.0),
@@ -203,19 +235,32 @@ fn requests_update_metrics() {
         ("etcd_debugging_lease_renewed_total", 1.0),
         ("etcd_server_health_success", 0.0),
         ("etcd_server_health_failures", 2.0),
-        ("etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"true\",version=\"v3\"}", 1.0),
-        ("etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"false\",version=\"v3\"}", 1.0),
-        ("grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}", 2.0),
         (
-            "grpc_server_handled_total{grpc_code=\"NotFound\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
+            "etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"true\",version=\"v3\"}",
             1.0,
         ),
         (
-            "grpc_server_handling_seconds_count{grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
+            "etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"false\",version=\"v3\"}",
+            1.0,
+        ),
+        (
+            "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",\
+             grpc_type=\"unary\"}",
             2.0,
         ),
         (
-            "grpc_server_msg_sent_total{grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"}",
+            "grpc_server_handled_total{grpc_code=\"NotFound\",grpc_method=\"Put\",grpc_service=\"\
+             etcdserverpb.KV\",grpc_type=\"unary\"}",
+            1.0,
+        ),
+        (
+            "grpc_server_handling_seconds_count{grpc_method=\"Range\",grpc_service=\"etcdserverpb.\
+             KV\",grpc_type=\"unary\"}",
+            2.0,
+        ),
+        (
+            "grpc_server_msg_sent_total{grpc_method=\"LeaseKeepAlive\",grpc_service=\"\
+             etcdserverpb.Lease\",grpc_type=\"bidi_stream\"}",
             1.0,
         ),
     ] {
@@ -238,7 +283,11 @@ fn requests_update_metrics() {
         "go_memstats_alloc_bytes",
         "go_memstats_heap_inuse_bytes",
     ] {
-        assert!(value(&page, series).is_some_and(|n| n > 0.0), "{series}: {:?}", value(&page, series));
+        assert!(
+            value(&page, series).is_some_and(|n| n > 0.0),
+            "{series}: {:?}",
+            value(&page, series)
+        );
     }
 }
 
@@ -248,7 +297,11 @@ fn grpc_latency_histogram_requires_extensive_metrics() {
         let dir = TempDir::new("metrics-times");
         let flag = format!("--metrics={metrics}");
         let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[&flag]).start();
-        assert_eq!(page_after_load(&server).contains("grpc_server_handling_seconds"), expected, "{metrics}");
+        assert_eq!(
+            page_after_load(&server).contains("grpc_server_handling_seconds"),
+            expected,
+            "{metrics}"
+        );
     }
 }
 
@@ -257,11 +310,17 @@ async fn stream_failures_and_progress_notifications_are_counted() {
     let dir = TempDir::new("metrics-streams");
     let server = start_server(&oxetcd_binary(), &dir);
     let client = Wire::connect(&server.client_url()).await;
-    let counted = |series: &str| value(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body, series);
+    let counted = |series: &str| {
+        value(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body, series)
+    };
     for (api, path) in [("watch", request::WATCH), ("lease-keepalive", request::KEEP_ALIVE)] {
         let mut stream = client.stream(path, bytes::Bytes::from_static(b"\xff"), &[]);
-        stream.next::<pb::WatchResponse>().await.expect_err("an undecodable message should fail the stream");
-        let series = format!("etcd_network_server_stream_failures_total{{API=\"{api}\",Type=\"receive\"}}");
+        stream
+            .next::<pb::WatchResponse>()
+            .await
+            .expect_err("an undecodable message should fail the stream");
+        let series =
+            format!("etcd_network_server_stream_failures_total{{API=\"{api}\",Type=\"receive\"}}");
         assert_eq!(counted(&series), Some(1.0), "{series}");
     }
     let watch = request::create(request::watch("k", ""));
@@ -273,12 +332,14 @@ async fn stream_failures_and_progress_notifications_are_counted() {
     assert_eq!(counted(series), Some(1.0), "{series}");
 }
 
-/// Tests three separate listeners: metrics and health without a host check, HTTP only, and gRPC only.
+/// Tests three separate listeners: metrics and health without a host check, HTTP only, and gRPC
+/// only.
 #[tokio::test]
 async fn metrics_and_http_can_use_separate_listeners() {
     let dir = TempDir::new("metrics-apart");
     let spare = Launch::new(&oxetcd_binary(), &dir.join("unused"));
-    let (metrics, http) = (format!("127.0.0.1:{}", spare.client_port), format!("127.0.0.1:{}", spare.peer_port));
+    let (metrics, http) =
+        (format!("127.0.0.1:{}", spare.client_port), format!("127.0.0.1:{}", spare.peer_port));
     let flags = [
         format!("--listen-metrics-urls=http://{metrics}"),
         format!("--listen-client-http-urls=http://{http}"),
@@ -288,7 +349,11 @@ async fn metrics_and_http_can_use_separate_listeners() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&flags).start();
     for path in ["/metrics", "/health", "/livez", "/readyz?verbose"] {
         let reply = web::send(&metrics, "GET", path, &[("Origin", "http://a.example")], "");
-        assert_eq!((reply.status, reply.headers.get("access-control-allow-origin")), (200, None), "{path}");
+        assert_eq!(
+            (reply.status, reply.headers.get("access-control-allow-origin")),
+            (200, None),
+            "{path}"
+        );
     }
     for path in ["/version", "/v3/kv/range", "/debug/vars"] {
         assert_eq!(web::send(&metrics, "GET", path, &[], "").status, 404, "{path}");
@@ -313,24 +378,34 @@ struct EncodedFamily {
 
 #[test]
 fn accept_selects_the_protobuf_format_as_in_go() {
-    const PROTOBUF: &str =
-        "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
-    for program in [oxetcd_binary()].into_iter().chain(Reference::find().map(|go| go.program("3.7", "etcd"))) {
+    const PROTOBUF: &str = "application/vnd.google.protobuf; \
+                            proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    for program in
+        [oxetcd_binary()].into_iter().chain(Reference::find().map(|go| go.program("3.7", "etcd")))
+    {
         let dir = TempDir::new("metrics-protobuf");
         let server = start_server(&program, &dir);
-        let scrape =
-            |accept: &str| web::open(&server.client_address(), "GET", "/metrics", &[("Accept", accept)], "").bytes();
+        let scrape = |accept: &str| {
+            web::open(&server.client_address(), "GET", "/metrics", &[("Accept", accept)], "")
+                .bytes()
+        };
         for (accept, expected) in [
             ("application/openmetrics-text;version=1.0.0".to_owned(), "text/plain"),
             (format!("{PROTOBUF};q=0.5,text/plain"), "text/plain"),
             (format!("text/plain;version=0.0.4;q=0.3,*/*,{PROTOBUF};q=0.5"), PROTOBUF),
             (format!("{PROTOBUF},text/plain"), PROTOBUF),
         ] {
-            assert!(scrape(&accept).0.headers["content-type"].starts_with(expected), "{program:?}: {accept}");
+            assert!(
+                scrape(&accept).0.headers["content-type"].starts_with(expected),
+                "{program:?}: {accept}"
+            );
         }
         let (mut body, mut families) = (bytes::Bytes::from(scrape(PROTOBUF).1), Vec::new());
         while !body.is_empty() {
-            families.push(EncodedFamily::decode_length_delimited(&mut body).expect("failed to decode a metric family"));
+            families.push(
+                EncodedFamily::decode_length_delimited(&mut body)
+                    .expect("failed to decode a metric family"),
+            );
         }
         // Only a part of each metric is compared, because Go adds creation times.
         for (name, kind, prefix, number) in [
@@ -342,7 +417,10 @@ fn accept_selects_the_protobuf_format_as_in_go() {
             let family = families.iter().find(|family| family.name == name).expect(name);
             let expected = [prefix, &number.to_le_bytes()].concat();
             assert_eq!(family.kind, Some(kind), "{name}");
-            assert!(family.metrics[0].windows(expected.len()).any(|bytes| bytes == expected), "{family:?}");
+            assert!(
+                family.metrics[0].windows(expected.len()).any(|bytes| bytes == expected),
+                "{family:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Extracts and runs the commands in docs/operations/migrate.md, migrating a Go etcd cluster to oxetcd and an oxetcd cluster back to Go etcd 3.6 and 3.5. Requires `OXETCD_REFERENCE`.
+//! Extracts and runs the commands in docs/operations/migrate.md, migrating a Go etcd cluster to
+//! oxetcd and an oxetcd cluster back to Go etcd 3.6 and 3.5. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -9,17 +10,21 @@ use oxetcd_e2e::temp::TempDir;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Instant;
-use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl, split_args};
+use tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool, split_args};
 
 const DOCUMENT: &str = include_str!("../../../docs/operations/migrate.md");
 
 /// Returns the commands of the first code block under `heading`, without comments.
 fn commands(heading: &str) -> Vec<String> {
-    let (_, section) = DOCUMENT.split_once(&format!("\n## {heading}\n")).expect("the section is missing from the document");
+    let (_, section) = DOCUMENT
+        .split_once(&format!("\n## {heading}\n"))
+        .expect("the section is missing from the document");
     let section = section.split("\n## ").next().expect("split yields at least one item");
     let (_, block) = section.split_once("```\n").expect("the section has no code block");
     let (block, _) = block.split_once("```").expect("unterminated code block");
-    let lines = block.lines().map(|line| line.split(" #").next().expect("split yields at least one item").trim().to_owned());
+    let lines = block.lines().map(|line| {
+        line.split(" #").next().expect("split yields at least one item").trim().to_owned()
+    });
     lines.filter(|line| !line.is_empty()).collect()
 }
 
@@ -40,23 +45,32 @@ impl GuideRunner {
     }
 
     fn endpoints(&self) -> String {
-        self.cluster.urls().iter().map(|url| url.trim_start_matches("http://").to_owned()).collect::<Vec<_>>().join(",")
+        self.cluster
+            .urls()
+            .iter()
+            .map(|url| url.trim_start_matches("http://").to_owned())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Runs an `etcdctl` command from the document, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str, substitutions: &[Substitution]) -> String {
         let one = self.endpoints().split(',').next().expect("no member is running").to_owned();
-        let mut line = line.replace("--endpoints=A,B,C", &format!("--endpoints={}", self.endpoints()));
+        let mut line =
+            line.replace("--endpoints=A,B,C", &format!("--endpoints={}", self.endpoints()));
         line = line.replace("--endpoints=A ", &format!("--endpoints={one} "));
         for (placeholder, value) in substitutions {
             line = line.replace(placeholder, value);
         }
         assert!(!line.contains('<'), "{line}: unresolved placeholder");
         let arguments: Vec<String> = split_args(&line).into_iter().skip(1).collect();
-        // Retry, because membership changes are rejected until the peers have been connected for 5 s.
+        // Retry, because membership changes are rejected until the peers have been connected for 5
+        // s.
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         let output = loop {
-            let output = retry_on_election(|| run_tool(&self.etcdctl, self.dir.path(), &[], &arguments, b""));
+            let output = retry_on_election(|| {
+                run_tool(&self.etcdctl, self.dir.path(), &[], &arguments, b"")
+            });
             if !output.err.contains("unhealthy cluster") || Instant::now() > deadline {
                 break output;
             }
@@ -100,7 +114,8 @@ impl GuideRunner {
     }
 }
 
-/// If `line` is a `hashkv` command, asserts that all members report the same hash and revision. Go etcd 3.5 reports revision 0, which is ignored.
+/// If `line` is a `hashkv` command, asserts that all members report the same hash and revision. Go
+/// etcd 3.5 reports revision 0, which is ignored.
 fn assert_equal_hashes(line: &str, output: &ToolOutput) {
     if !line.contains("hashkv") {
         return;
@@ -109,9 +124,13 @@ fn assert_equal_hashes(line: &str, output: &ToolOutput) {
         .out
         .lines()
         .filter(|row| row.contains("127.0.0.1"))
-        .map(|row| row.split(['│', '|']).map(str::trim).filter(|cell| !cell.is_empty()).skip(1).collect())
+        .map(|row| {
+            row.split(['│', '|']).map(str::trim).filter(|cell| !cell.is_empty()).skip(1).collect()
+        })
         .collect();
-    let column = |n: usize| rows.iter().map(|row| row[n]).filter(|cell| *cell != "0").collect::<BTreeSet<_>>();
+    let column = |n: usize| {
+        rows.iter().map(|row| row[n]).filter(|cell| *cell != "0").collect::<BTreeSet<_>>()
+    };
     assert!(rows.len() == 3 && column(0).len() == 1 && column(1).len() <= 1, "{}", output.out);
 }
 
@@ -138,25 +157,42 @@ async fn with_a_fresh_member(runner: &mut GuideRunner) {
     let mut printed = String::new();
     for line in commands("With a fresh member") {
         if let Some(flags) = line.strip_prefix("etcd ") {
-            let cluster =
-                printed.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("member add did not print the variable");
-            let flags =
-                flags.replace("<name>", "fresh").replace("<as member add printed it>", cluster.trim_matches('"'));
+            let cluster = printed
+                .lines()
+                .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER="))
+                .expect("member add did not print the variable");
+            let flags = flags
+                .replace("<name>", "fresh")
+                .replace("<as member add printed it>", cluster.trim_matches('"'));
             let flags: Vec<&str> = flags.trim_end_matches(" …").split(' ').collect();
-            let server = fresh.clone().with_flags(&flags).try_start().unwrap_or_else(|failure| panic!("{failure}"));
+            let server = fresh
+                .clone()
+                .with_flags(&flags)
+                .try_start()
+                .unwrap_or_else(|failure| panic!("{failure}"));
             let deadline = Instant::now() + CLUSTER_TIMEOUT;
-            while !runner.etcdctl("etcdctl --endpoints=A,B,C member list", &[]).contains("started, fresh") {
+            while !runner
+                .etcdctl("etcdctl --endpoints=A,B,C member list", &[])
+                .contains("started, fresh")
+            {
                 assert!(Instant::now() < deadline, "{}", server.log());
             }
-            // The health check does a linearizable read, which ensures that the new member has caught up.
+            // The health check does a linearizable read, which ensures that the new member has
+            // caught up.
             let fresh = server.client_url().replace("http://", "");
-            runner.etcdctl("etcdctl --endpoints=<this member> endpoint health", &[("<this member>", fresh.clone())]);
+            runner.etcdctl(
+                "etcdctl --endpoints=<this member> endpoint health",
+                &[("<this member>", fresh.clone())],
+            );
             let all = format!("{},{fresh}", runner.endpoints());
             runner.etcdctl("etcdctl --endpoints=<all> endpoint hashkv -w table", &[("<all>", all)]);
             return;
         }
-        let substitutions =
-            [("<id of the old member>", id.clone()), ("<name>", "fresh".into()), ("http://NEW:2380", fresh.peer_url())];
+        let substitutions = [
+            ("<id of the old member>", id.clone()),
+            ("<name>", "fresh".into()),
+            ("http://NEW:2380", fresh.peer_url()),
+        ];
         printed = runner.etcdctl(&line, &substitutions);
         if line.contains("member remove") {
             runner.cluster.stop(old);
@@ -180,10 +216,17 @@ async fn oxetcd_cluster_downgrades_to_go_3_6_and_3_5() {
 async fn downgrade_to(runner: &mut GuideRunner, version: &str, program: &std::path::Path) {
     for line in commands("Back to Go 3.6, and then 3.5") {
         let (line, deadline) = (line.replace("3.6", version), Instant::now() + CLUSTER_TIMEOUT);
-        // Expect six matches: the storage version and the downgrade target of each of the three members.
+        // Expect six matches: the storage version and the downgrade target of each of the three
+        // members.
         let target = format!("{version}.0");
-        while runner.etcdctl(&line, &[]).matches(&target).count() < 6 && line.contains("endpoint status") {
-            assert!(Instant::now() < deadline, "the storage version did not change\n{}", runner.cluster.logs());
+        while runner.etcdctl(&line, &[]).matches(&target).count() < 6
+            && line.contains("endpoint status")
+        {
+            assert!(
+                Instant::now() < deadline,
+                "the storage version did not change\n{}",
+                runner.cluster.logs()
+            );
         }
     }
     for n in runner.leader_last().await {
@@ -192,8 +235,16 @@ async fn downgrade_to(runner: &mut GuideRunner, version: &str, program: &std::pa
     // The downgrade completes once the last member runs the older version.
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     let leader = runner.cluster.leader().await;
-    assert!(runner.cluster.server(leader).wait_for_log("the cluster has been downgraded", CLUSTER_TIMEOUT));
-    while runner.etcdctl("etcdctl --endpoints=A,B,C endpoint status -w json", &[]).contains("\"enabled\":true") {
+    assert!(
+        runner
+            .cluster
+            .server(leader)
+            .wait_for_log("the cluster has been downgraded", CLUSTER_TIMEOUT)
+    );
+    while runner
+        .etcdctl("etcdctl --endpoints=A,B,C endpoint status -w json", &[])
+        .contains("\"enabled\":true")
+    {
         assert!(Instant::now() < deadline, "{}", runner.cluster.logs());
     }
 }

@@ -1,8 +1,10 @@
-//! Tests the hints that etcdctl prints for common mistakes, including those in docs/operations/mistakes.md. In addition to Go's error, etcdctl prints a diagnosis and a suggested fix per endpoint. The cases use real servers and certificates.
+//! Tests the hints that etcdctl prints for common mistakes, including those in
+//! docs/operations/mistakes.md. In addition to Go's error, etcdctl prints a diagnosis and a
+//! suggested fix per endpoint. The cases use real servers and certificates.
 
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertPair, CertSpec};
+use oxetcd_e2e::certs::{CertPair, CertSpec, TestCa};
 use oxetcd_e2e::cluster::{TestCluster, with_learner};
 use oxetcd_e2e::net;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
@@ -12,13 +14,17 @@ use std::io::{BufRead as _, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tools::{HINT, ToolOutput, run_tool, retry_on_election, our_etcdctl, wait_until, without_hints, split_args};
+use tools::{
+    HINT, ToolOutput, our_etcdctl, retry_on_election, run_tool, split_args, wait_until,
+    without_hints,
+};
 
 const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 /// Sets the minimum bcrypt cost to keep password hashing fast.
 const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A short command timeout. If a stalled machine prevents the diagnosis in that time, the test retries.
+/// A short command timeout. If a stalled machine prevents the diagnosis in that time, the test
+/// retries.
 const SHORT_TIMEOUT: &str = "--command-timeout=2s";
 /// An expired JWT with a dummy signature, whose only claim is `{"exp":1000000000}`.
 const EXPIRED_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJleHAiOjEwMDAwMDAwMDB9.c2ln";
@@ -67,7 +73,12 @@ fn assert_hint(dir: &Path, mistake: &Mistake<'_>) {
             );
             return;
         }
-        assert!(Instant::now() < deadline, "{name}: expected all of {:?} in\n{}", mistake.expected, output.err);
+        assert!(
+            Instant::now() < deadline,
+            "{name}: expected all of {:?} in\n{}",
+            mistake.expected,
+            output.err
+        );
     }
 }
 
@@ -99,10 +110,13 @@ fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
 /// Creates a listener with a full accept backlog, so that further connection attempts hang.
 fn full_queue() -> (rustix::fd::OwnedFd, Vec<TcpStream>, SocketAddr) {
     use rustix::net::{AddressFamily, SocketType, bind, getsockname, listen, socket};
-    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("failed to create a socket");
+    let socket =
+        socket(AddressFamily::INET, SocketType::STREAM, None).expect("failed to create a socket");
     bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind the socket");
     listen(&socket, 0).expect("failed to listen");
-    let address = SocketAddr::try_from(getsockname(&socket).expect("the socket has no local address")).expect("invalid IP address");
+    let address =
+        SocketAddr::try_from(getsockname(&socket).expect("the socket has no local address"))
+            .expect("invalid IP address");
     let mut waiting = Vec::new();
     while let Ok(stream) = TcpStream::connect_timeout(&address, Duration::from_millis(500)) {
         waiting.push(stream);
@@ -135,7 +149,11 @@ fn hints_distinguish_connection_failures() {
                     "--endpoints=HOST:2379",
                 ],
             ),
-            mistake("refused, as JSON", put(&format!("127.0.0.1:{dead_port}")) + " -w json", &["connection refused"]),
+            mistake(
+                "refused, as JSON",
+                put(&format!("127.0.0.1:{dead_port}")) + " -w json",
+                &["connection refused"],
+            ),
             mistake(
                 "each endpoint has its line",
                 put(&format!("127.0.0.1:{dead_port},{web}")),
@@ -144,23 +162,43 @@ fn hints_distinguish_connection_failures() {
                     &format!("hint: {web}: this HTTP server is not an etcd"),
                 ],
             ),
-            mistake("no host of that name", put("nowhere..invalid:2379"), &["cannot resolve nowhere..invalid"]),
-            mistake("no port", put("localhost"), &["not in HOST:PORT form", "--endpoints=localhost:2379"]),
-            mistake("unreachable host", put("255.255.255.255:2379"), &["hint: 255.255.255.255:2379: host unreachable"]),
+            mistake(
+                "no host of that name",
+                put("nowhere..invalid:2379"),
+                &["cannot resolve nowhere..invalid"],
+            ),
+            mistake(
+                "no port",
+                put("localhost"),
+                &["not in HOST:PORT form", "--endpoints=localhost:2379"],
+            ),
+            mistake(
+                "unreachable host",
+                put("255.255.255.255:2379"),
+                &["hint: 255.255.255.255:2379: host unreachable"],
+            ),
             mistake("no socket file", put("unix:///no/such/socket"), &["no such socket file"]),
             mistake(
                 "a queue that is full",
                 put(&full.to_string()) + " --dial-timeout=500ms",
                 &["no connection within 500ms", "--dial-timeout=10s"],
             ),
-            mistake("silent server", put(&silent.to_string()) + " --dial-timeout=500ms", &["sent nothing for 500ms"]),
+            mistake(
+                "silent server",
+                put(&silent.to_string()) + " --dial-timeout=500ms",
+                &["sent nothing for 500ms"],
+            ),
             mistake("a web server", put(&web.to_string()), &["this HTTP server is not an etcd"]),
             mistake(
                 "a web server, with TLS",
                 put(&format!("https://{web}")) + " --insecure-skip-tls-verify",
                 &["this HTTP server is not an etcd"],
             ),
-            mistake("connection closed immediately", put(&closing.to_string()), &["closed the connection without responding"]),
+            mistake(
+                "connection closed immediately",
+                put(&closing.to_string()),
+                &["closed the connection without responding"],
+            ),
             mistake(
                 "TLS to a plain server",
                 put(&format!("https://{endpoint}")) + " --insecure-skip-tls-verify",
@@ -173,9 +211,19 @@ fn hints_distinguish_connection_failures() {
             ),
         ],
     );
-    let output =
-        retry_on_election(|| run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&put(&format!("127.0.0.1:{dead_port},{endpoint}"))), b""));
-    assert!(output.code == Some(0) && !output.err.contains(HINT), "the command should succeed without a hint: {output:?}");
+    let output = retry_on_election(|| {
+        run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&put(&format!("127.0.0.1:{dead_port},{endpoint}"))),
+            b"",
+        )
+    });
+    assert!(
+        output.code == Some(0) && !output.err.contains(HINT),
+        "the command should succeed without a hint: {output:?}"
+    );
 }
 
 #[test]
@@ -184,17 +232,23 @@ fn certificate_errors_have_specific_hints() {
     let dir = dir.path();
     let (ca, other_ca) = (TestCa::new(dir, "ca"), TestCa::new(dir, "other-ca"));
     let good = ca.issue(&CertSpec::both("good", "etcd", LOCAL_HOSTS));
-    let expired = ca.issue(&CertSpec { days: Some((-30, -3)), ..CertSpec::both("ended", "etcd", LOCAL_HOSTS) });
-    let not_yet_valid = ca.issue(&CertSpec { days: Some((2, 30)), ..CertSpec::both("early", "etcd", LOCAL_HOSTS) });
-    let wrong_host = ca.issue(&CertSpec::both("elsewhere", "etcd", &["one.example.com", "10.0.0.7"]));
+    let expired = ca
+        .issue(&CertSpec { days: Some((-30, -3)), ..CertSpec::both("ended", "etcd", LOCAL_HOSTS) });
+    let not_yet_valid =
+        ca.issue(&CertSpec { days: Some((2, 30)), ..CertSpec::both("early", "etcd", LOCAL_HOSTS) });
+    let wrong_host =
+        ca.issue(&CertSpec::both("elsewhere", "etcd", &["one.example.com", "10.0.0.7"]));
     ca.issue(&CertSpec { days: Some((-30, -3)), ..CertSpec::client("late-client", "root") });
     other_ca.issue(&CertSpec::client("stranger", "root"));
     let trust = format!("--trusted-ca-file={}", ca.file());
     let server = start_tls_server(dir, "open", &good, &[]);
     let strict = start_tls_server(dir, "strict", &good, &["--client-cert-auth", &trust]);
-    let servers = [&expired, &not_yet_valid, &wrong_host].map(|pair| start_tls_server(dir, &format!("of-{}", pair.serial), pair, &[]));
-    let put = |url: String, flags: &str| format!("--endpoints={url} {flags} {SHORT_TIMEOUT} put a b");
-    let [put_expired, put_not_yet_valid, put_wrong_host] = servers.each_ref().map(|server| put(server.client_url(), "--cacert=ca.crt"));
+    let servers = [&expired, &not_yet_valid, &wrong_host]
+        .map(|pair| start_tls_server(dir, &format!("of-{}", pair.serial), pair, &[]));
+    let put =
+        |url: String, flags: &str| format!("--endpoints={url} {flags} {SHORT_TIMEOUT} put a b");
+    let [put_expired, put_not_yet_valid, put_wrong_host] =
+        servers.each_ref().map(|server| put(server.client_url(), "--cacert=ca.crt"));
     let cert_flags = |name: &str| format!("--cacert=ca.crt --cert={name}.crt --key={name}.key");
     let bare = server.client_address();
     assert_hints(
@@ -205,15 +259,27 @@ fn certificate_errors_have_specific_hints() {
                 put(format!("http://{bare}"), ""),
                 &["the server requires TLS", &format!("--endpoints=https://{bare} --cacert=FILE")],
             ),
-            mistake("no scheme", put(bare.clone(), ""), &["requires TLS", &format!("--endpoints=https://{bare}")]),
+            mistake(
+                "no scheme",
+                put(bare.clone(), ""),
+                &["requires TLS", &format!("--endpoints=https://{bare}")],
+            ),
             mistake("no CA", put(server.client_url(), ""), &["--cacert=FILE"]),
             mistake(
                 "wrong CA",
                 put(server.client_url(), "--cacert=other-ca.crt"),
                 &["signed by \"ca\", which is not in other-ca.crt", "--cacert=FILE"],
             ),
-            mistake("expired certificate", put_expired, &["server certificate expired 3 days ago, at 20", "(valid from 20"]),
-            mistake("certificate not yet valid", put_not_yet_valid, &["server certificate is not valid before 20", "a clock may be wrong"]),
+            mistake(
+                "expired certificate",
+                put_expired,
+                &["server certificate expired 3 days ago, at 20", "(valid from 20"],
+            ),
+            mistake(
+                "certificate not yet valid",
+                put_not_yet_valid,
+                &["server certificate is not valid before 20", "a clock may be wrong"],
+            ),
             mistake(
                 "certificate for another host",
                 put_wrong_host,
@@ -244,7 +310,15 @@ fn certificate_errors_have_specific_hints() {
 /// Runs etcdctl commands and asserts that they succeed.
 fn etcdctl_ok(dir: &Path, endpoint: &str, lines: &[&str]) {
     for line in lines {
-        let output = retry_on_election(|| run_tool(&our_etcdctl(), dir, &[], &split_args(&format!("--endpoints={endpoint} {line}")), b""));
+        let output = retry_on_election(|| {
+            run_tool(
+                &our_etcdctl(),
+                dir,
+                &[],
+                &split_args(&format!("--endpoints={endpoint} {line}")),
+                b"",
+            )
+        });
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
     }
 }
@@ -252,7 +326,8 @@ fn etcdctl_ok(dir: &Path, endpoint: &str, lines: &[&str]) {
 #[test]
 fn auth_errors_have_specific_hints() {
     let dir = TempDir::new("mistakes-users");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
+    let server =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
     let endpoint = server.client_address();
     etcdctl_ok(
         dir.path(),
@@ -321,7 +396,10 @@ fn fill(dir: &Path, endpoint: &str) {
     wait_until("a full database", || {
         let line = split_args(&format!("--endpoints={endpoint} --command-timeout=30s put filler"));
         let output = run_tool(&our_etcdctl(), dir, &[], &line, &value);
-        assert!(output.code == Some(0) || output.err.contains("database space exceeded"), "{output:?}");
+        assert!(
+            output.code == Some(0) || output.err.contains("database space exceeded"),
+            "{output:?}"
+        );
         (output.code != Some(0)).then_some(())
     });
 }
@@ -339,13 +417,26 @@ fn size_and_quota_hints_name_limits_and_flags() {
     };
     etcdctl_ok(dir.path(), &endpoint, &["put large 0123456789"]);
     let mistakes = [
-        of_size("too large for the server", 400_000, "put a", &["the request has 400007 bytes", "--max-request-bytes"]),
-        of_size("too large for the server's gRPC", 1 << 20, "put a", &["exceeds the server's --max-request-bytes"]),
+        of_size(
+            "too large for the server",
+            400_000,
+            "put a",
+            &["the request has 400007 bytes", "--max-request-bytes"],
+        ),
+        of_size(
+            "too large for the server's gRPC",
+            1 << 20,
+            "put a",
+            &["exceeds the server's --max-request-bytes"],
+        ),
         of_size(
             "too large for the client",
             3 << 20,
             "put a",
-            &["the request has 3145736 bytes, but the client's send limit is 2097152", "--max-request-bytes=3145736"],
+            &[
+                "the request has 3145736 bytes, but the client's send limit is 2097152",
+                "--max-request-bytes=3145736",
+            ],
         ),
         mistake(
             "response too large",
@@ -355,11 +446,20 @@ fn size_and_quota_hints_name_limits_and_flags() {
     ];
     assert_hints(dir.path(), &mistakes);
     fill(dir.path(), &endpoint);
-    let fixes = ["compaction $(etcdctl --endpoints=", " ; etcdctl --endpoints=", "defrag --cluster", "alarm disarm"];
+    let fixes = [
+        "compaction $(etcdctl --endpoints=",
+        " ; etcdctl --endpoints=",
+        "defrag --cluster",
+        "alarm disarm",
+    ];
     let expected = [&["the database is full: ", "(--quota-backend-bytes)"], &fixes[..]].concat();
     let full = [
         mistake("no space", line("put a b"), &expected),
-        mistake("an alarm", format!("--endpoints={endpoint} --command-timeout=30s endpoint health"), &expected),
+        mistake(
+            "an alarm",
+            format!("--endpoints={endpoint} --command-timeout=30s endpoint health"),
+            &expected,
+        ),
     ];
     assert_hints(dir.path(), &full);
 }
@@ -368,7 +468,8 @@ fn size_and_quota_hints_name_limits_and_flags() {
 fn hints_identify_leaderless_members_and_learners() {
     net::run(None, async {
         let dir = TempDir::for_cluster("mistakes-quorum");
-        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+        let mut cluster =
+            TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
         let (alive, killed) = (cluster.url(0), cluster.url(1));
         cluster.kill(1);
         let (voter, learner) = with_learner(&oxetcd_binary(), dir.path()).await;
@@ -416,14 +517,16 @@ fn last_error_line_and_exit_code_match_go() {
         format!("--endpoints=127.0.0.1:{dead_port} --command-timeout=1s endpoint status"),
         format!("--endpoints=127.0.0.1:{dead_port} --command-timeout=1s endpoint health -w json"),
     ] {
-        let [go_result, ours] = [reference.program("3.7", "etcdctl"), our_etcdctl()].map(|program| {
-            let ToolOutput { code, out, err } = run_tool(&program, dir.path(), &[], &split_args(&line), b"");
-            let is_timed = out.contains("took");
-            // `endpoint status` fails without an `Error:` line.
-            let err = if err.contains("Error: ") { err } else { without_hints(&err) };
-            let err = err.lines().last().map(str::to_owned);
-            (code, if is_timed { String::new() } else { out }, err)
-        });
+        let [go_result, ours] =
+            [reference.program("3.7", "etcdctl"), our_etcdctl()].map(|program| {
+                let ToolOutput { code, out, err } =
+                    run_tool(&program, dir.path(), &[], &split_args(&line), b"");
+                let is_timed = out.contains("took");
+                // `endpoint status` fails without an `Error:` line.
+                let err = if err.contains("Error: ") { err } else { without_hints(&err) };
+                let err = err.lines().last().map(str::to_owned);
+                (code, if is_timed { String::new() } else { out }, err)
+            });
         assert_eq!(go_result, ours, "{line}");
     }
 }
@@ -447,15 +550,23 @@ fn v2_commands_hint_at_v3_replacements() {
     ] {
         let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(line), b"");
         let hints: Vec<&str> = output.err.lines().filter(|line| line.starts_with(HINT)).collect();
-        assert!(output.code == Some(1) && output.err.contains("Error: unknown"), "{line}: {output:?}");
+        assert!(
+            output.code == Some(1) && output.err.contains("Error: unknown"),
+            "{line}: {output:?}"
+        );
         let [hint] = hints[..] else { panic!("{line}: {output:?}") };
-        assert!(hint.starts_with(&format!("{HINT}{old} was removed; replacement: ")) && hint.contains(replacement), "{line}: {hint}");
+        assert!(
+            hint.starts_with(&format!("{HINT}{old} was removed; replacement: "))
+                && hint.contains(replacement),
+            "{line}: {hint}"
+        );
     }
     let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args("nonsense --bogus"), b"");
     assert_eq!(output.err, without_hints(&output.err));
 }
 
-/// `--command-timeout` applies to all one-shot commands, including those that wait forever in Go etcdctl.
+/// `--command-timeout` applies to all one-shot commands, including those that wait forever in Go
+/// etcdctl.
 #[test]
 fn command_timeout_applies_to_one_shot_commands() {
     let dir = TempDir::new("mistakes-limit");
@@ -470,13 +581,18 @@ fn command_timeout_applies_to_one_shot_commands() {
         ("role get r", 1, ""),
     ] {
         let line = format!("--endpoints={silent} --command-timeout=100ms {line}");
-        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), input.as_bytes());
+        let output =
+            run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&line), input.as_bytes());
         assert_eq!(output.code, Some(code), "{line}: {output:?}");
-        assert!(without_hints(&output.err).ends_with("Error: context deadline exceeded\n"), "{line}: {output:?}");
+        assert!(
+            without_hints(&output.err).ends_with("Error: context deadline exceeded\n"),
+            "{line}: {output:?}"
+        );
     }
 }
 
-/// Long-running commands wait for an unreachable server, as in Go etcdctl, but print a hint that explains the wait.
+/// Long-running commands wait for an unreachable server, as in Go etcdctl, but print a hint that
+/// explains the wait.
 #[test]
 fn long_running_commands_print_hint_while_waiting() {
     let dir = TempDir::new("mistakes-waiting");
@@ -484,14 +600,20 @@ fn long_running_commands_print_hint_while_waiting() {
     let endpoint = format!("127.0.0.1:{}", launch.client_port);
     let waiting = |line: &str| {
         let mut command = std::process::Command::new(our_etcdctl());
-        command.args([SHORT_TIMEOUT, &format!("--endpoints={endpoint}")]).args(split_args(line)).stdin(std::process::Stdio::null());
+        command
+            .args([SHORT_TIMEOUT, &format!("--endpoints={endpoint}")])
+            .args(split_args(line))
+            .stdin(std::process::Stdio::null());
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
         command.spawn().expect("failed to run the command")
     };
     let mut all = ["watch key", "lock name true"].map(waiting);
     for child in &mut all {
-        let mut lines = std::io::BufReader::new(child.stderr.take().expect("stdio should be piped")).lines();
-        let hint = lines.find_map(|line| line.ok().filter(|line| line.starts_with(HINT))).expect("etcdctl printed no hint");
+        let mut lines =
+            std::io::BufReader::new(child.stderr.take().expect("stdio should be piped")).lines();
+        let hint = lines
+            .find_map(|line| line.ok().filter(|line| line.starts_with(HINT)))
+            .expect("etcdctl printed no hint");
         assert!(hint.contains(&endpoint) && hint.contains("refused"), "{hint}");
     }
     // The commands keep waiting, and succeed once the server starts.
@@ -499,16 +621,26 @@ fn long_running_commands_print_hint_while_waiting() {
     let [mut watch, lock] = all;
     let result = lock.wait_with_output().expect("failed to wait for the process");
     assert!(result.status.success(), "{result:?}");
-    let mut shown = std::io::BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
+    let mut shown =
+        std::io::BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
     // The watch starts at an unknown time, so keep sending puts until it prints an event.
     let seen = std::thread::scope(|scope| {
         let first = scope.spawn(move || shown.next());
         while !first.is_finished() {
-            run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} put key more")), b"");
+            run_tool(
+                &our_etcdctl(),
+                dir.path(),
+                &[],
+                &split_args(&format!("--endpoints={endpoint} put key more")),
+                b"",
+            );
         }
         first.join().expect("the thread panicked")
     });
-    assert_eq!(seen.expect("an expected output line is missing").expect("failed to read UTF-8 text"), "PUT");
+    assert_eq!(
+        seen.expect("an expected output line is missing").expect("failed to read UTF-8 text"),
+        "PUT"
+    );
     watch.kill().expect("failed to signal the process");
     watch.wait().expect("failed to wait for the process");
     server.stop();
@@ -530,8 +662,11 @@ fn hints_are_omitted_where_a_script_parses_them() {
         out.contains(HINT)
     };
     let failing = "$CTL --endpoints=unix:///no/such/socket --command-timeout=1s alarm disarm";
-    // On a stalled machine the timeout may expire before the first dial, and then there is no cause to report.
-    wait_until("a hint on a separate standard error", || has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(()));
+    // On a stalled machine the timeout may expire before the first dial, and then there is no cause
+    // to report.
+    wait_until("a hint on a separate standard error", || {
+        has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(())
+    });
     assert!(!has_hint(&[("OXETCD_HINTS", "never")], &format!("{failing} 2>&1 >out")));
     assert!(!has_hint(&[], &format!("{failing} 2>&1")));
     assert!(!has_hint(&[], "$CTL ls 2>&1"));
@@ -540,12 +675,14 @@ fn hints_are_omitted_where_a_script_parses_them() {
         oxetcd_e2e::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
-    let on_terminal = |flags: &str| has_hint(&[], &format!("script -qefc '{failing} {flags}' /dev/null"));
+    let on_terminal =
+        |flags: &str| has_hint(&[], &format!("script -qefc '{failing} {flags}' /dev/null"));
     wait_until("a hint on a terminal", || on_terminal("").then_some(()));
     assert!(!on_terminal("-w json"));
 }
 
-/// Serves gRPC connections on which no call is ever answered, like a Go member that is defragmenting.
+/// Serves gRPC connections on which no call is ever answered, like a Go member that is
+/// defragmenting.
 fn stalled_server() -> SocketAddr {
     const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     listener(|mut stream| {

@@ -1,4 +1,5 @@
-//! Tests the release artifacts: tarball, Debian package, container image, systemd unit, certificate script and Kubernetes examples. Tests that need root report themselves as skipped without it.
+//! Tests the release artifacts: tarball, Debian package, container image, systemd unit, certificate
+//! script and Kubernetes examples. Tests that need root report themselves as skipped without it.
 
 mod tools;
 
@@ -27,9 +28,12 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Returns whether this process can create mount and PID namespaces, which root in a container often cannot. If not, reports a skip.
+/// Returns whether this process can create mount and PID namespaces, which root in a container
+/// often cannot. If not, reports a skip.
 fn can_use_namespaces(purpose: &str) -> bool {
-    let can_unshare = || run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"])).status.success();
+    let can_unshare = || {
+        run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"])).status.success()
+    };
     let supported = is_root() && is_installed("unshare") && can_unshare();
     if !supported {
         oxetcd_e2e::skipped!("{purpose} needs root and `unshare`");
@@ -38,19 +42,31 @@ fn can_use_namespaces(purpose: &str) -> bool {
 }
 
 fn is_installed(program: &str) -> bool {
-    Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
+    Command::new(program)
+        .arg("--version")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok()
 }
 
-/// Returns a directory with the three binaries, stripped of debug info so that archiving them is fast.
+/// Returns a directory with the three binaries, stripped of debug info so that archiving them is
+/// fast.
 fn programs() -> &'static Path {
     static DIR: OnceLock<TempDir> = OnceLock::new();
     let dir = DIR.get_or_init(|| {
         let dir = TempDir::new("programs");
         let etcd = oxetcd_binary();
         let others = build_binaries(&["etcdctl", "etcdutl"]);
-        for (name, from) in [("etcd", etcd), ("etcdctl", others.join("etcdctl")), ("etcdutl", others.join("etcdutl"))] {
+        for (name, from) in [
+            ("etcd", etcd),
+            ("etcdctl", others.join("etcdctl")),
+            ("etcdutl", others.join("etcdutl")),
+        ] {
             let to = dir.join(name);
-            if !is_installed("strip") || !run(Command::new("strip").arg("-o").arg(&to).arg(&from)).status.success() {
+            if !is_installed("strip")
+                || !run(Command::new("strip").arg("-o").arg(&to).arg(&from)).status.success()
+            {
                 fs::copy(&from, &to).expect("failed to copy the file");
             }
         }
@@ -70,8 +86,11 @@ fn release(label: &str, kinds: &[&str]) -> TempDir {
 
 /// Returns the only file in a directory whose name ends with `suffix`.
 fn find_by_suffix(dir: &Path, suffix: &str) -> PathBuf {
-    let names = fs::read_dir(dir).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path());
-    let mut matching: Vec<PathBuf> = names.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    let names = fs::read_dir(dir)
+        .expect("failed to list the directory")
+        .map(|entry| entry.expect("failed to read a directory entry").path());
+    let mut matching: Vec<PathBuf> =
+        names.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
     assert_eq!(matching.len(), 1, "{suffix}: {matching:?}");
     matching.remove(0)
 }
@@ -91,19 +110,27 @@ fn tarball_is_reproducible_and_installs_as_in_tutorials() {
     let out = release("tarball", &["tarball"]);
     let tarball = find_by_suffix(out.path(), ".tar.gz");
     let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("failed to read the file");
-    let name = tarball.file_name().expect("the path has no file name").to_string_lossy().into_owned();
+    let name =
+        tarball.file_name().expect("the path has no file name").to_string_lossy().into_owned();
     assert_eq!(sums, format!("{}  {name}\n", sha256_hex(&tarball)));
     assert!(name.starts_with("etcd-v3.7.5-oxetcd.") && name.contains("-linux-"), "{name}");
-    assert_eq!(sha256_hex(&find_by_suffix(release("tarball-again", &["tarball"]).path(), ".tar.gz")), sha256_hex(&tarball));
+    assert_eq!(
+        sha256_hex(&find_by_suffix(release("tarball-again", &["tarball"]).path(), ".tar.gz")),
+        sha256_hex(&tarball)
+    );
 
-    // Install as the tutorials do, with `bin` standing in for /usr/local/bin. They move `etcd*`, so only the binaries may match that pattern.
-    let line = "tar -xf etcd-v*.tar.gz && mkdir bin && mv etcd-v*-linux-*/etcd* bin/ && ls bin && ls etcd-v*/README.md";
+    // Install as the tutorials do, with `bin` standing in for /usr/local/bin. They move `etcd*`, so
+    // only the binaries may match that pattern.
+    let line = "tar -xf etcd-v*.tar.gz && mkdir bin && mv etcd-v*-linux-*/etcd* bin/ && ls bin && \
+                ls etcd-v*/README.md";
     let shown = stdout_of(Command::new("sh").arg("-c").arg(line).current_dir(out.path()));
     assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), PROGRAMS);
     let version = stdout_of(Command::new(out.join("bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
     let dir = name.trim_end_matches(".tar.gz");
-    for path in ["docs/COMPAT.md", "contrib/tls-setup/tls-setup", "LICENSE", "NOTICE", "SECURITY.md"] {
+    for path in
+        ["docs/COMPAT.md", "contrib/tls-setup/tls-setup", "LICENSE", "NOTICE", "SECURITY.md"]
+    {
         assert!(out.join(dir).join(path).is_file(), "{path} is not in the tarball");
     }
     assert_links(&out.join(dir), "README.md");
@@ -112,7 +139,8 @@ fn tarball_is_reproducible_and_installs_as_in_tutorials() {
 /// Asserts that every relative link in a Markdown document points to an existing file.
 fn assert_links(root: &Path, document: &str) {
     let content = fs::read_to_string(root.join(document)).expect("failed to read the file");
-    let links = content.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
+    let links =
+        content.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
     for link in links.filter(|link| !link.contains("://") && !link.starts_with('#')) {
         let path = link.split('#').next().unwrap_or_default();
         assert!(root.join(path).exists(), "{document} links to {path}, which is not there");
@@ -122,8 +150,10 @@ fn assert_links(root: &Path, document: &str) {
 #[test]
 fn cross_release_reports_missing_target() {
     let other = if std::env::consts::ARCH == "x86_64" { "arm64" } else { "amd64" };
-    let target = if other == "arm64" { "aarch64-unknown-linux-gnu" } else { "x86_64-unknown-linux-gnu" };
-    let libdir = stdout_of(Command::new("rustc").args(["--print", "target-libdir", "--target", target]));
+    let target =
+        if other == "arm64" { "aarch64-unknown-linux-gnu" } else { "x86_64-unknown-linux-gnu" };
+    let libdir =
+        stdout_of(Command::new("rustc").args(["--print", "target-libdir", "--target", target]));
     if Path::new(libdir.trim()).is_dir() {
         oxetcd_e2e::skipped!("{target} is installed here");
         return;
@@ -133,7 +163,12 @@ fn cross_release_reports_missing_target() {
     let output = run(xtask.args(["release", "tarball", "--arch", other, "--out"]).arg(out.path()));
     let reason = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{reason}");
-    assert!(reason.contains(&format!("the target {target} is not installed here: `rustup target add {target}`")), "{reason}");
+    assert!(
+        reason.contains(&format!(
+            "the target {target} is not installed here: `rustup target add {target}`"
+        )),
+        "{reason}"
+    );
 }
 
 #[test]
@@ -144,28 +179,46 @@ fn debian_package_is_valid_and_installs() {
     }
     let out = release("deb", &["deb"]);
     let deb = find_by_suffix(out.path(), ".deb");
-    let field = |name: &str| stdout_of(Command::new("dpkg-deb").arg("-f").arg(&deb).arg(name)).trim().to_owned();
+    let field = |name: &str| {
+        stdout_of(Command::new("dpkg-deb").arg("-f").arg(&deb).arg(name)).trim().to_owned()
+    };
     assert_eq!(field("Package"), "oxetcd");
     assert!(field("Version").starts_with("3.7.5+oxetcd"), "{}", field("Version"));
     assert!(field("Depends").starts_with("libc6 (>= 2."), "{}", field("Depends"));
 
     let root = out.join("root");
     stdout_of(Command::new("dpkg-deb").arg("-R").arg(&deb).arg(&root));
-    assert_eq!(fs::read_to_string(root.join("DEBIAN/conffiles")).expect("failed to read the file"), "/etc/default/etcd\n");
-    for path in ["etc/default/etcd", "usr/lib/systemd/system/etcd.service", "usr/lib/sysusers.d/etcd.conf"] {
+    assert_eq!(
+        fs::read_to_string(root.join("DEBIAN/conffiles")).expect("failed to read the file"),
+        "/etc/default/etcd\n"
+    );
+    for path in
+        ["etc/default/etcd", "usr/lib/systemd/system/etcd.service", "usr/lib/sysusers.d/etcd.conf"]
+    {
         assert_eq!(mode(&root.join(path)), 0o644, "{path}");
     }
-    for path in
-        ["usr/bin/etcd", "usr/bin/etcdctl", "usr/bin/etcdutl", "DEBIAN/postinst", "DEBIAN/prerm", "DEBIAN/postrm"]
-    {
+    for path in [
+        "usr/bin/etcd",
+        "usr/bin/etcdctl",
+        "usr/bin/etcdutl",
+        "DEBIAN/postinst",
+        "DEBIAN/prerm",
+        "DEBIAN/postrm",
+    ] {
         assert_eq!(mode(&root.join(path)), 0o755, "{path}");
     }
-    let completions = fs::read(root.join("usr/share/bash-completion/completions/etcdctl")).expect("failed to read the file");
-    assert_eq!(text(&completions), stdout_of(Command::new(programs().join("etcdctl")).args(["completion", "bash"])));
-    let manuals =
-        fs::read_dir(source("docs/man")).map(|pages| pages.map(|page| page.expect("failed to read a directory entry").path()).collect());
+    let completions = fs::read(root.join("usr/share/bash-completion/completions/etcdctl"))
+        .expect("failed to read the file");
+    assert_eq!(
+        text(&completions),
+        stdout_of(Command::new(programs().join("etcdctl")).args(["completion", "bash"]))
+    );
+    let manuals = fs::read_dir(source("docs/man")).map(|pages| {
+        pages.map(|page| page.expect("failed to read a directory entry").path()).collect()
+    });
     for page in manuals.unwrap_or_else(|_| Vec::new()) {
-        let section = page.extension().expect("the man page has no section suffix").to_string_lossy();
+        let section =
+            page.extension().expect("the man page has no section suffix").to_string_lossy();
         let name = page.file_name().expect("the path has no file name").to_string_lossy();
         let packed = root.join(format!("usr/share/man/man{section}/{name}.gz"));
         assert!(packed.is_file(), "{name} is not in the package");
@@ -177,7 +230,8 @@ fn debian_package_is_valid_and_installs() {
 }
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())).permissions().mode() & 0o7777
+    fs::metadata(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())).permissions().mode()
+        & 0o7777
 }
 
 /// Installs and purges the package with dpkg in a throwaway overlay of the host's root file system.
@@ -186,7 +240,8 @@ fn install(deb: &Path, out: &TempDir) {
         "set -e
          mount -t tmpfs none {folder} || exit 77
          mkdir {folder}/up {folder}/work {folder}/merged
-         mount -t overlay overlay -o lowerdir=/,upperdir={folder}/up,workdir={folder}/work {folder}/merged || exit 77
+         mount -t overlay overlay -o lowerdir=/,upperdir={folder}/up,workdir={folder}/work \
+         {folder}/merged || exit 77
          mkdir -p {folder}/merged/tmp
          cp /proc/self/fd/3 {folder}/merged/tmp/oxetcd.deb
          exec chroot {folder}/merged sh -ec '
@@ -214,7 +269,10 @@ fn install(deb: &Path, out: &TempDir) {
         return;
     }
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!(text(&output.stdout), "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n");
+    assert_eq!(
+        text(&output.stdout),
+        "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n"
+    );
 }
 
 #[test]
@@ -229,18 +287,24 @@ fn systemd_unit_is_valid_and_uses_known_variables() {
     ] {
         assert!(unit.lines().any(|given| given == line), "no {line} in the unit");
     }
-    for (variable, _) in variables(&unit).chain(variables(&read_source("packaging/debian/default"))) {
-        assert!(server_flags().contains(&flag_of(variable)), "{variable} does not correspond to a server flag");
+    for (variable, _) in variables(&unit).chain(variables(&read_source("packaging/debian/default")))
+    {
+        assert!(
+            server_flags().contains(&flag_of(variable)),
+            "{variable} does not correspond to a server flag"
+        );
     }
     if !is_installed("systemd-analyze") {
         oxetcd_e2e::skipped!("systemd-analyze is not installed");
         return;
     }
-    // Use an absolute `ExecStart` path, because `systemd-analyze` looks for the binary only in systemd's search path.
+    // Use an absolute `ExecStart` path, because `systemd-analyze` looks for the binary only in
+    // systemd's search path.
     let dir = TempDir::new("unit");
     let file = dir.join("etcd.service");
     let program = format!("ExecStart={} $DAEMON_ARGS", programs().join("etcd").display());
-    fs::write(&file, unit.replace("ExecStart=etcd $DAEMON_ARGS", &program)).expect("failed to write the file");
+    fs::write(&file, unit.replace("ExecStart=etcd $DAEMON_ARGS", &program))
+        .expect("failed to write the file");
     let output = run(Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&file));
     let warnings = text(&output.stderr);
     let ours: Vec<&str> = warnings.lines().filter(|line| line.contains("etcd.service")).collect();
@@ -249,7 +313,8 @@ fn systemd_unit_is_valid_and_uses_known_variables() {
 
 /// Returns the `ETCD_X=value` assignments in a file, including commented-out ones.
 fn variables(file: &str) -> impl Iterator<Item = (&str, &str)> {
-    let lines = file.lines().map(|line| line.trim_start_matches('#').trim_start_matches("Environment="));
+    let lines =
+        file.lines().map(|line| line.trim_start_matches('#').trim_start_matches("Environment="));
     lines.filter(|line| line.starts_with("ETCD_")).filter_map(|line| line.split_once('='))
 }
 
@@ -276,27 +341,34 @@ fn server_notifies_systemd_when_ready() {
     launch.env.insert("NOTIFY_SOCKET".into(), dir.join("notify").display().to_string());
     let server = launch.start();
     let mut message = [0; 64];
-    let length = socket.recv(&mut message).unwrap_or_else(|e| panic!("{e}; log:\n{}", server.log()));
+    let length =
+        socket.recv(&mut message).unwrap_or_else(|e| panic!("{e}; log:\n{}", server.log()));
     assert_eq!(text(&message[..length]), "READY=1");
     assert_eq!(mode(&dir.join("data")), 0o700);
 }
 
-/// Builds a root file system archive with the host's `sh` and `mv`, and the shared libraries that they and the oxetcd binaries need.
+/// Builds a root file system archive with the host's `sh` and `mv`, and the shared libraries that
+/// they and the oxetcd binaries need.
 fn rootfs(dir: &TempDir) -> PathBuf {
     let root = dir.join("base");
     fs::create_dir_all(root.join("bin")).expect("failed to create the directory");
     let mut needed: BTreeSet<PathBuf> = BTreeSet::new();
     let ours = PROGRAMS.map(|name| ("", programs().join(name)));
-    for (name, program) in [("sh", "/bin/sh".into()), ("mv", "/bin/mv".into())].into_iter().chain(ours) {
+    for (name, program) in
+        [("sh", "/bin/sh".into()), ("mv", "/bin/mv".into())].into_iter().chain(ours)
+    {
         let output = stdout_of(Command::new("ldd").arg(&program));
-        needed.extend(output.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
+        needed.extend(
+            output.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from),
+        );
         if !name.is_empty() {
             fs::copy(&program, root.join("bin").join(name)).expect("failed to copy the file");
         }
     }
     for library in needed {
         let to = root.join(library.strip_prefix("/").expect("the path should be absolute"));
-        fs::create_dir_all(to.parent().expect("the path has no parent")).expect("failed to create the directory");
+        fs::create_dir_all(to.parent().expect("the path has no parent"))
+            .expect("failed to create the directory");
         fs::copy(&library, to).expect("failed to copy the file");
     }
     let archive = dir.join("rootfs.tar.gz");
@@ -306,10 +378,16 @@ fn rootfs(dir: &TempDir) -> PathBuf {
 
 /// Verifies an OCI image's digests, extracts its layers into `to` and returns its configuration.
 fn extract_image(image: &Path, dir: &TempDir, to: &Path) -> Value {
-    let layout = dir.join(&format!("{}.d", image.file_name().expect("the path has no file name").to_string_lossy()));
+    let layout = dir.join(&format!(
+        "{}.d",
+        image.file_name().expect("the path has no file name").to_string_lossy()
+    ));
     unpack(image, &layout);
     let json = |path: &str| -> Value {
-        serde_json::from_slice(&fs::read(layout.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))).expect("invalid JSON")
+        serde_json::from_slice(
+            &fs::read(layout.join(path)).unwrap_or_else(|e| panic!("{path}: {e}")),
+        )
+        .expect("invalid JSON")
     };
     assert_eq!(json("oci-layout")["imageLayoutVersion"], "1.0.0");
     let blob = |descriptor: &Value| -> String {
@@ -339,8 +417,10 @@ fn extract_image(image: &Path, dir: &TempDir, to: &Path) -> Value {
 /// Returns the PID of the only child process of `parent`.
 fn child_of(parent: &Child) -> Pid {
     let id = parent.id();
-    let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).expect("failed to read the file");
-    Pid::from_raw(children.trim().parse().expect("expected exactly one child process")).expect("invalid PID")
+    let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"))
+        .expect("failed to read the file");
+    Pid::from_raw(children.trim().parse().expect("expected exactly one child process"))
+        .expect("invalid PID")
 }
 
 /// A minimal container that runs a process as PID 1 using `unshare` and `chroot`.
@@ -354,15 +434,30 @@ impl Container {
     /// Starts etcd in the root file system `root` and waits until it is ready to serve clients.
     fn start(root: &Path, args: &[String]) -> Container {
         let mut command = Command::new("unshare");
-        command.args(["--pid", "--fork", "--kill-child"]).arg(format!("--mount-proc={}", root.join("proc").display()));
-        command.arg("chroot").arg(root).args(args).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-        let mut unshare = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
+        command
+            .args(["--pid", "--fork", "--kill-child"])
+            .arg(format!("--mount-proc={}", root.join("proc").display()));
+        command
+            .arg("chroot")
+            .arg(root)
+            .args(args)
+            .env_clear()
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        let mut unshare = command
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("failed to run the command");
         let mut log = BufReader::new(unshare.stderr.take().expect("stdio should be piped"));
         let mut output = String::new();
         while !output.contains("ready to serve client requests") {
             let start = output.len();
             log.read_line(&mut output).expect("read failed");
-            assert!(output.len() > start, "the container exited early: {:?}\n{output}", unshare.wait());
+            assert!(
+                output.len() > start,
+                "the container exited early: {:?}\n{output}",
+                unshare.wait()
+            );
         }
         let init = child_of(&unshare);
         Container { unshare, init, log }
@@ -372,7 +467,8 @@ impl Container {
     fn stop(mut self) -> Option<i32> {
         kill_process(self.init, Signal::TERM).expect("failed to signal the process");
         let mut rest = Vec::new();
-        std::io::Read::read_to_end(&mut self.log, &mut rest).expect("failed to read the container's log");
+        std::io::Read::read_to_end(&mut self.log, &mut rest)
+            .expect("failed to read the container's log");
         self.unshare.wait().expect("failed to wait for the process").code()
     }
 }
@@ -402,7 +498,11 @@ fn container_image_runs_backup_and_restore_walkthrough() {
     assert_eq!(config["created"], "2001-09-09T01:46:40Z");
     assert_eq!(config["config"]["Cmd"], serde_json::json!(["/usr/local/bin/etcd"]));
     assert!(config["config"]["Entrypoint"].is_null());
-    let ports: Vec<&String> = config["config"]["ExposedPorts"].as_object().expect("expected a JSON object").keys().collect();
+    let ports: Vec<&String> = config["config"]["ExposedPorts"]
+        .as_object()
+        .expect("expected a JSON object")
+        .keys()
+        .collect();
     assert_eq!(ports, ["2379/tcp", "2380/tcp"]);
     assert!(!bare.join("bin").exists(), "the noshell image contains /bin");
     for name in PROGRAMS {
@@ -413,8 +513,10 @@ fn container_image_runs_backup_and_restore_walkthrough() {
         return;
     }
     run_walkthrough(&root);
-    // The noshell image has the same binaries. Starting one shows that the shared libraries are included.
-    let version = stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
+    // The noshell image has the same binaries. Starting one shows that the shared libraries are
+    // included.
+    let version =
+        stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
 }
 
@@ -474,7 +576,10 @@ fn tls_setup_generates_working_certificates() {
         (&["--oops"], "unknown flag"),
     ] {
         let output = setup(args);
-        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(reason), "{args:?}: {output:?}");
+        assert!(
+            output.status.code() == Some(1) && text(&output.stderr).contains(reason),
+            "{args:?}: {output:?}"
+        );
         assert!(!dir.join("certs").exists(), "the failed run with {args:?} created files");
     }
     let created = setup(&["node-1.example.com,10.0.0.1", "fe80::1"]);
@@ -485,13 +590,19 @@ fn tls_setup_generates_working_certificates() {
     let ca_digest = sha256_hex(&dir.join("certs/ca.crt"));
 
     let printed = text(&created.stdout);
-    let (member, client) = printed.split_once("# etcdctl:").expect("the output has no etcdctl section");
-    let flags: Vec<&str> = member.split_whitespace().filter(|word| word.starts_with("--")).collect();
-    let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, true).with_flags(&flags);
+    let (member, client) =
+        printed.split_once("# etcdctl:").expect("the output has no etcdctl section");
+    let flags: Vec<&str> =
+        member.split_whitespace().filter(|word| word.starts_with("--")).collect();
+    let mut launch =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, true).with_flags(&flags);
     let server = launch.start();
     let put = |flags: &[&str]| {
         let mut etcdctl = Command::new(tools::our_etcdctl());
-        etcdctl.args(["--command-timeout=5s", "--endpoints", &server.client_url()]).args(flags).args(["put", "a", "b"]);
+        etcdctl
+            .args(["--command-timeout=5s", "--endpoints", &server.client_url()])
+            .args(flags)
+            .args(["put", "a", "b"]);
         run(&mut etcdctl)
     };
     let client: Vec<&str> = client.split_whitespace().collect();
@@ -506,10 +617,17 @@ fn tls_setup_generates_working_certificates() {
     assert!(text(&output.stderr).contains("bring the key"), "{output:?}");
 }
 
-/// Collects etcd's argument lists from a Kubernetes manifest: container commands and kubeadm's `extraArgs`.
+/// Collects etcd's argument lists from a Kubernetes manifest: container commands and kubeadm's
+/// `extraArgs`.
 fn command_lines(value: &Value, lines: &mut Vec<Vec<String>>) {
     let texts = |value: &Value| -> Vec<String> {
-        value.as_array().map_or(&[][..], Vec::as_slice).iter().filter_map(Value::as_str).map(str::to_owned).collect()
+        value
+            .as_array()
+            .map_or(&[][..], Vec::as_slice)
+            .iter()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect()
     };
     match value {
         Value::Object(fields) => {
@@ -518,8 +636,17 @@ fn command_lines(value: &Value, lines: &mut Vec<Vec<String>>) {
                 lines.push(words[1..].to_vec());
             }
             if let Some(extra) = fields.get("extraArgs").and_then(Value::as_array) {
-                let flag = |arg: &Value| Some(format!("--{}={}", arg["name"].as_str()?, arg["value"].as_str()?));
-                lines.push(extra.iter().map(|arg| flag(arg).expect("an extra argument needs a string name and value")).collect());
+                let flag = |arg: &Value| {
+                    Some(format!("--{}={}", arg["name"].as_str()?, arg["value"].as_str()?))
+                };
+                lines.push(
+                    extra
+                        .iter()
+                        .map(|arg| {
+                            flag(arg).expect("an extra argument needs a string name and value")
+                        })
+                        .collect(),
+                );
             }
             fields.values().for_each(|value| command_lines(value, lines));
         }
@@ -537,9 +664,13 @@ fn kubernetes_examples_parse_and_use_valid_flags() {
         ("statefulset.yaml", 1, &["Service", "Service", "PodDisruptionBudget", "StatefulSet"]),
         ("servicemonitor.yaml", 0, &["ServiceMonitor"]),
     ] {
-        let documents: Vec<Value> = serde_saphyr::from_multiple(&read_source(&format!("contrib/kubernetes/{file}")))
-            .unwrap_or_else(|e| panic!("{file}: {e}"));
-        let found: Vec<&str> = documents.iter().map(|document| document["kind"].as_str().expect("expected a JSON string")).collect();
+        let documents: Vec<Value> =
+            serde_saphyr::from_multiple(&read_source(&format!("contrib/kubernetes/{file}")))
+                .unwrap_or_else(|e| panic!("{file}: {e}"));
+        let found: Vec<&str> = documents
+            .iter()
+            .map(|document| document["kind"].as_str().expect("expected a JSON string"))
+            .collect();
         assert_eq!(found, kinds, "{file}");
         assert!(documents.iter().all(|document| document["apiVersion"].is_string()), "{file}");
         let mut lines = Vec::new();
@@ -555,7 +686,8 @@ fn kubernetes_examples_parse_and_use_valid_flags() {
     assert_eq!(parse(&["--listen-clients-urls=http://a:1".to_owned()]).0, Some(2));
 }
 
-/// Validates flags by running `etcd --version`, which parses all flags first. Returns the exit code and stderr.
+/// Validates flags by running `etcd --version`, which parses all flags first. Returns the exit code
+/// and stderr.
 fn parse(flags: &[String]) -> (Option<i32>, String) {
     let output = run(Command::new(oxetcd_binary()).args(flags).arg("--version"));
     (output.status.code(), text(&output.stderr))
@@ -569,14 +701,22 @@ fn assert_flags_accepted(file: &str, line: &[String]) {
     // Substitute the variables that Kubernetes would expand.
     let filled: Vec<String> = line
         .iter()
-        .map(|word| word.replace("$(POD_NAME)", "etcd-0").replace("$(HOST)", "host").replace("$(DOMAIN)", "domain"))
+        .map(|word| {
+            word.replace("$(POD_NAME)", "etcd-0")
+                .replace("$(HOST)", "host")
+                .replace("$(DOMAIN)", "domain")
+        })
         .collect();
-    assert!(!filled.iter().any(|word| word.contains("$(")), "{file}: undefined variable in {filled:?}");
+    assert!(
+        !filled.iter().any(|word| word.contains("$(")),
+        "{file}: undefined variable in {filled:?}"
+    );
     let (code, reason) = parse(&filled);
     assert_eq!(code, Some(0), "{file}: {reason}");
 }
 
-/// The proxies need a SIGTERM handler, because the kernel drops signals that a container's PID 1 does not handle.
+/// The proxies need a SIGTERM handler, because the kernel drops signals that a container's PID 1
+/// does not handle.
 #[test]
 fn proxy_running_as_pid_1_exits_on_sigterm() {
     if !can_use_namespaces("running as PID 1") {
@@ -585,13 +725,28 @@ fn proxy_running_as_pid_1_exits_on_sigterm() {
     for words in ["gateway start", "grpc-proxy start"] {
         let (listen, dead) = free_ports();
         let mut command = Command::new("unshare");
-        command.args(["--pid", "--fork", "--kill-child"]).arg(oxetcd_binary()).args(words.split(' '));
-        command.arg(format!("--listen-addr=127.0.0.1:{listen}")).arg(format!("--endpoints=127.0.0.1:{dead}"));
-        let mut unshare = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
+        command
+            .args(["--pid", "--fork", "--kill-child"])
+            .arg(oxetcd_binary())
+            .args(words.split(' '));
+        command
+            .arg(format!("--listen-addr=127.0.0.1:{listen}"))
+            .arg(format!("--endpoints=127.0.0.1:{dead}"));
+        let mut unshare = command
+            .stdin(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("failed to run the command");
         let mut first = String::new();
-        BufReader::new(unshare.stderr.take().expect("stdio should be piped")).read_line(&mut first).expect("read failed");
+        BufReader::new(unshare.stderr.take().expect("stdio should be piped"))
+            .read_line(&mut first)
+            .expect("read failed");
         assert!(first.starts_with('{'), "{first}");
         kill_process(child_of(&unshare), Signal::TERM).expect("failed to signal the process");
-        assert_eq!(unshare.wait().expect("failed to wait for the process").code(), Some(2), "{words}");
+        assert_eq!(
+            unshare.wait().expect("failed to wait for the process").code(),
+            Some(2),
+            "{words}"
+        );
     }
 }

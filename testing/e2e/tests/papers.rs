@@ -1,8 +1,10 @@
-//! Verifies claims in the documentation: the dashboard and alerts use existing metrics, the hardening guide's commands work, and the tests cited for security advisories exist. Some of those tests are in this file.
+//! Verifies claims in the documentation: the dashboard and alerts use existing metrics, the
+//! hardening guide's commands work, and the tests cited for security advisories exist. Some of
+//! those tests are in this file.
 
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertSpec};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::paths::{oxetcd_binary, read_source};
 use oxetcd_e2e::process::{Launch, Server, free_ports, run, text};
 use oxetcd_e2e::scrape;
@@ -51,11 +53,13 @@ fn metrics_of(expression: &str) -> BTreeSet<String> {
 
 #[test]
 fn metric_names_are_extracted_from_promql() {
-    let expression = "sum by (job, le) (rate(a_bucket{job=~\"x|y\"}[5m])) / b > 0.5 and up == 0 unless on (job) c";
+    let expression = "sum by (job, le) (rate(a_bucket{job=~\"x|y\"}[5m])) / b > 0.5 and up == 0 \
+                      unless on (job) c";
     assert_eq!(metrics_of(expression).into_iter().collect::<Vec<_>>(), ["a_bucket", "b", "c"]);
 }
 
-/// Returns the metric names that a single member exports, including the `_bucket`, `_sum` and `_count` series of histograms.
+/// Returns the metric names that a single member exports, including the `_bucket`, `_sum` and
+/// `_count` series of histograms.
 fn metrics_of_a_member() -> BTreeSet<String> {
     let dir = TempDir::new("papers-metrics");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
@@ -71,11 +75,15 @@ fn metrics_of_a_member() -> BTreeSet<String> {
     names
 }
 
-/// Returns whether a metric is declared in the source. This covers metrics that appear only with peers, alarms or failures.
+/// Returns whether a metric is declared in the source. This covers metrics that appear only with
+/// peers, alarms or failures.
 fn is_registered(name: &str) -> bool {
-    let name = ["_bucket", "_sum", "_count"].iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
-    let tables =
-        ["table", "stats", "process", "calls"].map(|file| read_source(&format!("crates/io/grpc/src/metrics/{file}.rs")));
+    let name = ["_bucket", "_sum", "_count"]
+        .iter()
+        .find_map(|part| name.strip_suffix(part))
+        .unwrap_or(name);
+    let tables = ["table", "stats", "process", "calls"]
+        .map(|file| read_source(&format!("crates/io/grpc/src/metrics/{file}.rs")));
     tables.iter().any(|table| table.contains(&format!("\"{name}\"")))
 }
 
@@ -85,7 +93,10 @@ fn assert_metrics(file: &str, expressions: &[String]) {
     for expression in expressions {
         for name in metrics_of(expression) {
             seen += 1;
-            assert!(shown.contains(&name) || is_registered(&name), "{file}: no metric {name}: {expression}");
+            assert!(
+                shown.contains(&name) || is_registered(&name),
+                "{file}: no metric {name}: {expression}"
+            );
         }
     }
     assert!(seen > 20, "{file}: {seen} metrics");
@@ -104,10 +115,12 @@ fn the_dashboards_metrics_exist() {
             _ => {}
         }
     }
-    let dashboard: Value = serde_json::from_str(&read_source("contrib/grafana/etcd.json")).expect("invalid JSON");
+    let dashboard: Value =
+        serde_json::from_str(&read_source("contrib/grafana/etcd.json")).expect("invalid JSON");
     let mut found = Vec::new();
     expressions(&dashboard, &mut found);
-    let filled: Vec<String> = found.iter().map(|expr| expr.replace("$__rate_interval", "5m")).collect();
+    let filled: Vec<String> =
+        found.iter().map(|expr| expr.replace("$__rate_interval", "5m")).collect();
     assert_metrics("dashboard", &filled);
     let panels = dashboard["panels"].as_array().expect("expected a JSON array");
     let ids: BTreeSet<String> = panels.iter().map(|panel| panel["id"].to_string()).collect();
@@ -116,7 +129,8 @@ fn the_dashboards_metrics_exist() {
 
 #[test]
 fn alerts_use_existing_metrics_and_have_runbooks() {
-    let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("invalid YAML");
+    let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml"))
+        .expect("invalid YAML");
     let doc = read_source("docs/operations/alerts.md");
     let sections: Vec<&str> = doc.split("\n## ").skip(1).collect();
     let mut expressions = Vec::new();
@@ -126,13 +140,23 @@ fn alerts_use_existing_metrics_and_have_runbooks() {
         expressions.push(rule["expr"].as_str().expect("expected a JSON string").to_owned());
         let runbook = format!("docs/operations/alerts.md#{}", name.to_lowercase());
         assert_eq!(rule["annotations"]["runbook"], *runbook, "{name}");
-        assert!(matches!(rule["labels"]["severity"].as_str(), Some("critical" | "warning" | "info")), "{name}");
+        assert!(
+            matches!(rule["labels"]["severity"].as_str(), Some("critical" | "warning" | "info")),
+            "{name}"
+        );
         let section = sections.iter().find(|section| section.lines().next() == Some(name));
         let section = section.unwrap_or_else(|| panic!("{name} has no runbook section"));
-        let (description, rest) = section.split_once("\n```sh\n").unwrap_or_else(|| panic!("{name} has no command"));
-        assert!(description.lines().nth(1).is_some_and(|line| line.len() > 40), "{name} is not explained");
+        let (description, rest) =
+            section.split_once("\n```sh\n").unwrap_or_else(|| panic!("{name} has no command"));
+        assert!(
+            description.lines().nth(1).is_some_and(|line| line.len() > 40),
+            "{name} is not explained"
+        );
         let (command, after) = rest.split_once("\n```\n").expect("unterminated code block");
-        assert!(!command.is_empty() && after.trim().len() > 20, "{name}: the runbook needs a command followed by next steps");
+        assert!(
+            !command.is_empty() && after.trim().len() > 20,
+            "{name}: the runbook needs a command followed by next steps"
+        );
         assert_command(name, command);
     }
     assert_eq!(sections.len(), rules.len(), "some runbook sections have no alert");
@@ -141,12 +165,16 @@ fn alerts_use_existing_metrics_and_have_runbooks() {
 
 /// If a runbook command invokes etcdctl, asserts that its subcommand and flags exist.
 fn assert_command(alert: &str, command: &str) {
-    let command = command.split('#').next().unwrap_or_default().split('|').next().unwrap_or_default();
+    let command =
+        command.split('#').next().unwrap_or_default().split('|').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
-    let Some(("etcdctl", words)) = words.split_first().map(|(first, rest)| (*first, rest)) else { return };
+    let Some(("etcdctl", words)) = words.split_first().map(|(first, rest)| (*first, rest)) else {
+        return;
+    };
     let path: Vec<&str> = words.iter().take_while(|word| !word.starts_with('-')).copied().collect();
     let output = run(Command::new(our_etcdctl()).args(path).arg("--help"));
-    let help = text(&output.stdout) + &text(&run(Command::new(our_etcdctl()).arg("options")).stdout);
+    let help =
+        text(&output.stdout) + &text(&run(Command::new(our_etcdctl()).arg("options")).stdout);
     assert!(output.status.success(), "{alert}: {command}: {help}");
     for flag in words.iter().filter(|word| word.starts_with('-')) {
         let shown = help.lines().any(|line| line.split([' ', ',', '=']).any(|word| word == *flag));
@@ -164,7 +192,11 @@ fn has_curl() -> bool {
 
 /// Returns the `sh` code blocks of a Markdown document.
 fn blocks(doc: &str) -> Vec<&str> {
-    doc.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
+    doc.split("```sh\n")
+        .skip(1)
+        .filter_map(|rest| rest.split_once("```"))
+        .map(|(block, _)| block)
+        .collect()
 }
 
 /// Runs shell commands from the hardening guide against `server`.
@@ -181,13 +213,18 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
     }
     let doc = read_source("docs/security/hardening.md");
     let blocks = blocks(&doc);
-    let [helpers, enable_auth, recipes @ .., remove_user] = blocks.as_slice() else { panic!("blocks: {blocks:?}") };
+    let [helpers, enable_auth, recipes @ .., remove_user] = blocks.as_slice() else {
+        panic!("blocks: {blocks:?}")
+    };
     let dir = TempDir::new("hardening");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
+    let server =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]).start();
     let result = shell(&server, &[&[*helpers, *enable_auth], recipes].concat());
     assert_eq!(result.code, Some(0), "{result:?}");
 
-    let put = |key: &str| format!("ask kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"");
+    let put = |key: &str| {
+        format!("ask kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"")
+    };
     let get = |key: &str| format!("ask kv/range \"{{\\\"key\\\":\\\"$(b64 {key})\\\"}}\"");
     let is_allowed = |user: &str, line: &str| {
         let login = format!("TOKEN=$(login {user})");
@@ -195,8 +232,12 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
         assert!(output.code == Some(0) || output.err.contains("403"), "{user} {line}: {output:?}");
         output.code == Some(0)
     };
-    let (app, dashboard, worker, root) =
-        ("app change-me-app", "dashboard change-me-dashboard", "worker-1 change-me-worker", "root change-me-root");
+    let (app, dashboard, worker, root) = (
+        "app change-me-app",
+        "dashboard change-me-dashboard",
+        "worker-1 change-me-worker",
+        "root change-me-root",
+    );
     for (user, line, allowed) in [
         (root, put("/other"), true),
         (app, put("/app/a"), true),
@@ -221,9 +262,25 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
     let token = format!("LEFT=$(login {worker}); TOKEN=$LEFT");
     let login = format!("TOKEN=$(login {root})");
     let after = format!("TOKEN=$LEFT; {}", put("/app/results/1/y"));
-    let after_removal =
-        shell(&server, &[helpers, &token, &put("/app/results/1/y"), "echo before", &login, remove_user, "echo left", &after]);
-    assert!(after_removal.out.contains("before") && after_removal.out.contains("left") && after_removal.code != Some(0), "{after_removal:?}");
+    let after_removal = shell(
+        &server,
+        &[
+            helpers,
+            &token,
+            &put("/app/results/1/y"),
+            "echo before",
+            &login,
+            remove_user,
+            "echo left",
+            &after,
+        ],
+    );
+    assert!(
+        after_removal.out.contains("before")
+            && after_removal.out.contains("left")
+            && after_removal.code != Some(0),
+        "{after_removal:?}"
+    );
     for path in ["/health", "/livez", "/readyz", "/metrics"] {
         assert_eq!(web::send(&server.client_address(), "GET", path, &[], "").status, 200, "{path}");
     }
@@ -232,9 +289,12 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
 #[test]
 fn tests_cited_for_advisories_exist() {
     let doc = read_source("docs/security/threat-model.md");
-    let (_, table) = doc.split_once("## etcd's advisories").expect("the section is missing from the document");
-    let rows: Vec<&str> =
-        table.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| advisory")).collect();
+    let (_, table) =
+        doc.split_once("## etcd's advisories").expect("the section is missing from the document");
+    let rows: Vec<&str> = table
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.starts_with("| advisory"))
+        .collect();
     assert!(rows.len() > 12, "{rows:#?}");
     let mut seen = 0;
     for row in rows {
@@ -246,7 +306,10 @@ fn tests_cited_for_advisories_exist() {
             let text = read_source(file);
             for name in names.split('`').skip(1).step_by(2) {
                 seen += 1;
-                assert!(text.contains(&format!("fn {name}(")) || text.contains(&format!("{name} =>")), "{row}: {name}");
+                assert!(
+                    text.contains(&format!("fn {name}(")) || text.contains(&format!("{name} =>")),
+                    "{row}: {name}"
+                );
             }
         }
     }
@@ -262,7 +325,8 @@ fn curl(dir: &Path, ca: &TestCa, name: &str, args: &[&str]) -> ToolOutput {
     ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
-/// GHSA-3wh4-j44w-pg92: with a separate HTTP listener, Go etcd's gRPC listener did not check the certificate revocation list.
+/// GHSA-3wh4-j44w-pg92: with a separate HTTP listener, Go etcd's gRPC listener did not check the
+/// certificate revocation list.
 #[test]
 fn every_listener_rejects_revoked_certificates() {
     if !has_curl() {
@@ -275,7 +339,8 @@ fn every_listener_rejects_revoked_certificates() {
     let revoked = ca.issue(&CertSpec::both("revoked", "revoked", LOCAL_HOSTS));
     let list = ca.revoke("list", &[&revoked]).display().to_string();
     let (metrics, http) = free_ports();
-    let (metrics, http) = (format!("https://127.0.0.1:{metrics}"), format!("https://127.0.0.1:{http}"));
+    let (metrics, http) =
+        (format!("https://127.0.0.1:{metrics}"), format!("https://127.0.0.1:{http}"));
     let mut flags = vec![
         format!("--trusted-ca-file={}", ca.file()),
         format!("--peer-trusted-ca-file={}", ca.file()),
@@ -289,7 +354,10 @@ fn every_listener_rejects_revoked_certificates() {
     flags.extend(server.flags("cert-file", "key-file"));
     flags.extend(server.flags("peer-cert-file", "peer-key-file"));
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, true).with_flags(&flags).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_tls(true, true)
+        .with_flags(&flags)
+        .start();
     let listeners = [
         ("HTTP", format!("{http}/version")),
         ("metrics", format!("{metrics}/metrics")),
@@ -303,14 +371,25 @@ fn every_listener_rejects_revoked_certificates() {
     }
     let grpc = |name: &str| {
         let mut etcdctl = Command::new(our_etcdctl());
-        etcdctl.current_dir(dir.path()).args(["--command-timeout=5s", "--cacert", &ca.file(), "--endpoints"]);
-        etcdctl.arg(server.client_url()).args([format!("--cert={name}.crt"), format!("--key={name}.key")]);
+        etcdctl.current_dir(dir.path()).args([
+            "--command-timeout=5s",
+            "--cacert",
+            &ca.file(),
+            "--endpoints",
+        ]);
+        etcdctl
+            .arg(server.client_url())
+            .args([format!("--cert={name}.crt"), format!("--key={name}.key")]);
         run(etcdctl.args(["put", "a", "b"])).status.success()
     };
-    assert!(grpc("good") && !grpc("revoked"), "gRPC should accept the valid certificate and reject the revoked one");
+    assert!(
+        grpc("good") && !grpc("revoked"),
+        "gRPC should accept the valid certificate and reject the revoked one"
+    );
 }
 
-/// CVE-2018-16886: Go etcd's gateway dialed its own server with the server's certificate, so every gateway client was authenticated as that certificate's common name.
+/// CVE-2018-16886: Go etcd's gateway dialed its own server with the server's certificate, so every
+/// gateway client was authenticated as that certificate's common name.
 #[test]
 fn gateway_clients_do_not_inherit_server_identity() {
     if !has_curl() {
@@ -322,11 +401,16 @@ fn gateway_clients_do_not_inherit_server_identity() {
     ca.issue(&CertSpec::client("alice", "alice"));
     ca.issue(&CertSpec::client("nameless", ""));
     let trust = format!("--trusted-ca-file={}", ca.file());
-    let flags =
-        [server.flags("cert-file", "key-file").to_vec(), vec![trust, "--client-cert-auth".into(), MIN_BCRYPT_COST.into()]];
+    let flags = [
+        server.flags("cert-file", "key-file").to_vec(),
+        vec![trust, "--client-cert-auth".into(), MIN_BCRYPT_COST.into()],
+    ];
     let flags = flags.concat();
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false).with_flags(&flags).start();
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
+        .with_tls(true, false)
+        .with_flags(&flags)
+        .start();
     let post = |cert: &str, path: &str, body: &str, more: &[&str]| {
         let url = format!("{}/v3/{path}", server.client_url());
         curl(dir.path(), &ca, cert, &[&["-f", "-d", body, &url], more].concat())
@@ -347,22 +431,37 @@ fn gateway_clients_do_not_inherit_server_identity() {
         ("nameless", "kv/put", key),
         ("nameless", "auth/user/list", "{}"),
     ] {
-        // Repeat to catch a race: over HTTP/2, a response sent before the request body was read was sometimes lost (curl exit code 92).
+        // Repeat to catch a race: over HTTP/2, a response sent before the request body was read was
+        // sometimes lost (curl exit code 92).
         for _ in 0..5 {
             let refused = post(cert, path, body, &[]);
-            assert!(refused.code == Some(22) && refused.out.is_empty(), "{cert} {path}: {refused:?}");
+            assert!(
+                refused.code == Some(22) && refused.out.is_empty(),
+                "{cert} {path}: {refused:?}"
+            );
         }
     }
     let login = post("nameless", "auth/authenticate", r#"{"name":"root","password":"r"}"#, &[]);
-    let login: Value = serde_json::from_str(&login.out).unwrap_or_else(|e| panic!("{e}: {login:?}"));
-    let token = format!("Authorization: {}", login["token"].as_str().expect("expected a JSON string"));
+    let login: Value =
+        serde_json::from_str(&login.out).unwrap_or_else(|e| panic!("{e}: {login:?}"));
+    let token =
+        format!("Authorization: {}", login["token"].as_str().expect("expected a JSON string"));
     let range = || post("nameless", "kv/range", key, &["-H", &token]);
-    assert!(range().code == Some(0) && !range().out.contains("kvs"), "the rejected puts should not have written the key: {:?}", range());
-    assert_eq!(post("nameless", "kv/put", key, &["-H", &token]).code, Some(0), "a put with root's token should succeed");
+    assert!(
+        range().code == Some(0) && !range().out.contains("kvs"),
+        "the rejected puts should not have written the key: {:?}",
+        range()
+    );
+    assert_eq!(
+        post("nameless", "kv/put", key, &["-H", &token]).code,
+        Some(0),
+        "a put with root's token should succeed"
+    );
     assert!(range().out.contains("kvs"), "{:?}", range());
 }
 
-/// etcd#22143: clients that never finish their request headers may stay connected for five minutes, but must not block other clients.
+/// etcd#22143: clients that never finish their request headers may stay connected for five minutes,
+/// but must not block other clients.
 #[test]
 fn slow_headers_do_not_block_other_clients() {
     let dir = TempDir::new("slow-headers");
@@ -394,12 +493,15 @@ fn slow_headers_do_not_block_other_clients() {
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
-/// Each table row in docs/TUTORIALS.md must either name existing tests and their file, or be marked as checked by hand.
+/// Each table row in docs/TUTORIALS.md must either name existing tests and their file, or be marked
+/// as checked by hand.
 #[test]
 fn tutorials_name_tests_that_exist() {
     let page = read_source("docs/TUTORIALS.md");
     let mut named = 0;
-    let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
+    let cells = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
     for (_, cell) in cells.filter(|(_, cell)| *cell != "test" && !cell.starts_with("by hand: ")) {
         assert!(cell.contains(" in "), "{cell:?} names no test");
         let mut pending: Vec<&str> = Vec::new();
@@ -411,7 +513,8 @@ fn tutorials_name_tests_that_exist() {
             {
                 let source = read_source(path.trim_end_matches(','));
                 for name in pending.drain(..) {
-                    let exists = source.contains(&format!("fn {name}(")) || source.contains(&format!(" {name} => "));
+                    let exists = source.contains(&format!("fn {name}("))
+                        || source.contains(&format!(" {name} => "));
                     assert!(exists, "{path} has no {name}");
                     named += 1;
                 }

@@ -1,12 +1,15 @@
-//! Injects faults under load: kills, pauses, one-way and two-way partitions, and very slow links. The majority must keep serving. Afterwards, all members must be consistent, no acknowledged write may be lost, and the client history must be linearizable.
+//! Injects faults under load: kills, pauses, one-way and two-way partitions, and very slow links.
+//! The majority must keep serving. Afterwards, all members must be consistent, no acknowledged
+//! write may be lost, and the client history must be linearizable.
 //!
-//! Network faults require root and `ip`. Without them, the tests report that they use only kills and pauses. For a longer run, set `OXETCD_ROUNDS=200 OXETCD_SEED=4711`.
+//! Network faults require root and `ip`. Without them, the tests report that they use only kills
+//! and pauses. For a longer run, set `OXETCD_ROUNDS=200 OXETCD_SEED=4711`.
 
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::linear::{Call, CheckStats, Operation, Outcome, check};
 use oxetcd_e2e::net::{self, Net};
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
-use oxetcd_e2e::recorder::{WorkloadConfig, Recorder, verify_history, send};
+use oxetcd_e2e::recorder::{Recorder, WorkloadConfig, send, verify_history};
 use oxetcd_e2e::rng::Rng;
 use oxetcd_e2e::temp::TempDir;
 use rustix::process::Signal;
@@ -54,8 +57,13 @@ const ALL_FAULTS: [Fault; 13] = [
     Fault::KillFollower,
     Fault::PauseFollower,
 ];
-const PROCESS_FAULTS: [Fault; 5] =
-    [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillFollower, Fault::PauseFollower];
+const PROCESS_FAULTS: [Fault; 5] = [
+    Fault::KillLeader,
+    Fault::PauseLeader,
+    Fault::KillAll,
+    Fault::KillFollower,
+    Fault::PauseFollower,
+];
 
 /// A cluster under load, with the means to inject faults into it.
 struct Trial<'a> {
@@ -124,7 +132,9 @@ impl Trial<'_> {
         match fault {
             Fault::KillLeader => self.cluster.start(leader),
             Fault::KillFollower => self.cluster.start(follower),
-            Fault::KillAll => self.cluster.start_members(&(0..self.cluster.count()).collect::<Vec<_>>()),
+            Fault::KillAll => {
+                self.cluster.start_members(&(0..self.cluster.count()).collect::<Vec<_>>())
+            }
             Fault::PauseLeader => self.cluster.server(leader).signal(Signal::CONT),
             Fault::PauseFollower => self.cluster.server(follower).signal(Signal::CONT),
             _ => self.net().heal(),
@@ -133,29 +143,43 @@ impl Trial<'_> {
 }
 
 /// Flags for fast leader failure detection and frequent raft log compaction.
-const FLAGS: [&str; 3] = ["--heartbeat-interval=50", "--election-timeout=500", "--snapshot-count=500"];
+const FLAGS: [&str; 3] =
+    ["--heartbeat-interval=50", "--election-timeout=500", "--snapshot-count=500"];
 
 fn bootstrap(net: Option<&Net>, binaries: &[PathBuf], dir: &TempDir) -> TestCluster {
     TestCluster::bootstrap_with(binaries, dir.path(), |n, launch| {
-        let launch = net.map_or_else(|| launch.clone(), |net| net.configure_member(n, launch.clone()));
+        let launch =
+            net.map_or_else(|| launch.clone(), |net| net.configure_member(n, launch.clone()));
         launch.with_flags(&FLAGS)
     })
 }
 
-/// Makes each member in `killed` the leader and kills it. Then runs `rounds`, whose numbers select the faults, and verifies the history.
-async fn run_faults(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>, seed: u64) -> CheckStats {
+/// Makes each member in `killed` the leader and kills it. Then runs `rounds`, whose numbers select
+/// the faults, and verifies the history.
+async fn run_faults(
+    net: Option<&Net>,
+    binaries: &[PathBuf],
+    killed: &[usize],
+    rounds: Range<u64>,
+    seed: u64,
+) -> CheckStats {
     let dir = TempDir::for_cluster("partitions");
     let cluster = bootstrap(net, binaries, &dir);
-    let load = Recorder::start(WorkloadConfig { seed, ..WorkloadConfig::default() }, cluster.urls());
+    let load =
+        Recorder::start(WorkloadConfig { seed, ..WorkloadConfig::default() }, cluster.urls());
     let mut trial = Trial { cluster, net, rng: Rng::new(seed ^ rounds.start), load };
     for leader in killed {
         trial.cluster.ensure_leader(*leader).await;
         let served = trial.round(Fault::KillLeader, *leader).await;
-        println!("killed leader {}; service resumed after {served:.1?}", binaries[*leader].display());
+        println!(
+            "killed leader {}; service resumed after {served:.1?}",
+            binaries[*leader].display()
+        );
     }
     let needs_slow_links = |fault: &Fault| matches!(fault, Fault::SlowLeader | Fault::SlowFollower);
     let mut faults = if net.is_some() { ALL_FAULTS.to_vec() } else { PROCESS_FAULTS.to_vec() };
-    faults.retain(|fault| !needs_slow_links(fault) || net.is_some_and(|net| net.supports_slow_links));
+    faults
+        .retain(|fault| !needs_slow_links(fault) || net.is_some_and(|net| net.supports_slow_links));
     for round in rounds {
         let fault = faults[(round % faults.len() as u64) as usize];
         let leader = trial.cluster.leader().await;
@@ -174,8 +198,12 @@ fn trial(name: &str, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>)
         println!("{name}: network faults are unavailable; using only kills and pauses");
     }
     println!("{name}: OXETCD_SEED={seed}, rounds {rounds:?}");
-    let summary = net::run(net.as_ref(), run_faults(net.as_ref(), binaries, killed, rounds.clone(), seed));
-    assert!(summary.written as u64 > rounds.end - rounds.start, "the workload wrote too little: {summary:?}");
+    let summary =
+        net::run(net.as_ref(), run_faults(net.as_ref(), binaries, killed, rounds.clone(), seed));
+    assert!(
+        summary.written as u64 > rounds.end - rounds.start,
+        "the workload wrote too little: {summary:?}"
+    );
     println!("{name}: {summary:?} in {:.1?}", start.elapsed());
 }
 
@@ -183,7 +211,8 @@ fn rounds() -> u64 {
     env_count("OXETCD_ROUNDS", 10)
 }
 
-/// Runs the fault rounds on a mixed cluster with `ours` oxetcd members, after first killing an oxetcd leader and a Go etcd leader.
+/// Runs the fault rounds on a mixed cluster with `ours` oxetcd members, after first killing an
+/// oxetcd leader and a Go etcd leader.
 fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
     let Some(go) = go_etcd(version) else { return };
     let mut binaries = vec![oxetcd_binary(); ours];
@@ -193,7 +222,12 @@ fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
 
 #[test]
 fn oxetcd_cluster_is_linearizable_under_faults() {
-    trial("3 oxetcd", &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], &[], 0..rounds().max(ALL_FAULTS.len() as u64));
+    trial(
+        "3 oxetcd",
+        &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+        &[],
+        0..rounds().max(ALL_FAULTS.len() as u64),
+    );
 }
 
 #[test]
@@ -226,7 +260,8 @@ fn cluster_with_one_go_3_5_member_is_linearizable() {
     mixed("2 oxetcd, 1 Go etcd 3.5", "3.5", 2, 10..10 + rounds() / 10);
 }
 
-/// Partitions the leader and one follower from the other three members. The minority must not serve writes or linearizable reads.
+/// Partitions the leader and one follower from the other three members. The minority must not serve
+/// writes or linearizable reads.
 #[test]
 fn majority_continues_when_leader_is_in_minority() {
     let Some(net) = Net::routed(5) else { return };
@@ -241,7 +276,9 @@ fn majority_continues_when_leader_is_in_minority() {
         cluster.leader_among(&[2, 3, 4]).await;
         load.wait_for_writes(50, TIMEOUT).await.expect("the majority should keep serving");
         for minority in 0..2 {
-            send(&cluster.wire(minority), "r/0", Call::Get, false).await.expect_err("the minority should not serve linearizable reads");
+            send(&cluster.wire(minority), "r/0", Call::Get, false)
+                .await
+                .expect_err("the minority should not serve linearizable reads");
         }
         net.heal();
         cluster.assert_consistent().await;
@@ -258,24 +295,37 @@ fn checker_detects_stale_reads() {
         let cluster = bootstrap(Some(&net), &vec![oxetcd_binary(); 3], &dir);
         let leader = cluster.leader().await;
         let mut history = Vec::new();
-        send_and_record(&mut history, &cluster, leader, Call::Put(1)).await.expect("put at the leader failed");
+        send_and_record(&mut history, &cluster, leader, Call::Put(1))
+            .await
+            .expect("put at the leader failed");
         for other in (0..3).filter(|n| *n != leader) {
             net.cut_both(leader, other);
         }
         let (mut value, deadline) = (2, Instant::now() + TIMEOUT);
-        while send_and_record(&mut history, &cluster, (leader + 1) % 3, Call::Put(value)).await.is_none() {
+        while send_and_record(&mut history, &cluster, (leader + 1) % 3, Call::Put(value))
+            .await
+            .is_none()
+        {
             assert!(Instant::now() < deadline, "no other leader\n{}", cluster.logs());
             value += 1;
         }
         assert_eq!(check(&history).map(|summary| summary.written), Ok(2));
-        send_and_record(&mut history, &cluster, leader, Call::Get).await.expect("a serializable read should work without a quorum");
+        send_and_record(&mut history, &cluster, leader, Call::Get)
+            .await
+            .expect("a serializable read should work without a quorum");
         let violation = check(&history).expect_err("the checker should detect the stale read");
         assert!(violation.contains("revision went backward"), "{violation}");
     });
 }
 
-/// Sends a request and records it in `history` as ordered after all earlier operations. Reads are serializable.
-async fn send_and_record(history: &mut Vec<Operation>, cluster: &TestCluster, n: usize, call: Call) -> Option<Outcome> {
+/// Sends a request and records it in `history` as ordered after all earlier operations. Reads are
+/// serializable.
+async fn send_and_record(
+    history: &mut Vec<Operation>,
+    cluster: &TestCluster,
+    n: usize,
+    call: Call,
+) -> Option<Outcome> {
     let response = send(&cluster.wire(n), "r/k", call, true).await.ok();
     let (from, outcome) = (2 * history.len() as u64, response.unwrap_or(Outcome::Unknown));
     history.push(Operation { key: "r/k".to_owned(), call, start: from, end: from + 1, outcome });

@@ -1,12 +1,17 @@
-//! Tests that `etcd grpc-proxy` returns the same responses as a member and coalesces identical requests. Reuses the differential test scripts, running each directly against a member and through a proxy.
+//! Tests that `etcd grpc-proxy` returns the same responses as a member and coalesces identical
+//! requests. Reuses the differential test scripts, running each directly against a member and
+//! through a proxy.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::frames;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Proxy, Server};
-use oxetcd_e2e::record::{Entry, STABLE_LEADER_FLAG, ScriptSession, differences, run_script, run_script_via_cluster_proxy, run_script_via_proxy};
+use oxetcd_e2e::record::{
+    Entry, STABLE_LEADER_FLAG, ScriptSession, differences, run_script,
+    run_script_via_cluster_proxy, run_script_via_proxy,
+};
+use oxetcd_e2e::request;
 use oxetcd_e2e::scrape;
 use oxetcd_e2e::script;
 use oxetcd_e2e::temp::TempDir;
@@ -50,7 +55,8 @@ fn comparable(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// Defines tests that compare direct and proxied responses. `$own` holds the flags of the member that is accessed directly.
+/// Defines tests that compare direct and proxied responses. `$own` holds the flags of the member
+/// that is accessed directly.
 macro_rules! same_through_proxy {
     ($through:path, $own:expr; $($name:ident: $flags:expr => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -66,11 +72,16 @@ macro_rules! same_through_proxy {
     )*};
 }
 
-async fn run_through_proxy<F: AsyncFnOnce(&mut ScriptSession)>(label: &str, flags: &[&str], talk: F) -> Vec<Entry> {
+async fn run_through_proxy<F: AsyncFnOnce(&mut ScriptSession)>(
+    label: &str,
+    flags: &[&str],
+    talk: F,
+) -> Vec<Entry> {
     run_script_via_proxy(&oxetcd_binary(), &oxetcd_binary(), label, flags, talk).await
 }
 
-// With three members, run only scripts that do not depend on a member being up to date. That excludes watches and lease queries.
+// With three members, run only scripts that do not depend on a member being up to date. That
+// excludes watches and lease queries.
 same_through_proxy! { run_script_via_cluster_proxy, &[STABLE_LEADER_FLAG];
     keys_with_three_members: &[] => script::keys::run;
     concurrency_with_three_members: &[] => script::concurrency::run;
@@ -90,18 +101,21 @@ same_through_proxy! { run_through_proxy, &[];
     leases_of_a_namespace: &["--namespace=team/"] => script::leases::run;
 }
 
-/// Drops gRPC status codes, which Go's proxy does not preserve, and RangeStream calls, which it does not support.
+/// Drops gRPC status codes, which Go's proxy does not preserve, and RangeStream calls, which it
+/// does not support.
 fn normalize_for_go_proxy(entries: Vec<Entry>) -> Vec<Entry> {
     let plain = |mut entry: Entry| {
         if entry.response.starts_with("error ") {
-            entry.response = entry.response.split_once(") ").map_or("", |(_, text)| text).to_owned();
+            entry.response =
+                entry.response.split_once(") ").map_or("", |(_, text)| text).to_owned();
         }
         entry
     };
     entries.into_iter().filter(|entry| !entry.request.contains("/RangeStream")).map(plain).collect()
 }
 
-/// Defines tests that compare oxetcd's proxy with Go's, each in front of an oxetcd member. They are skipped without Go etcd.
+/// Defines tests that compare oxetcd's proxy with Go's, each in front of an oxetcd member. They are
+/// skipped without Go etcd.
 macro_rules! same_as_go_proxy {
     ($($name:ident => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -123,13 +137,18 @@ same_as_go_proxy! {
 }
 
 async fn put(client: &Wire, key: &str, value: &str) -> i64 {
-    let result: Result<pb::PutResponse, _> = client.unary(request::PUT, &request::put(key, value)).await;
+    let result: Result<pb::PutResponse, _> =
+        client.unary(request::PUT, &request::put(key, value)).await;
     let result = result.unwrap_or_else(|e| panic!("put {key}: {e}"));
     result.header.expect("missing response header").revision
 }
 
 async fn watch(client: &Wire, request: pb::WatchCreateRequest) -> Stream {
-    let mut stream = client.stream(request::WATCH, prost::Message::encode_to_vec(&request::create(request)).into(), &[]);
+    let mut stream = client.stream(
+        request::WATCH,
+        prost::Message::encode_to_vec(&request::create(request)).into(),
+        &[],
+    );
     let created = next(&mut stream).await;
     assert!(created.created && !created.canceled, "{created:?}");
     stream
@@ -146,7 +165,9 @@ async fn revisions(stream: &mut Stream, count: usize) -> Vec<i64> {
     while found.len() < count {
         let response = next(stream).await;
         assert!(!response.canceled, "{response:?}");
-        found.extend(response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision));
+        found.extend(
+            response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision),
+        );
     }
     found
 }
@@ -167,15 +188,24 @@ async fn identical_watches_are_coalesced() {
         streams.push(watch(&client, request::watch("key", "")).await);
     }
     // Add one watcher that starts in the past and one that explicitly starts at the next revision.
-    streams.push(watch(&client, pb::WatchCreateRequest { start_revision: 3, ..request::watch("key", "") }).await);
-    streams.push(watch(&client, pb::WatchCreateRequest { start_revision: 6, ..request::watch("key", "") }).await);
+    streams.push(
+        watch(&client, pb::WatchCreateRequest { start_revision: 3, ..request::watch("key", "") })
+            .await,
+    );
+    streams.push(
+        watch(&client, pb::WatchCreateRequest { start_revision: 6, ..request::watch("key", "") })
+            .await,
+    );
     put(&client, "key", "new").await;
     for (n, stream) in streams.iter_mut().enumerate() {
         let expected = if n == 10 { vec![3, 4, 5, 6] } else { vec![6] };
         assert_eq!(revisions(stream, expected.len()).await, expected, "watcher {n}");
     }
-    wait_until("one watcher is left", || metric(&server.client_address(), "/metrics", WATCHERS) == 1.0);
-    let shared = || metric(proxy.address(), "/proxy/metrics", "etcd_grpc_proxy_watchers_coalescing_total");
+    wait_until("one watcher is left", || {
+        metric(&server.client_address(), "/metrics", WATCHERS) == 1.0
+    });
+    let shared =
+        || metric(proxy.address(), "/proxy/metrics", "etcd_grpc_proxy_watchers_coalescing_total");
     assert_eq!(shared(), 11.0);
     for round in 0..5 {
         let revision = put(&client, "key", "more").await;
@@ -183,9 +213,14 @@ async fn identical_watches_are_coalesced() {
             assert_eq!(revisions(stream, 1).await, [revision], "round {round}");
         }
     }
-    assert!(metric(proxy.address(), "/proxy/metrics", "etcd_grpc_proxy_events_coalescing_total") >= 55.0);
+    assert!(
+        metric(proxy.address(), "/proxy/metrics", "etcd_grpc_proxy_events_coalescing_total")
+            >= 55.0
+    );
     drop(streams);
-    wait_until("all watchers are gone", || metric(&server.client_address(), "/metrics", WATCHERS) == 0.0);
+    wait_until("all watchers are gone", || {
+        metric(&server.client_address(), "/metrics", WATCHERS) == 0.0
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,7 +256,8 @@ async fn watchers_miss_no_events_across_member_restarts() {
     }
 }
 
-/// Retries a put until it succeeds and returns its revision. Failed attempts may also have been applied.
+/// Retries a put until it succeeds and returns its revision. Failed attempts may also have been
+/// applied.
 async fn put_with_retry(client: &Wire, n: usize) -> i64 {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -280,7 +316,12 @@ async fn serializable_reads_are_cached_until_a_write() {
     let read = async || {
         let request = pb::RangeRequest { serializable: true, ..request::range("a", "c") };
         let found: Result<pb::RangeResponse, _> = client.unary(request::RANGE, &request).await;
-        found.expect("range request failed").kvs.iter().map(|kv| kv.value.to_vec()).collect::<Vec<_>>()
+        found
+            .expect("range request failed")
+            .kvs
+            .iter()
+            .map(|kv| kv.value.to_vec())
+            .collect::<Vec<_>>()
     };
     put(&client, "a", "1").await;
     assert_eq!(read().await, [b"1"]);
@@ -290,12 +331,16 @@ async fn serializable_reads_are_cached_until_a_write() {
     put(&client, "b", "2").await;
     assert_eq!(read().await, [b"1", b"2"]);
     assert_eq!((hits(), misses()), (1.0, 2.0));
-    let put_b = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request::put("b", "3"))) };
-    let result: Result<pb::TxnResponse, _> =
-        client.unary(request::TXN, &request::txn(vec![request::present("a")], vec![put_b], Vec::new())).await;
+    let put_b = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(request::put("b", "3"))),
+    };
+    let result: Result<pb::TxnResponse, _> = client
+        .unary(request::TXN, &request::txn(vec![request::present("a")], vec![put_b], Vec::new()))
+        .await;
     assert!(result.expect("transaction failed").succeeded);
     assert_eq!(read().await, [b"1", b"3"]);
-    let result: Result<pb::DeleteRangeResponse, _> = client.unary(request::DELETE, &request::delete("a", "")).await;
+    let result: Result<pb::DeleteRangeResponse, _> =
+        client.unary(request::DELETE, &request::delete("a", "")).await;
     assert_eq!(result.expect("delete failed").deleted, 1);
     assert_eq!(read().await, [b"3"]);
     assert_eq!((hits(), misses()), (1.0, 4.0));
@@ -310,16 +355,20 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
     let proxy = proxy(&server.client_address(), &[]);
     let client = Wire::connect(&proxy.url()).await;
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-    let _: pb::LeaseGrantResponse = client.unary(request::GRANT, &grant).await.expect("lease grant failed");
+    let _: pb::LeaseGrantResponse =
+        client.unary(request::GRANT, &grant).await.expect("lease grant failed");
     let request = pb::LeaseKeepAliveRequest { id: 7 };
-    let mut streams: Vec<Stream> =
-        (0..2).map(|_| client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[])).collect();
+    let mut streams: Vec<Stream> = (0..2)
+        .map(|_| client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]))
+        .collect();
     for stream in &mut streams {
-        let response: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
+        let response: pb::LeaseKeepAliveResponse =
+            stream.next().await.expect("lease keep-alive failed").expect("expected a response");
         assert_eq!((response.id, response.ttl), (7, 600));
     }
     let counted = |address: &str, path: &str, name: &str| {
-        let kind = "grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"";
+        let kind = "grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\\
+                    "bidi_stream\"";
         metric(address, path, &format!("{name}{{{kind}}}"))
     };
     let member_count = |name: &str| counted(&server.client_address(), "/metrics", name);
@@ -334,7 +383,8 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
     server.signal(Signal::CONT);
     for stream in &mut streams {
         for n in 0..PER_STREAM {
-            let response: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
+            let response: pb::LeaseKeepAliveResponse =
+                stream.next().await.expect("lease keep-alive failed").expect("expected a response");
             assert_eq!((response.id, response.ttl), (7, 600), "renewal {n}");
         }
     }
@@ -344,16 +394,27 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
         "{} client keep-alives should be coalesced into one",
         2 * PER_STREAM
     );
-    assert_eq!(member_count("grpc_server_started_total"), 1.0, "the proxy should use one upstream stream");
+    assert_eq!(
+        member_count("grpc_server_started_total"),
+        1.0,
+        "the proxy should use one upstream stream"
+    );
 
-    // A client that half-closes its stream still gets its response, even if it is the only user of the upstream stream.
+    // A client that half-closes its stream still gets its response, even if it is the only user of
+    // the upstream stream.
     drop(streams);
     for _ in 0..20 {
         let mut once = client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]);
         once.half_close();
-        let response: pb::LeaseKeepAliveResponse = once.next().await.expect("lease keep-alive failed").expect("expected a response");
+        let response: pb::LeaseKeepAliveResponse =
+            once.next().await.expect("lease keep-alive failed").expect("expected a response");
         assert_eq!((response.id, response.ttl), (7, 600));
-        assert_eq!(once.next::<pb::LeaseKeepAliveResponse>().await.expect("the stream should end without an error"), None);
+        assert_eq!(
+            once.next::<pb::LeaseKeepAliveResponse>()
+                .await
+                .expect("the stream should end without an error"),
+            None
+        );
     }
 }
 
@@ -371,27 +432,47 @@ async fn proxy_enforces_size_and_keepalive_limits() {
     let dir = TempDir::new("proxy-limits");
     let server = member(&dir);
     let start = |flags: &[&str]| proxy(&server.client_address(), flags);
-    let small = start(&["--max-send-bytes=1000", "--max-recv-bytes=1000", "--experimental-enable-grpc-logging"]);
-    let (through, direct) = (Wire::connect(&small.url()).await, Wire::connect(&server.client_url()).await);
+    let small = start(&[
+        "--max-send-bytes=1000",
+        "--max-recv-bytes=1000",
+        "--experimental-enable-grpc-logging",
+    ]);
+    let (through, direct) =
+        (Wire::connect(&small.url()).await, Wire::connect(&server.client_url()).await);
     let large = request::put("large", &"v".repeat(2000));
     let sent: Result<pb::PutResponse, _> = through.unary(request::PUT, &large).await;
-    assert!(sent.expect_err("an oversized request should fail").message().starts_with("trying to send message larger than max"));
+    assert!(
+        sent.expect_err("an oversized request should fail")
+            .message()
+            .starts_with("trying to send message larger than max")
+    );
     assert!(
         small.wait_for_log("\"code\":\"ResourceExhausted\",\"method\":\"/etcdserverpb.KV/Put\""),
         "{}",
         small.log()
     );
     let _: pb::PutResponse = direct.unary(request::PUT, &large).await.expect("put failed");
-    let read: Result<pb::RangeResponse, _> = through.unary(request::RANGE, &request::get("large")).await;
-    assert!(read.expect_err("an oversized response should fail").message().starts_with("grpc: received message larger than max"));
+    let read: Result<pb::RangeResponse, _> =
+        through.unary(request::RANGE, &request::get("large")).await;
+    assert!(
+        read.expect_err("an oversized response should fail")
+            .message()
+            .starts_with("grpc: received message larger than max")
+    );
 
     let open = [frames::preface_and_settings(), frames::call(1, request::WATCH, &[])].concat();
     let pings = [&open[..], &frames::ping().repeat(10)].concat();
-    let goaway_reason = |proxy: &Proxy, timeout| frames::send_and_observe(proxy.address(), &pings, timeout).goaway.map(|(_, reason)| reason);
+    let goaway_reason = |proxy: &Proxy, timeout| {
+        frames::send_and_observe(proxy.address(), &pings, timeout).goaway.map(|(_, reason)| reason)
+    };
     assert_eq!(goaway_reason(&small, TIMEOUT).as_deref(), Some("too_many_pings"));
-    // These flags allow frequent client pings, but a client that ignores the proxy's pings is disconnected.
-    let strict =
-        start(&["--grpc-keepalive-min-time=1ns", "--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"]);
+    // These flags allow frequent client pings, but a client that ignores the proxy's pings is
+    // disconnected.
+    let strict = start(&[
+        "--grpc-keepalive-min-time=1ns",
+        "--grpc-keepalive-interval=1s",
+        "--grpc-keepalive-timeout=1s",
+    ]);
     assert_eq!(goaway_reason(&strict, Duration::from_millis(500)), None);
     assert!(frames::send_and_observe(strict.address(), &open, TIMEOUT).closed);
 }
@@ -401,10 +482,12 @@ async fn leasing_serves_reads_locally_and_invalidates_on_write() {
     let dir = TempDir::new("proxy-leasing");
     let server = member(&dir);
     let flags = ["--experimental-leasing-prefix=leases/", "--namespace=team/"];
-    let (one, other) = (proxy(&server.client_address(), &flags), proxy(&server.client_address(), &flags));
+    let (one, other) =
+        (proxy(&server.client_address(), &flags), proxy(&server.client_address(), &flags));
     let (one, other) = (Wire::connect(&one.url()).await, Wire::connect(&other.url()).await);
     let read = async |client: &Wire| {
-        let found: Result<pb::RangeResponse, _> = client.unary(request::RANGE, &request::get("a")).await;
+        let found: Result<pb::RangeResponse, _> =
+            client.unary(request::RANGE, &request::get("a")).await;
         found.expect("range request failed").kvs.pop().map(|kv| (kv.key, kv.value))
     };
     let is = |value: &'static str| Some(("a".into(), value.into()));
@@ -415,15 +498,19 @@ async fn leasing_serves_reads_locally_and_invalidates_on_write() {
     assert_eq!(read(&one).await, is("1"));
     server.signal(Signal::CONT);
     let outside = Wire::connect(&server.client_url()).await;
-    let leased: Result<pb::RangeResponse, _> = outside.unary(request::RANGE, &request::get("team/leases/a")).await;
+    let leased: Result<pb::RangeResponse, _> =
+        outside.unary(request::RANGE, &request::get("team/leases/a")).await;
     assert_eq!(leased.expect("range request failed").count, 1);
     put(&other, "a", "2").await;
     assert_eq!((read(&one).await, read(&other).await), (is("2"), is("2")));
-    let put_a = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(request::put("a", "3"))) };
+    let put_a = pb::RequestOp {
+        request: Some(pb::request_op::Request::RequestPut(request::put("a", "3"))),
+    };
     let txn = request::txn(vec![request::value_is("a", "2")], vec![put_a], Vec::new());
     let result: Result<pb::TxnResponse, _> = other.unary(request::TXN, &txn).await;
     assert!(result.expect("transaction failed").succeeded);
-    let deleted: Result<pb::DeleteRangeResponse, _> = one.unary(request::DELETE, &request::delete("a", "\0")).await;
+    let deleted: Result<pb::DeleteRangeResponse, _> =
+        one.unary(request::DELETE, &request::delete("a", "\0")).await;
     assert_eq!(deleted.expect("delete failed").deleted, 1);
     assert_eq!((read(&one).await, read(&other).await), (None, None));
 }
@@ -433,11 +520,13 @@ async fn namespace_prefix_is_hidden_from_clients() {
     let dir = TempDir::new("proxy-namespace");
     let server = member(&dir);
     let proxy = proxy(&server.client_address(), &["--namespace=team/"]);
-    let (inside, outside) = (Wire::connect(&proxy.url()).await, Wire::connect(&server.client_url()).await);
+    let (inside, outside) =
+        (Wire::connect(&proxy.url()).await, Wire::connect(&server.client_url()).await);
     put(&outside, "tea", "x").await;
     put(&outside, "team0", "x").await;
     put(&inside, "a", "b").await;
-    let request = pb::WatchCreateRequest { start_revision: 1, prev_kv: true, ..request::watch("", "\0") };
+    let request =
+        pb::WatchCreateRequest { start_revision: 1, prev_kv: true, ..request::watch("", "\0") };
     let mut events = watch(&inside, request).await;
     put(&inside, "a", "c").await;
     let mut seen = Vec::new();
@@ -445,15 +534,24 @@ async fn namespace_prefix_is_hidden_from_clients() {
         seen.extend(next(&mut events).await.events);
     }
     assert!(seen.iter().all(|event| event.kv.as_ref().is_some_and(|kv| kv.key == "a")), "{seen:?}");
-    assert_eq!(seen[1].prev_kv.as_ref().map(|kv| (&kv.key[..], &kv.value[..])), Some((&b"a"[..], &b"b"[..])));
-    let all: Result<pb::RangeResponse, _> = inside.unary(request::RANGE, &request::all_keys()).await;
-    let keys: Vec<_> = all.expect("range request failed").kvs.into_iter().map(|kv| kv.key).collect();
+    assert_eq!(
+        seen[1].prev_kv.as_ref().map(|kv| (&kv.key[..], &kv.value[..])),
+        Some((&b"a"[..], &b"b"[..]))
+    );
+    let all: Result<pb::RangeResponse, _> =
+        inside.unary(request::RANGE, &request::all_keys()).await;
+    let keys: Vec<_> =
+        all.expect("range request failed").kvs.into_iter().map(|kv| kv.key).collect();
     assert_eq!(keys, ["a"]);
-    let (chunks, status) = inside.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::all_keys()).await;
+    let (chunks, status) = inside
+        .collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::all_keys())
+        .await;
     status.expect("range stream failed");
-    let listed = chunks.into_iter().filter_map(|chunk| chunk.range_response).flat_map(|range| range.kvs);
+    let listed =
+        chunks.into_iter().filter_map(|chunk| chunk.range_response).flat_map(|range| range.kvs);
     assert_eq!(listed.map(|kv| kv.key).collect::<Vec<_>>(), ["a"]);
-    let found: Result<pb::RangeResponse, _> = outside.unary(request::RANGE, &request::get("team/a")).await;
+    let found: Result<pb::RangeResponse, _> =
+        outside.unary(request::RANGE, &request::get("team/a")).await;
     assert_eq!(found.expect("range request failed").count, 1);
 }
 
@@ -464,10 +562,16 @@ async fn range_stream_is_proxied() {
     let proxy = proxy(&server.client_address(), &[]);
     let client = Wire::connect(&proxy.url()).await;
     put(&client, "a", "b").await;
-    let (chunks, status) = client.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::all_keys()).await;
+    let (chunks, status) = client
+        .collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::all_keys())
+        .await;
     status.expect("range stream failed");
     assert_eq!(
-        chunks.into_iter().filter_map(|chunk| chunk.range_response).map(|range| range.kvs.len()).sum::<usize>(),
+        chunks
+            .into_iter()
+            .filter_map(|chunk| chunk.range_response)
+            .map(|range| range.kvs.len())
+            .sum::<usize>(),
         1
     );
 }
@@ -485,7 +589,12 @@ async fn member_list_returns_registered_proxies() {
     let shown = async || {
         let list: Result<pb::MemberListResponse, _> =
             client.unary(request::MEMBER_LIST, &pb::MemberListRequest::default()).await;
-        let mut urls: Vec<String> = list.expect("list request failed").members.into_iter().flat_map(|m| m.client_ur_ls).collect();
+        let mut urls: Vec<String> = list
+            .expect("list request failed")
+            .members
+            .into_iter()
+            .flat_map(|m| m.client_ur_ls)
+            .collect();
         urls.sort();
         urls
     };
@@ -494,10 +603,14 @@ async fn member_list_returns_registered_proxies() {
         assert!(Instant::now() < deadline, "{:?}", shown().await);
     }
     let outside = Wire::connect(&server.client_url()).await;
-    let found: Result<pb::RangeResponse, _> = outside.unary(request::RANGE, &request::get("proxies/two.example:2")).await;
+    let found: Result<pb::RangeResponse, _> =
+        outside.unary(request::RANGE, &request::get("proxies/two.example:2")).await;
     let found = found.expect("range request failed").kvs.remove(0);
     let value = String::from_utf8_lossy(&found.value).into_owned();
-    assert!(value.starts_with("{\"Op\":0,\"Addr\":\"two.example:2\",\"Metadata\":\"{\\\"name\\\":"), "{value}");
+    assert!(
+        value.starts_with("{\"Op\":0,\"Addr\":\"two.example:2\",\"Metadata\":\"{\\\"name\\\":"),
+        "{value}"
+    );
     assert_ne!(found.lease, 0);
     drop(two);
     while shown().await != ["one.example:1"] {
@@ -511,10 +624,16 @@ async fn proxy_serves_cluster_and_own_health_and_metrics() {
     let server = member(&dir);
     let metrics = format!("127.0.0.1:{}", oxetcd_e2e::process::free_ports().0);
     let extra = format!("--metrics-addr=http://{metrics}");
-    let proxy = proxy(&server.client_address(), &[&extra, "--enable-pprof", "--advertise-client-url=127.0.0.1:1"]);
+    let proxy = proxy(
+        &server.client_address(),
+        &[&extra, "--enable-pprof", "--advertise-client-url=127.0.0.1:1"],
+    );
     for address in [proxy.address(), &metrics] {
         let healthy = web::send(address, "GET", "/health", &[], "");
-        assert_eq!((healthy.status, healthy.body.as_str()), (200, "{\"health\":\"true\",\"reason\":\"\"}"));
+        assert_eq!(
+            (healthy.status, healthy.body.as_str()),
+            (200, "{\"health\":\"true\",\"reason\":\"\"}")
+        );
         assert_eq!(web::send(address, "POST", "/health", &[], "").status, 405);
         assert_eq!(metric(address, "/metrics", "etcd_server_has_leader"), 1.0);
         assert!(metric(address, "/proxy/metrics", "etcd_grpc_proxy_cache_hits_total") >= 0.0);
@@ -546,10 +665,13 @@ async fn auto_sync_discovers_members() {
     put_with_retry(&client, 1).await;
 }
 
-/// The proxy may reach a member with a stale member list, so it always tries a linearizable MemberList first. Without a quorum, it falls back to a serializable one if the client allows that.
+/// The proxy may reach a member with a stale member list, so it always tries a linearizable
+/// MemberList first. Without a quorum, it falls back to a serializable one if the client allows
+/// that.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_list_tries_linearizable_before_serializable() {
-    const MEMBER_LIST_CALLS: &str = "grpc_server_started_total{grpc_method=\"MemberList\",grpc_service=\"etcdserverpb.Cluster\",grpc_type=\"unary\"}";
+    const MEMBER_LIST_CALLS: &str = "grpc_server_started_total{grpc_method=\"MemberList\",\
+                                     grpc_service=\"etcdserverpb.Cluster\",grpc_type=\"unary\"}";
     let dir = TempDir::for_cluster("proxy-members");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
     let proxy = proxy(&cluster.url(0), &["--advertise-client-url="]);
@@ -558,17 +680,23 @@ async fn member_list_tries_linearizable_before_serializable() {
     cluster.kill(2);
     let before = metric(&cluster.server(0).client_address(), "/metrics", MEMBER_LIST_CALLS);
     let serializable = pb::MemberListRequest { linearizable: false };
-    let listed: Result<pb::MemberListResponse, Status> = client.unary(request::MEMBER_LIST, &serializable).await;
+    let listed: Result<pb::MemberListResponse, Status> =
+        client.unary(request::MEMBER_LIST, &serializable).await;
     assert_eq!(listed.expect("failed to list members").members.len(), 3);
     let calls = metric(&cluster.server(0).client_address(), "/metrics", MEMBER_LIST_CALLS) - before;
     assert!(calls >= 2.0, "expected at least two upstream MemberList calls, got {calls}");
     let linearizable = pb::MemberListRequest { linearizable: true };
     let timeout = [("grpc-timeout", "2S")];
-    let response = client.bytes(request::MEMBER_LIST, linearizable.encode_to_vec().into(), &timeout).await;
-    assert!(response.is_err(), "a linearizable MemberList should fail without a quorum, got {response:?}");
+    let response =
+        client.bytes(request::MEMBER_LIST, linearizable.encode_to_vec().into(), &timeout).await;
+    assert!(
+        response.is_err(),
+        "a linearizable MemberList should fail without a quorum, got {response:?}"
+    );
 }
 
-/// The proxy must route MoveLeader to the leader, because only the leader accepts it and proxy clients cannot choose a member.
+/// The proxy must route MoveLeader to the leader, because only the leader accepts it and proxy
+/// clients cannot choose a member.
 #[tokio::test(flavor = "multi_thread")]
 async fn move_leader_works_through_proxy_connected_to_follower() {
     let dir = TempDir::for_cluster("proxy-leaders");
@@ -576,15 +704,18 @@ async fn move_leader_works_through_proxy_connected_to_follower() {
     cluster.ensure_leader(0).await;
     let proxy = proxy(&cluster.url(1), &[]);
     let client = Wire::connect(&proxy.url()).await;
-    let (request, deadline) = (pb::MoveLeaderRequest { target_id: cluster.id(2).await }, Instant::now() + TIMEOUT);
+    let (request, deadline) =
+        (pb::MoveLeaderRequest { target_id: cluster.id(2).await }, Instant::now() + TIMEOUT);
     // Retry on failure, because a slow disk can delay a vote past the leadership transfer timeout.
     while cluster.leader().await != 2 {
-        let moved: Result<pb::MoveLeaderResponse, Status> = client.unary(request::MOVE_LEADER, &request).await;
+        let moved: Result<pb::MoveLeaderResponse, Status> =
+            client.unary(request::MOVE_LEADER, &request).await;
         assert!(moved.is_ok() || Instant::now() < deadline, "{moved:?}");
     }
 }
 
-/// Only keepalive pings let the proxy detect a hung member, because the connection stays open and an idle watch expects no traffic.
+/// Only keepalive pings let the proxy detect a hung member, because the connection stays open and
+/// an idle watch expects no traffic.
 #[tokio::test(flavor = "multi_thread")]
 async fn keepalive_moves_watches_off_hung_member() {
     let dir = TempDir::for_cluster("proxy-pings");
@@ -596,11 +727,13 @@ async fn keepalive_moves_watches_off_hung_member() {
     let other = Wire::connect(&without_pings.url()).await;
     let mut stuck_watch = watch(&other, request::watch("key", "")).await;
     let deadline = Instant::now() + TIMEOUT;
-    // A proxy uses the member that responds first. Restart the second proxy until both use the same member.
+    // A proxy uses the member that responds first. Restart the second proxy until both use the same
+    // member.
     let (_pinging, mut moving_watch, hanging) = loop {
         assert!(Instant::now() < deadline, "the two proxies never chose the same member");
         let pinging = proxy(&all, &pings);
-        let mut moving_watch = watch(&Wire::connect(&pinging.url()).await, request::watch("key", "")).await;
+        let mut moving_watch =
+            watch(&Wire::connect(&pinging.url()).await, request::watch("key", "")).await;
         let revision = put_with_retry(&other, 0).await;
         for stream in [&mut stuck_watch, &mut moving_watch] {
             while revisions(stream, 1).await.last() != Some(&revision) {}
@@ -612,7 +745,8 @@ async fn keepalive_moves_watches_off_hung_member() {
     cluster.server(hanging).pause();
     let revision = put_with_retry(&cluster.retrying((hanging + 1) % 3), 1).await;
     assert!(revisions(&mut moving_watch, 1).await[0] <= revision);
-    let response: Result<Option<pb::WatchResponse>, _> = stuck_watch.next_within(Duration::from_millis(100)).await;
+    let response: Result<Option<pb::WatchResponse>, _> =
+        stuck_watch.next_within(Duration::from_millis(100)).await;
     assert!(response.is_err(), "{response:?}");
     cluster.server(hanging).signal(Signal::CONT);
     assert!(revisions(&mut stuck_watch, 1).await[0] <= revision);

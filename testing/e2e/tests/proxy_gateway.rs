@@ -1,9 +1,10 @@
-//! Tests `etcd gateway`, which forwards raw TCP to members and skips failed members until they recover. If `OXETCD_REFERENCE` is set, messages and exit codes are compared with Go etcd's.
+//! Tests `etcd gateway`, which forwards raw TCP to members and skips failed members until they
+//! recover. If `OXETCD_REFERENCE` is set, messages and exit codes are compared with Go etcd's.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Proxy, assert_output_matches_go, free_ports};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use std::io::{Read, Write};
@@ -95,7 +96,9 @@ fn round_robin_skips_failed_member_until_it_recovers() {
         assert_eq!(connected_member(&gateway), Some(b'1'));
     }
     assert!(gateway.wait_for_log("\"msg\":\"deactivated endpoint\""), "{}", gateway.log());
-    assert!(gateway.wait_for_log("failed to activate endpoint (stay inactive for another interval)"));
+    assert!(
+        gateway.wait_for_log("failed to activate endpoint (stay inactive for another interval)")
+    );
     let log = gateway.log();
     for expected in [
         format!("\"address\":\"{down}\""),
@@ -146,10 +149,18 @@ fn flag_errors_match_go() {
     let (_held, address) = listener();
     let taken = format!("gateway start --listen-addr={address}");
     let lines: &[(&str, i32, &str)] = &[
-        ("gateway", 0, "Use \"etcd gateway [command] --help\" for more information about a command."),
+        (
+            "gateway",
+            0,
+            "Use \"etcd gateway [command] --help\" for more information about a command.",
+        ),
         ("gateway --help", 0, "gateway related command"),
         ("gateway bogus", 0, "start the gateway"),
-        ("gateway start --help", 0, "--trusted-ca-file string      path to the client server TLS CA file"),
+        (
+            "gateway start --help",
+            0,
+            "--trusted-ca-file string      path to the client server TLS CA file",
+        ),
         ("gateway start --bogus", 1, "unknown flag: --bogus"),
         ("gateway start --retry-delay=x", 1, "time: invalid duration \"x\""),
         ("gateway start --endpoints=127.0.0.1", 1, "error parsing endpoint \"127.0.0.1\""),
@@ -157,11 +168,16 @@ fn flag_errors_match_go() {
         ("gateway start --endpoints=", 1, "no endpoints found"),
         ("gateway start --listen-addr=xx", 1, "failed to validate listen address: xx"),
         ("gateway start --listen-addr=:23790", 1, "failed to resolve listen host: "),
-        ("gateway start --listen-addr=127.0.0.1:bogus", 1, "listen tcp: lookup tcp/bogus: unknown port"),
+        (
+            "gateway start --listen-addr=127.0.0.1:bogus",
+            1,
+            "listen tcp: lookup tcp/bogus: unknown port",
+        ),
         (
             "gateway start --listen-addr=127.0.0.1:2379",
             1,
-            "SRV or endpoint (127.0.0.1:2379->127.0.0.1:2379) should not resolve to the gateway listen addr",
+            "SRV or endpoint (127.0.0.1:2379->127.0.0.1:2379) should not resolve to the gateway \
+             listen addr",
         ),
         (&taken, 1, "bind: address already in use"),
     ];

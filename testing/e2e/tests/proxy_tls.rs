@@ -1,19 +1,21 @@
-//! Tests `etcd grpc-proxy` with TLS on both sides, with per-user authentication, and with invalid flags.
+//! Tests `etcd grpc-proxy` with TLS on both sides, with per-user authentication, and with invalid
+//! flags.
 
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertPair, CertSpec};
+use oxetcd_e2e::certs::{CertPair, CertSpec, TestCa};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Proxy, Server, assert_output_matches_go, run, text};
 use oxetcd_e2e::temp::TempDir;
 use std::path::Path;
 use std::process::Command;
-use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl};
+use tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool};
 
 const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 const READY: &str = "started gRPC proxy";
 
-/// A member that requires client certificates, with its CA and certificates with and without a common name.
+/// A member that requires client certificates, with its CA and certificates with and without a
+/// common name.
 struct Fixture {
     dir: TempDir,
     ca: TestCa,
@@ -36,22 +38,35 @@ impl Fixture {
         Fixture { dir, ca, nameless, named, server }
     }
 
-    /// Returns the flags that make the proxy connect to the member with the given client certificate.
+    /// Returns the flags that make the proxy connect to the member with the given client
+    /// certificate.
     fn upstream_flags(&self, pair: &CertPair) -> Vec<String> {
         let [cert, key] = pair.flags("cert", "key");
-        vec![format!("--endpoints={}", self.server.client_url()), format!("--cacert={}", self.ca.file()), cert, key]
+        vec![
+            format!("--endpoints={}", self.server.client_url()),
+            format!("--cacert={}", self.ca.file()),
+            cert,
+            key,
+        ]
     }
 
     fn start(&self, flags: Vec<String>) -> Proxy {
-        let flags: Vec<String> = self.upstream_flags(&self.nameless).into_iter().chain(flags).collect();
-        Proxy::start(&oxetcd_binary(), "grpc-proxy", &flags.iter().map(String::as_str).collect::<Vec<_>>(), READY)
+        let flags: Vec<String> =
+            self.upstream_flags(&self.nameless).into_iter().chain(flags).collect();
+        Proxy::start(
+            &oxetcd_binary(),
+            "grpc-proxy",
+            &flags.iter().map(String::as_str).collect::<Vec<_>>(),
+            READY,
+        )
     }
 }
 
 fn ctl(dir: &Path, endpoint: &str, flags: &[String], line: &str) -> ToolOutput {
     let endpoint = format!("--endpoints={endpoint}");
     let words = line.split(' ').map(str::to_owned);
-    let arguments: Vec<String> = [endpoint].into_iter().chain(flags.iter().cloned()).chain(words).collect();
+    let arguments: Vec<String> =
+        [endpoint].into_iter().chain(flags.iter().cloned()).chain(words).collect();
     run_tool(&our_etcdctl(), dir, &[], &arguments, b"")
 }
 
@@ -66,9 +81,11 @@ fn proxy_rejects_own_client_certificate_with_common_name() {
     let fixture = Fixture::new("proxy-cn");
     let flags = fixture.upstream_flags(&fixture.named);
     let mut command = Command::new(oxetcd_binary());
-    let output = run(command.args(["grpc-proxy", "start", "--listen-addr=127.0.0.1:0"]).args(&flags));
+    let output =
+        run(command.args(["grpc-proxy", "start", "--listen-addr=127.0.0.1:0"]).args(&flags));
     assert_eq!(output.status.code(), Some(1));
-    let expected = format!("cert has non empty Common Name (root): {}", fixture.named.cert.display());
+    let expected =
+        format!("cert has non empty Common Name (root): {}", fixture.named.cert.display());
     assert!(text(&output.stderr).contains(&expected), "{}", text(&output.stderr));
 }
 
@@ -81,7 +98,8 @@ fn mutual_tls_works_on_both_sides_of_proxy() {
     // The proxy's clients use a separate CA, and one of their certificates is revoked.
     let ca = TestCa::new(dir, "proxy-ca");
     let own = ca.issue(&CertSpec::both("proxy", "proxy", LOCAL_HOSTS));
-    let (good, bad) = (ca.issue(&CertSpec::client("good", "x")), ca.issue(&CertSpec::client("bad", "y")));
+    let (good, bad) =
+        (ca.issue(&CertSpec::client("good", "x")), ca.issue(&CertSpec::client("bad", "y")));
     let [cert, key] = own.flags("cert-file", "key-file");
     let flags = vec![
         cert,
@@ -99,7 +117,8 @@ fn mutual_tls_works_on_both_sides_of_proxy() {
     let refused = ctl(dir, &url, &cert_flags(&bad), "get a --command-timeout=2s");
     assert_eq!(refused.code, Some(1), "{refused:?}");
     assert!(proxy.wait_for_log("rejected connection on client endpoint"), "{}", proxy.log());
-    let without_cert = ctl(dir, &url, &[format!("--cacert={}", ca.file())], "get a --command-timeout=2s");
+    let without_cert =
+        ctl(dir, &url, &[format!("--cacert={}", ca.file())], "get a --command-timeout=2s");
     assert_eq!(without_cert.code, Some(1), "{without_cert:?}");
 }
 
@@ -121,7 +140,8 @@ fn proxy_forwards_each_clients_identity() {
     let endpoints = format!("--endpoints={}", server.client_address());
     let proxy = Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], READY);
     let run_as = |user: &str, line: &str| {
-        let flags: Vec<String> = if user.is_empty() { Vec::new() } else { vec![format!("--user={user}")] };
+        let flags: Vec<String> =
+            if user.is_empty() { Vec::new() } else { vec![format!("--user={user}")] };
         ctl(dir.path(), proxy.address(), &flags, line)
     };
     let succeeds = |user: &str, line: &str| {
@@ -131,7 +151,10 @@ fn proxy_forwards_each_clients_identity() {
     };
     let refused = |user: &str, line: &str, reason: &str| {
         let output = run_as(user, line);
-        assert!(output.code != Some(0) && output.err.contains(reason), "{user}: {line}: {output:?}");
+        assert!(
+            output.code != Some(0) && output.err.contains(reason),
+            "{user}: {line}: {output:?}"
+        );
     };
     succeeds("", "put mine 1");
     succeeds("", "put other 2");
@@ -163,9 +186,17 @@ fn proxy_forwards_each_clients_identity() {
 #[test]
 fn flag_errors_match_go() {
     let lines: &[(&str, i32, &str)] = &[
-        ("grpc-proxy", 0, "Use \"etcd grpc-proxy [command] --help\" for more information about a command."),
+        (
+            "grpc-proxy",
+            0,
+            "Use \"etcd grpc-proxy [command] --help\" for more information about a command.",
+        ),
         ("grpc-proxy --help", 0, "grpc-proxy related command"),
-        ("grpc-proxy start --help", 0, "--max-concurrent-streams uint32           Maximum concurrent streams"),
+        (
+            "grpc-proxy start --help",
+            0,
+            "--max-concurrent-streams uint32           Maximum concurrent streams",
+        ),
         ("grpc-proxy start --bogus", 1, "unknown flag: --bogus"),
         ("grpc-proxy start --resolver-prefix=x", 1, "invalid resolver-ttl 0"),
         ("grpc-proxy start --resolver-ttl=3", 1, "invalid resolver-prefix \"\""),
@@ -177,7 +208,8 @@ fn flag_errors_match_go() {
         (
             "grpc-proxy start --tls-min-version=x",
             1,
-            "tls-min-version is invalid: unexpected TLS version \"x\" (must be one of: TLS1.2, TLS1.3)",
+            "tls-min-version is invalid: unexpected TLS version \"x\" (must be one of: TLS1.2, \
+             TLS1.3)",
         ),
         (
             "grpc-proxy start --tls-min-version=TLS1.3 --tls-max-version=TLS1.2",
@@ -185,7 +217,8 @@ fn flag_errors_match_go() {
             "min version (TLS1.3) is greater than max version (TLS1.2)",
         ),
         (
-            "grpc-proxy start --tls-min-version=TLS1.3 --listen-cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+            "grpc-proxy start --tls-min-version=TLS1.3 \
+             --listen-cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
             1,
             "cipher suites cannot be configured when only TLS1.3 is enabled",
         ),
@@ -195,7 +228,11 @@ fn flag_errors_match_go() {
             1,
             "selfSignedCertValidity is invalid,it should be greater than 0",
         ),
-        ("grpc-proxy start --listen-addr=127.0.0.1", 1, "listen tcp: address 127.0.0.1: missing port in address"),
+        (
+            "grpc-proxy start --listen-addr=127.0.0.1",
+            1,
+            "listen tcp: address 127.0.0.1: missing port in address",
+        ),
     ];
     assert_output_matches_go(lines);
 }

@@ -1,9 +1,10 @@
-//! Tests Go etcd bugs that oxetcd deliberately does not reproduce (see docs/COMPAT.md). These run only against oxetcd.
+//! Tests Go etcd bugs that oxetcd deliberately does not reproduce (see docs/COMPAT.md). These run
+//! only against oxetcd.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request::{self, Op};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::request::{self, Op};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use tonic::Status;
@@ -13,20 +14,35 @@ async fn txn_that_crashes_go_etcd_is_rejected_atomically() {
     let dir = TempDir::new("poison");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
-    let put: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put("k", "kept")).await;
+    let put: Result<pb::PutResponse, Status> =
+        client.unary(request::PUT, &request::put("k", "kept")).await;
     let before = put.expect("put failed").header.map_or(0, |h| h.revision);
     for (ignore_value, ignore_lease) in [(true, false), (false, true)] {
-        let keep = pb::PutRequest { ignore_value, ignore_lease, ..request::put("k", if ignore_value { "" } else { "x" }) };
+        let keep = pb::PutRequest {
+            ignore_value,
+            ignore_lease,
+            ..request::put("k", if ignore_value { "" } else { "x" })
+        };
         let nested = request::txn(vec![], vec![keep.clone().op()], vec![]);
-        for ops in
-            [vec![request::delete("a", request::FROM).op(), keep.op()], vec![request::delete("a", request::FROM).op(), nested.op()]]
-        {
-            let response: Result<pb::TxnResponse, Status> = client.unary(request::TXN, &request::txn(vec![], ops, vec![])).await;
-            assert_eq!(response.expect_err("the transaction should be rejected").message(), "etcdserver: key not found");
+        for ops in [
+            vec![request::delete("a", request::FROM).op(), keep.op()],
+            vec![request::delete("a", request::FROM).op(), nested.op()],
+        ] {
+            let response: Result<pb::TxnResponse, Status> =
+                client.unary(request::TXN, &request::txn(vec![], ops, vec![])).await;
+            assert_eq!(
+                response.expect_err("the transaction should be rejected").message(),
+                "etcdserver: key not found"
+            );
         }
     }
-    let range: pb::RangeResponse = client.unary(request::RANGE, &request::get("k")).await.expect("range request failed");
-    assert_eq!(range.header.map_or(0, |h| h.revision), before, "a rejected transaction changed the revision");
+    let range: pb::RangeResponse =
+        client.unary(request::RANGE, &request::get("k")).await.expect("range request failed");
+    assert_eq!(
+        range.header.map_or(0, |h| h.revision),
+        before,
+        "a rejected transaction changed the revision"
+    );
     assert_eq!(range.kvs[0].value, "kept");
 }
 

@@ -1,9 +1,10 @@
-//! Tests how a data directory is handled after an interrupted start, after corruption, and when a second process opens it.
+//! Tests how a data directory is handled after an interrupted start, after corruption, and when a
+//! second process opens it.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use std::fs;
@@ -18,11 +19,13 @@ async fn members(server: &Server) -> pb::MemberListResponse {
 
 async fn put(server: &Server, key: &str, value: &str) {
     let client = Wire::connect(&server.client_url()).await;
-    let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put(key, value)).await;
+    let result: Result<pb::PutResponse, Status> =
+        client.unary(request::PUT, &request::put(key, value)).await;
     result.unwrap_or_else(|e| panic!("put {key}: {e}; log:\n{}", server.log()));
 }
 
-/// If the first start fails before the WAL exists (full disk, kill), the next start must bootstrap from scratch.
+/// If the first start fails before the WAL exists (full disk, kill), the next start must bootstrap
+/// from scratch.
 #[tokio::test]
 async fn interrupted_first_start_bootstraps_again() {
     let dir = TempDir::new("interrupted");
@@ -35,15 +38,20 @@ async fn interrupted_first_start_bootstraps_again() {
         launch.data_dir = dir.join(&parts.replace('/', "-"));
         match parts.strip_suffix("/db") {
             Some(dir) => {
-                fs::create_dir_all(launch.data_dir.join(dir)).expect("failed to create the directory");
-                fs::write(launch.data_dir.join(parts), vec![0; 16384]).expect("failed to write the file");
+                fs::create_dir_all(launch.data_dir.join(dir))
+                    .expect("failed to create the directory");
+                fs::write(launch.data_dir.join(parts), vec![0; 16384])
+                    .expect("failed to write the file");
             }
-            None => fs::create_dir_all(launch.data_dir.join(parts)).expect("failed to create the directory"),
+            None => fs::create_dir_all(launch.data_dir.join(parts))
+                .expect("failed to create the directory"),
         }
         let server = launch.try_start().unwrap_or_else(|failure| panic!("{parts}: {failure}"));
         let list = members(&server).await;
         assert_eq!(list.members, expected.members, "{parts}");
-        let id = |list: &pb::MemberListResponse| list.header.as_ref().map(|h| (h.cluster_id, h.member_id));
+        let id = |list: &pb::MemberListResponse| {
+            list.header.as_ref().map(|h| (h.cluster_id, h.member_id))
+        };
         assert_eq!(id(&list), id(&expected), "{parts}");
         server.stop();
     }
@@ -55,12 +63,17 @@ async fn second_process_does_not_modify_locked_data_dir() {
     let data = dir.join("data");
     let server = Launch::new(&oxetcd_binary(), &data).start();
     put(&server, "k", "v").await;
-    let temp_files =
-        [data.join("member/snap/db.tmp.defrag"), data.join("member/snap/tmp.0.snap"), data.join("member/wal/7.tmp")];
+    let temp_files = [
+        data.join("member/snap/db.tmp.defrag"),
+        data.join("member/snap/tmp.0.snap"),
+        data.join("member/wal/7.tmp"),
+    ];
     for path in &temp_files {
         fs::write(path, "in progress").expect("failed to write the file");
     }
-    let failure = Launch::new(&oxetcd_binary(), &data).try_start().expect_err("a second process should fail to lock the data directory");
+    let failure = Launch::new(&oxetcd_binary(), &data)
+        .try_start()
+        .expect_err("a second process should fail to lock the data directory");
     assert!(failure.log.contains("lock"), "{failure}");
     for path in &temp_files {
         assert!(path.exists(), "{} is gone", path.display());
@@ -70,18 +83,21 @@ async fn second_process_does_not_modify_locked_data_dir() {
 
 fn segment(data: &Path) -> std::path::PathBuf {
     let entries = fs::read_dir(data.join("member/wal")).expect("failed to list the directory");
-    let mut segments: Vec<_> = entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
+    let mut segments: Vec<_> =
+        entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
     segments.retain(|path| path.extension().is_some_and(|e| e == "wal"));
     segments.into_iter().max().expect("no WAL segment found")
 }
 
-/// A CRC error in a record that contains a zeroed sector resembles a torn write. Truncating the WAL there would lose the acknowledged entries that follow it.
+/// A CRC error in a record that contains a zeroed sector resembles a torn write. Truncating the WAL
+/// there would lose the acknowledged entries that follow it.
 #[tokio::test]
 async fn wal_corruption_is_not_mistaken_for_torn_write() {
     let dir = TempDir::new("inside");
     let data = dir.join("data");
     // The entries must be in the WAL only, so the backend is not flushed early.
-    let mut launch = Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]);
+    let mut launch =
+        Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]);
     let server = launch.start();
     put(&server, "zeros", &"\0".repeat(3000)).await;
     for n in 0..20 {
@@ -90,19 +106,25 @@ async fn wal_corruption_is_not_mistaken_for_torn_write() {
     server.kill();
     let path = segment(&data);
     let mut bytes = fs::read(&path).expect("failed to read the file");
-    let key = bytes.windows(5).position(|w| w == b"zeros").expect("the key is missing from the WAL");
+    let key =
+        bytes.windows(5).position(|w| w == b"zeros").expect("the key is missing from the WAL");
     bytes[key + 1500] ^= 1;
     fs::write(&path, &bytes).expect("failed to write the file");
     let failure = launch.try_start().expect_err("starting with a corrupted WAL should fail");
     for word in [".wal", "damaged at offset", "not a torn write", "Restore"] {
         assert!(failure.log.contains(word), "no {word:?} in {failure}");
     }
-    assert_eq!(fs::read(&path).expect("failed to read the file"), bytes, "the failed start modified the WAL");
+    assert_eq!(
+        fs::read(&path).expect("failed to read the file"),
+        bytes,
+        "the failed start modified the WAL"
+    );
     bytes[key + 1500] ^= 1;
     fs::write(&path, &bytes).expect("failed to write the file");
     let server = launch.start();
     let client = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse = client.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
+    let all: pb::RangeResponse =
+        client.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
     assert_eq!(all.count, 21);
 }
 
@@ -123,19 +145,29 @@ async fn failed_start_leaves_backend_unchanged() {
             break;
         }
     }
-    // Force another backend flush at shutdown. The older meta page then predates this put, but not the first raft snapshot.
+    // Force another backend flush at shutdown. The older meta page then predates this put, but not
+    // the first raft snapshot.
     put(&server, "last", "one").await;
     server.stop();
     let db = data.join("member/snap/db");
     let mut bytes = fs::read(&db).expect("failed to read the file");
-    let txid = |at: usize| u64::from_le_bytes(bytes[at + 16 + 48..at + 16 + 56].try_into().expect("the slice has eight bytes"));
+    let txid = |at: usize| {
+        u64::from_le_bytes(
+            bytes[at + 16 + 48..at + 16 + 56].try_into().expect("the slice has eight bytes"),
+        )
+    };
     let newest = if txid(0) > txid(4096) { 0 } else { 4096 };
     bytes[newest + 16 + 20] ^= 0xff;
     bytes.truncate(bytes.len() - bytes.len() % 4096);
     fs::write(&db, &bytes).expect("failed to write the file");
-    let wal = fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
+    let wal =
+        fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
     wal.set_len(5000).expect("failed to truncate the file");
-    let failure = launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
+    let failure =
+        launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
     assert!(failure.log.contains("is ahead of the WAL"), "{failure}");
-    assert!(fs::read(&db).expect("failed to read the file") == bytes, "the failed start modified the backend");
+    assert!(
+        fs::read(&db).expect("failed to read the file") == bytes,
+        "the failed start modified the backend"
+    );
 }

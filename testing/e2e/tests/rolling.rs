@@ -1,13 +1,16 @@
-//! Tests rolling replacement of Go etcd 3.7, 3.6 and 3.5 members by oxetcd and back, under load. A member is replaced either by swapping its binary, or by removing it and adding a new one that receives a database snapshot.
+//! Tests rolling replacement of Go etcd 3.7, 3.6 and 3.5 members by oxetcd and back, under load. A
+//! member is replaced either by swapping its binary, or by removing it and adding a new one that
+//! receives a database snapshot.
 //!
-//! No acknowledged write may be lost, only in-flight requests may fail, members must be consistent after each step, and leases must keep their keys and TTLs. Requires `OXETCD_REFERENCE`.
+//! No acknowledged write may be lost, only in-flight requests may fail, members must be consistent
+//! after each step, and leases must keep their keys and TTLs. Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
-use oxetcd_e2e::recorder::{WorkloadConfig, Recorder, verify_history};
+use oxetcd_e2e::recorder::{Recorder, WorkloadConfig, verify_history};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -42,14 +45,16 @@ async fn load(cluster: &TestCluster) -> Recorder {
 async fn lease(cluster: &TestCluster, id: i64, ttl: i64) -> String {
     let key = format!("leased{id}");
     let client = cluster.retrying(cluster.leader().await);
-    let granted: pb::LeaseGrantResponse = client.unary(request::GRANT, &request::grant(id, ttl)).await.expect("lease grant failed");
+    let granted: pb::LeaseGrantResponse =
+        client.unary(request::GRANT, &request::grant(id, ttl)).await.expect("lease grant failed");
     assert_eq!(granted.ttl, ttl);
     let put = pb::PutRequest { lease: id, ..request::put(&key, "v") };
     let _: pb::PutResponse = client.unary(request::PUT, &put).await.expect("put failed");
     key
 }
 
-/// Asserts that every member reports the long lease with its key and a plausible remaining TTL. The check allows a range, because a new leader resets the TTL.
+/// Asserts that every member reports the long lease with its key and a plausible remaining TTL. The
+/// check allows a range, because a new leader resets the TTL.
 async fn assert_long_lease_alive(cluster: &TestCluster, granted: Instant) {
     for n in cluster.running() {
         let request = pb::LeaseTimeToLiveRequest { id: LONG_LEASE, keys: true };
@@ -59,29 +64,45 @@ async fn assert_long_lease_alive(cluster: &TestCluster, granted: Instant) {
             .await
             .unwrap_or_else(|e| panic!("{n}: {e}\n{}", cluster.logs()));
         assert_eq!((lease.granted_ttl, lease.keys.len()), (LONG_TTL, 1), "member {n}: {lease:?}");
-        let elapsed = i64::try_from(granted.elapsed().as_secs()).expect("the elapsed seconds fit in i64");
-        assert!(lease.ttl <= LONG_TTL && lease.ttl >= LONG_TTL - elapsed - 2, "member {n} after {elapsed} s: {lease:?}");
+        let elapsed =
+            i64::try_from(granted.elapsed().as_secs()).expect("the elapsed seconds fit in i64");
+        assert!(
+            lease.ttl <= LONG_TTL && lease.ttl >= LONG_TTL - elapsed - 2,
+            "member {n} after {elapsed} s: {lease:?}"
+        );
     }
 }
 
-/// Waits for a short lease's key to be deleted, and asserts that this did not happen early. It may happen late, because each new leader resets the TTL.
+/// Waits for a short lease's key to be deleted, and asserts that this did not happen early. It may
+/// happen late, because each new leader resets the TTL.
 async fn wait_for_short_lease_expiry(cluster: &TestCluster, key: &str, granted: Instant) {
     let min_lifetime = Duration::from_secs(SHORT_TTL as u64) - Duration::from_millis(100);
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     let client = cluster.retrying(cluster.leader().await);
     loop {
-        let found: pb::RangeResponse = client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
+        let found: pb::RangeResponse =
+            client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
         let elapsed = granted.elapsed();
         if found.count == 0 {
             return assert!(elapsed >= min_lifetime, "{key} is gone after {elapsed:?}");
         }
-        assert!(Instant::now() < deadline, "{key} is still there after {elapsed:?}\n{}", cluster.logs());
+        assert!(
+            Instant::now() < deadline,
+            "{key} is still there after {elapsed:?}\n{}",
+            cluster.logs()
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// Applies `change` while a short lease is active, then checks consistency, workload progress and the lease's expiry.
-async fn run_step(cluster: &mut TestCluster, load: &Recorder, step: i64, change: impl AsyncFnOnce(&mut TestCluster)) {
+/// Applies `change` while a short lease is active, then checks consistency, workload progress and
+/// the lease's expiry.
+async fn run_step(
+    cluster: &mut TestCluster,
+    load: &Recorder,
+    step: i64,
+    change: impl AsyncFnOnce(&mut TestCluster),
+) {
     let start = Instant::now();
     load.mark(cluster.term().await);
     let key = lease(cluster, 100 + step, SHORT_TTL).await;
@@ -89,13 +110,17 @@ async fn run_step(cluster: &mut TestCluster, load: &Recorder, step: i64, change:
     change(cluster).await;
     load.redirect(cluster.urls());
     cluster.assert_consistent().await;
-    load.wait_for_writes(10, CLUSTER_TIMEOUT).await.unwrap_or_else(|e| panic!("step {step}: {e}\n{}", cluster.logs()));
+    load.wait_for_writes(10, CLUSTER_TIMEOUT)
+        .await
+        .unwrap_or_else(|e| panic!("step {step}: {e}\n{}", cluster.logs()));
     let changed = start.elapsed();
     wait_for_short_lease_expiry(cluster, &key, granted).await;
     println!("step {step}: took {changed:.1?}, lease expired after {:.1?}", granted.elapsed());
 }
 
-/// Stops the workload and verifies its history. Each client may have one write with an unknown outcome per leader change, or per step without a leader change. Reads, and writes known not to have been proposed, are retried and must succeed.
+/// Stops the workload and verifies its history. Each client may have one write with an unknown
+/// outcome per leader change, or per step without a leader change. Reads, and writes known not to
+/// have been proposed, are retried and must succeed.
 async fn finish(cluster: &TestCluster, load: Recorder, start: Instant) {
     load.mark(cluster.term().await);
     let record = load.finish().await;
@@ -111,7 +136,8 @@ async fn finish(cluster: &TestCluster, load: Recorder, start: Instant) {
     println!("{summary:?} in {:.1?}", start.elapsed());
 }
 
-/// A step of a rolling replacement: switch the member at an index to oxetcd or Go etcd, or downgrade the cluster.
+/// A step of a rolling replacement: switch the member at an index to oxetcd or Go etcd, or
+/// downgrade the cluster.
 enum Step {
     Ours(usize),
     Go(usize),
@@ -120,38 +146,52 @@ enum Step {
 }
 
 /// Waits until every running member's status satisfies `predicate`.
-async fn wait_for_status(cluster: &TestCluster, description: &str, predicate: impl Fn(&pb::StatusResponse) -> bool) {
+async fn wait_for_status(
+    cluster: &TestCluster,
+    description: &str,
+    predicate: impl Fn(&pb::StatusResponse) -> bool,
+) {
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     for n in cluster.running() {
         while !cluster.status(n).await.is_ok_and(|status| predicate(&status)) {
-            assert!(Instant::now() < deadline, "member {n} did not reach {description}\n{}", cluster.logs());
+            assert!(
+                Instant::now() < deadline,
+                "member {n} did not reach {description}\n{}",
+                cluster.logs()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// Waits for storage version 3.7, enables a downgrade to 3.6, and waits until every member's storage version is 3.6.
+/// Waits for storage version 3.7, enables a downgrade to 3.6, and waits until every member's
+/// storage version is 3.6.
 async fn downgrade(cluster: &TestCluster) {
-    wait_for_status(cluster, "storage version 3.7", |status| status.storage_version == "3.7.0").await;
+    wait_for_status(cluster, "storage version 3.7", |status| status.storage_version == "3.7.0")
+        .await;
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     let action = pb::downgrade_request::DowngradeAction::Enable as i32;
     let request = pb::DowngradeRequest { action, version: "3.6.0".to_owned() };
     loop {
         let leader = cluster.leader().await;
-        let result: Result<pb::DowngradeResponse, _> = cluster.wire(leader).unary(request::DOWNGRADE, &request).await;
+        let result: Result<pb::DowngradeResponse, _> =
+            cluster.wire(leader).unary(request::DOWNGRADE, &request).await;
         let Err(error) = result else { break };
         // The request may have succeeded even though its response was lost.
-        let is_enabled = |status: pb::StatusResponse| status.downgrade_info.is_some_and(|info| info.enabled);
+        let is_enabled =
+            |status: pb::StatusResponse| status.downgrade_info.is_some_and(|info| info.enabled);
         if cluster.status(leader).await.is_ok_and(is_enabled) {
             break;
         }
         assert!(Instant::now() < deadline, "{error:?}\n{}", cluster.logs());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    wait_for_status(cluster, "storage version 3.6", |status| status.storage_version == "3.6.0").await;
+    wait_for_status(cluster, "storage version 3.6", |status| status.storage_version == "3.6.0")
+        .await;
 }
 
-/// Starts three Go etcd members and swaps their binaries according to `steps`, keeping their data directories.
+/// Starts three Go etcd members and swaps their binaries according to `steps`, keeping their data
+/// directories.
 async fn check_in_place_replacement(version: &str, flags: &[&str], steps: &[Step]) {
     let Some(go) = go_etcd(version) else { return };
     let (dir, start) = (TempDir::for_cluster("rolling"), Instant::now());
@@ -181,16 +221,27 @@ async fn check_in_place_replacement(version: &str, flags: &[&str], steps: &[Step
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_7_members_are_replaced_in_place_and_back() {
-    let steps = [Step::Ours(0), Step::Ours(1), Step::Ours(2), Step::Go(0), Step::Go(1), Step::Go(2)];
+    let steps =
+        [Step::Ours(0), Step::Ours(1), Step::Ours(2), Step::Go(0), Step::Go(1), Step::Go(2)];
     check_in_place_replacement("3.7", &FLAGS, &steps).await;
 }
 
-/// Replaces all members, which raises the cluster version to 3.7, then returns to Go etcd through the standard downgrade procedure.
-const UPGRADE_THEN_DOWNGRADE: [Step; 7] =
-    [Step::Ours(0), Step::Ours(1), Step::Ours(2), Step::Downgrade, Step::Go(0), Step::Go(1), Step::Go(2)];
+/// Replaces all members, which raises the cluster version to 3.7, then returns to Go etcd through
+/// the standard downgrade procedure.
+const UPGRADE_THEN_DOWNGRADE: [Step; 7] = [
+    Step::Ours(0),
+    Step::Ours(1),
+    Step::Ours(2),
+    Step::Downgrade,
+    Step::Go(0),
+    Step::Go(1),
+    Step::Go(2),
+];
 
-/// Rolls one member back midway. This works while an old Go etcd member remains, because the cluster version has not yet risen to 3.7.
-const UPGRADE_WITH_ROLLBACK: [Step; 5] = [Step::Ours(0), Step::Ours(1), Step::Go(1), Step::Ours(1), Step::Ours(2)];
+/// Rolls one member back midway. This works while an old Go etcd member remains, because the
+/// cluster version has not yet risen to 3.7.
+const UPGRADE_WITH_ROLLBACK: [Step; 5] =
+    [Step::Ours(0), Step::Ours(1), Step::Go(1), Step::Ours(1), Step::Ours(2)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_6_members_are_replaced_in_place_and_back() {
@@ -199,13 +250,26 @@ async fn go_3_6_members_are_replaced_in_place_and_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_5_members_are_replaced_in_place() {
-    // Pass only `--snapshot-count`, because the catch-up entries flag has a different name in Go etcd 3.5.
+    // Pass only `--snapshot-count`, because the catch-up entries flag has a different name in Go
+    // etcd 3.5.
     check_in_place_replacement("3.5", &FLAGS[..1], &UPGRADE_WITH_ROLLBACK).await;
 }
 
-/// Replaces member `n` with a new member that runs `program`. Transfers leadership first if needed, because removing the leader loses the requests sent during the election.
-async fn replace(cluster: &mut TestCluster, load: &Recorder, n: usize, program: &Path, dir: &TempDir, flags: &[&str]) {
-    let via = cluster.running().into_iter().find(|other| *other != n).expect("no other member is running");
+/// Replaces member `n` with a new member that runs `program`. Transfers leadership first if needed,
+/// because removing the leader loses the requests sent during the election.
+async fn replace(
+    cluster: &mut TestCluster,
+    load: &Recorder,
+    n: usize,
+    program: &Path,
+    dir: &TempDir,
+    flags: &[&str],
+) {
+    let via = cluster
+        .running()
+        .into_iter()
+        .find(|other| *other != n)
+        .expect("no other member is running");
     if cluster.leader().await == n {
         cluster.ensure_leader(via).await;
         load.mark(cluster.term().await);
@@ -214,8 +278,16 @@ async fn replace(cluster: &mut TestCluster, load: &Recorder, n: usize, program: 
     let via = cluster.leader().await;
     let data = dir.join(&format!("fresh{}", cluster.count()));
     let index = cluster.join(via, Launch::new(program, &data).with_flags(flags)).await;
-    let saved = if program == oxetcd_binary() { "received and saved database snapshot" } else { "applied snapshot" };
-    assert!(cluster.server(index).wait_for_log(saved, CLUSTER_TIMEOUT), "no {saved:?} in {}", cluster.server(index).log());
+    let saved = if program == oxetcd_binary() {
+        "received and saved database snapshot"
+    } else {
+        "applied snapshot"
+    };
+    assert!(
+        cluster.server(index).wait_for_log(saved, CLUSTER_TIMEOUT),
+        "no {saved:?} in {}",
+        cluster.server(index).log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -227,9 +299,13 @@ async fn replacement_members_receive_db_snapshot() {
     lease(&cluster, LONG_LEASE, LONG_TTL).await;
     let granted = Instant::now();
     let load = load(&cluster).await;
-    // Write more raft log entries than a leader retains, so that new members need a database snapshot.
-    load.wait_for_writes(300, CLUSTER_TIMEOUT).await.expect("the workload stalled on a healthy cluster");
-    // Members 0 to 2 run Go etcd and 3 to 5 run oxetcd. Member 6 runs Go etcd and receives its database snapshot from oxetcd.
+    // Write more raft log entries than a leader retains, so that new members need a database
+    // snapshot.
+    load.wait_for_writes(300, CLUSTER_TIMEOUT)
+        .await
+        .expect("the workload stalled on a healthy cluster");
+    // Members 0 to 2 run Go etcd and 3 to 5 run oxetcd. Member 6 runs Go etcd and receives its
+    // database snapshot from oxetcd.
     for (step, (n, program)) in (1..).zip([(0, &ours), (1, &ours), (2, &ours), (3, &go)]) {
         run_step(&mut cluster, &load, step, async |cluster: &mut TestCluster| {
             replace(cluster, &load, n, program, &dir, &FLAGS).await
@@ -247,15 +323,22 @@ async fn check_db_snapshot_exchange(version: &str, flags: &[&str]) {
     lease(&cluster, LONG_LEASE, LONG_TTL).await;
     let granted = Instant::now();
     let load = load(&cluster).await;
-    // Write more raft log entries than a leader retains, so that new members need a database snapshot.
-    load.wait_for_writes(300, CLUSTER_TIMEOUT).await.expect("the workload stalled on a healthy cluster");
-    // Member 3 (oxetcd) receives a database snapshot from Go etcd. Member 4 (Go etcd) then receives one from member 3.
-    let ours = async |cluster: &mut TestCluster| replace(cluster, &load, 0, &oxetcd_binary(), &dir, &FLAGS).await;
+    // Write more raft log entries than a leader retains, so that new members need a database
+    // snapshot.
+    load.wait_for_writes(300, CLUSTER_TIMEOUT)
+        .await
+        .expect("the workload stalled on a healthy cluster");
+    // Member 3 (oxetcd) receives a database snapshot from Go etcd. Member 4 (Go etcd) then receives
+    // one from member 3.
+    let ours = async |cluster: &mut TestCluster| {
+        replace(cluster, &load, 0, &oxetcd_binary(), &dir, &FLAGS).await
+    };
     run_step(&mut cluster, &load, 1, ours).await;
     assert_long_lease_alive(&cluster, granted).await;
     load.mark(cluster.term().await);
     cluster.ensure_leader(3).await;
-    let add_go_member = async |cluster: &mut TestCluster| replace(cluster, &load, 1, &go, &dir, flags).await;
+    let add_go_member =
+        async |cluster: &mut TestCluster| replace(cluster, &load, 1, &go, &dir, flags).await;
     run_step(&mut cluster, &load, 2, add_go_member).await;
     assert_long_lease_alive(&cluster, granted).await;
     finish(&cluster, load, start).await;

@@ -1,4 +1,5 @@
-//! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is simulated by a directory and an IP address in a network namespace, which requires root.
+//! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is
+//! simulated by a directory and an IP address in a network namespace, which requires root.
 
 mod tools;
 
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::JoinHandle;
 use std::time::Instant;
-use tools::{ToolOutput, retry_on_election, our_etcdctl};
+use tools::{ToolOutput, our_etcdctl, retry_on_election};
 
 const DOCUMENT: &str = "docs/operations/runbooks.md";
 const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
@@ -25,19 +26,27 @@ const MACHINE_PATHS: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
 /// Returns the code block of the document that starts with `prefix`.
 fn block(prefix: &str) -> String {
     let doc = read_source(DOCUMENT);
-    let at = doc.find(&format!("```\n{prefix}")).unwrap_or_else(|| panic!("no block begins with {prefix}"));
+    let at = doc
+        .find(&format!("```\n{prefix}"))
+        .unwrap_or_else(|| panic!("no block begins with {prefix}"));
     doc[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
 }
 
 /// Returns the machine index and command of each line in a section's code blocks.
 fn lines(heading: &str) -> Vec<(usize, String)> {
     let doc = read_source(DOCUMENT);
-    let (_, after) = doc.split_once(&format!("\n## {heading}\n")).unwrap_or_else(|| panic!("no chapter {heading}"));
+    let (_, after) = doc
+        .split_once(&format!("\n## {heading}\n"))
+        .unwrap_or_else(|| panic!("no chapter {heading}"));
     let section = after.split("\n## ").next().expect("split yields at least one item");
     // Every second part is the inside of a fenced code block.
     let commands = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
-        let (machine, command) = line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
-        let n: usize = machine.trim_start_matches('m').parse().unwrap_or_else(|_| panic!("{line}: invalid machine name"));
+        let (machine, command) =
+            line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
+        let n: usize = machine
+            .trim_start_matches('m')
+            .parse()
+            .unwrap_or_else(|_| panic!("{line}: invalid machine name"));
         (n - 1, command.to_owned())
     });
     let commands: Vec<_> = commands.collect();
@@ -47,9 +56,11 @@ fn lines(heading: &str) -> Vec<(usize, String)> {
 
 /// Writes an executable shell script, used as a stand-in for an installed program.
 fn script(path: &Path, body: &str) {
-    std::fs::create_dir_all(path.parent().expect("the path has no parent")).expect("failed to create the directory");
+    std::fs::create_dir_all(path.parent().expect("the path has no parent"))
+        .expect("failed to create the directory");
     std::fs::write(path, format!("#!/bin/sh\n{body}\n")).expect("failed to write the file");
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("failed to set permissions");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .expect("failed to set permissions");
 }
 
 /// Simulated machines with the binaries, configuration and systemd unit that the runbooks assume.
@@ -63,18 +74,27 @@ struct RunbookEnv {
 }
 
 impl RunbookEnv {
-    /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a backup.
+    /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a
+    /// backup.
     fn new(members: usize, secure: bool, settings: &str) -> RunbookEnv {
         let dir = TempDir::for_cluster("runbook");
         let none = || (0..members).map(|_| None).collect();
-        let mut env =
-            RunbookEnv { dir, secure, running: none(), starting: (0..members).map(|_| None).collect(), members };
+        let mut env = RunbookEnv {
+            dir,
+            secure,
+            running: none(),
+            starting: (0..members).map(|_| None).collect(),
+            members,
+        };
         env.install(settings);
         if secure {
             let hosts = ADDRESSES.join(",");
             env.shell_ok(0, &format!("tls-setup --out /backup/pki {hosts}"));
             for n in 0..members {
-                env.shell_ok(n, "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/");
+                env.shell_ok(
+                    n,
+                    "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/",
+                );
             }
         }
         for n in 0..members {
@@ -82,7 +102,10 @@ impl RunbookEnv {
         }
         env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
         if !secure {
-            env.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db");
+            env.shell_ok(
+                0,
+                "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db",
+            );
         }
         env.etcdctl("put /registry/later that");
         env
@@ -99,24 +122,33 @@ impl RunbookEnv {
             &shared.join("bin/tls-setup"),
             &format!("exec {} \"$@\"", source("contrib/tls-setup/tls-setup").display()),
         );
-        // Stub `chown`, because the `etcd` user may not exist. The stub still checks that the directory does.
+        // Stub `chown`, because the `etcd` user may not exist. The stub still checks that the
+        // directory does.
         script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
         let common = block("ETCD_NAME=m1");
         for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {
             let for_member = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
-                true if self.members == 1 => line.split(',').next().expect("split yields at least one item").to_owned(),
+                true if self.members == 1 => {
+                    line.split(',').next().expect("split yields at least one item").to_owned()
+                }
                 true => line.to_owned(),
                 false => line.replace("m1", &format!("m{}", n + 1)).replace(ADDRESSES[0], address),
             };
-            let mut file = common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
+            let mut file =
+                common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
             if self.secure {
                 file = file.replace("http:", "https:") + &secure_settings();
             }
             for dir in ["etc/default", "etc/etcd", "var/lib/etcd"] {
-                std::fs::create_dir_all(self.machine(n).join(dir)).expect("failed to create the directory");
+                std::fs::create_dir_all(self.machine(n).join(dir))
+                    .expect("failed to create the directory");
             }
-            std::fs::write(self.machine(n).join("etc/default/etcd"), file).expect("failed to write the file");
-            script(&self.machine(n).join("usr/local/bin/etcd"), &format!("exec {} \"$@\"", etcd.display()));
+            std::fs::write(self.machine(n).join("etc/default/etcd"), file)
+                .expect("failed to write the file");
+            script(
+                &self.machine(n).join("usr/local/bin/etcd"),
+                &format!("exec {} \"$@\"", etcd.display()),
+            );
         }
     }
 
@@ -143,13 +175,18 @@ impl RunbookEnv {
         command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
         command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, line)]);
         let output = run(&mut command);
-        ToolOutput { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+        ToolOutput {
+            code: output.status.code(),
+            out: text(&output.stdout),
+            err: text(&output.stderr),
+        }
     }
 
     /// Returns the document's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
     fn endpoints(&self) -> String {
         let line = block("export ETCDCTL_ENDPOINTS");
-        let (name, all) = line.trim().trim_start_matches("export ").split_once('=').expect("expected NAME=VALUE");
+        let (name, all) =
+            line.trim().trim_start_matches("export ").split_once('=').expect("expected NAME=VALUE");
         let first = all.split(',').take(self.members).collect::<Vec<_>>().join(",");
         let first = if self.secure { first.replace("http:", "https:") } else { first };
         format!("{name}={first}")
@@ -161,7 +198,8 @@ impl RunbookEnv {
         loop {
             let output = retry_on_election(|| self.shell(n, line));
             // Membership changes are rejected until the peers have been connected for 5 s.
-            let retry = output.err.contains("unhealthy cluster") || output.err.contains("unhealthy:");
+            let retry =
+                output.err.contains("unhealthy cluster") || output.err.contains("unhealthy:");
             if !retry || Instant::now() > deadline {
                 assert_eq!(output.code, Some(0), "m{}$ {line}\n{output:?}\n{}", n + 1, self.logs());
                 return output.out;
@@ -171,7 +209,8 @@ impl RunbookEnv {
 
     /// Runs etcdctl with all members as endpoints, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str) -> String {
-        let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key ";
+        let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
+                   /backup/pki/client.key ";
         self.shell_ok(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
     }
 
@@ -183,9 +222,11 @@ impl RunbookEnv {
             }
             "start etcd" => {
                 let server = self.spawn_server(n).join();
-                self.running[n] = Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+                self.running[n] =
+                    Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
                 for (n, start) in self.starting.iter_mut().enumerate() {
-                    let server = start.take().map(|start| start.join().expect("the thread panicked"));
+                    let server =
+                        start.take().map(|start| start.join().expect("the thread panicked"));
                     self.running[n] = self.running[n].take().or(server);
                 }
             }
@@ -199,9 +240,12 @@ impl RunbookEnv {
         let mut launch = Launch::bare(&machine.join("usr/local/bin/etcd"), ADDRESSES[n]);
         let data = machine.join("var/lib/etcd/default").display().to_string();
         launch.env = BTreeMap::from([("ETCD_DATA_DIR".to_owned(), data)]);
-        let file = std::fs::read_to_string(machine.join("etc/default/etcd")).expect("failed to read the file");
+        let file = std::fs::read_to_string(machine.join("etc/default/etcd"))
+            .expect("failed to read the file");
         let settings = file.lines().filter_map(|line| line.split_once('='));
-        launch.env.extend(settings.map(|(name, value)| (name.to_owned(), self.map_paths(n, value))));
+        launch
+            .env
+            .extend(settings.map(|(name, value)| (name.to_owned(), self.map_paths(n, value))));
         std::thread::spawn(move || launch.try_start().unwrap_or_else(|failure| panic!("{failure}")))
     }
 
@@ -224,12 +268,14 @@ impl RunbookEnv {
 
     /// Asserts that exactly `running` members are running and that each returns `value` for `key`.
     fn check(&self, running: usize, flags: &str, key: &str, value: Option<&str>) {
-        let indexes: Vec<usize> = (0..self.members).filter(|n| self.running[*n].is_some()).collect();
+        let indexes: Vec<usize> =
+            (0..self.members).filter(|n| self.running[*n].is_some()).collect();
         assert_eq!(indexes.len(), running);
         let scheme = if self.secure { "https" } else { "http" };
         for n in indexes {
             let endpoint = format!("--endpoints={scheme}://{}:2379", ADDRESSES[n]);
-            let found = self.shell_ok(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
+            let found = self
+                .shell_ok(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
             assert_eq!(found.trim_end(), value.unwrap_or_default(), "{key} at m{}", n + 1);
         }
     }
@@ -239,23 +285,29 @@ impl RunbookEnv {
         self.check(running, "", KEPT.0, Some(KEPT.1));
         self.check(running, "", "/registry/later", None);
         // The revision must be bumped past any that watchers of the old cluster have seen.
-        let status = self.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
-        let revision = status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
-        assert!(revision.and_then(|n| n.parse::<u64>().ok()).is_some_and(|n| n >= 1_000_000_000), "{status}");
+        let status =
+            self.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
+        let revision =
+            status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
+        assert!(
+            revision.and_then(|n| n.parse::<u64>().ok()).is_some_and(|n| n >= 1_000_000_000),
+            "{status}"
+        );
     }
 }
 
 fn secure_settings() -> String {
     let sides = [("", "server"), ("PEER_", "peer")].map(|(side, file)| {
         format!(
-            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\n\
-             ETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
+            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\\
+             nETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
         )
     });
     sides.concat()
 }
 
-/// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is unavailable.
+/// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is
+/// unavailable.
 fn on_machines(work: impl FnOnce() + Send) {
     let Some(net) = Net::with_addresses(&ADDRESSES) else { return };
     net::run(Some(&net), async { work() });
@@ -331,8 +383,9 @@ fn a_member_is_replaced() {
 fn cluster_recovers_from_exceeded_quota() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "ETCD_QUOTA_BACKEND_BYTES=2000000\n");
-        let fill =
-            |env: &RunbookEnv| env.shell(0, "head -c 100000 /dev/zero | tr '\\0' v | etcdctl put /junk/$RANDOM");
+        let fill = |env: &RunbookEnv| {
+            env.shell(0, "head -c 100000 /dev/zero | tr '\\0' v | etcdctl put /junk/$RANDOM")
+        };
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
             let output = fill(&env);
@@ -352,10 +405,15 @@ fn cluster_recovers_from_exceeded_quota() {
 fn certificates_are_renewed() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, true, "");
-        let before = std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file");
+        let before =
+            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file");
         env.run_section("Renew certificates");
-        assert_ne!(std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file"), before);
-        let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
+        assert_ne!(
+            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file"),
+            before
+        );
+        let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
+                     /backup/pki/client.key";
         env.check(3, flags, KEPT.0, Some(KEPT.1));
     });
 }
@@ -365,10 +423,12 @@ fn ca_is_rotated() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, true, "");
         env.run_section("Change the authority");
-        let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key /backup/new/client.key";
+        let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key \
+                   /backup/new/client.key";
         env.check(3, new, KEPT.0, Some(KEPT.1));
         // A client certificate from the old CA is now rejected.
-        let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
+        let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key \
+                   /backup/pki/client.key";
         let output = env.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
         assert_ne!(output.code, Some(0), "{output:?}");
     });
@@ -381,8 +441,12 @@ fn binaries_are_upgraded() {
         env.run_section("Upgrade and downgrade");
         env.check(3, "", "/registry/later", Some("that"));
         for n in 0..3 {
-            let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd")).expect("failed to read the file");
-            assert_eq!(program, std::fs::read(env.dir.join("backup/etcd")).expect("failed to read the file"));
+            let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd"))
+                .expect("failed to read the file");
+            assert_eq!(
+                program,
+                std::fs::read(env.dir.join("backup/etcd")).expect("failed to read the file")
+            );
         }
     });
 }
@@ -391,7 +455,8 @@ fn binaries_are_upgraded() {
 fn every_runbook_has_a_test() {
     let doc = read_source(DOCUMENT);
     let tests = read_source("testing/e2e/tests/runbooks.rs");
-    let headings: Vec<&str> = doc.split("\n## ").skip(1).filter_map(|heading| heading.lines().next()).collect();
+    let headings: Vec<&str> =
+        doc.split("\n## ").skip(1).filter_map(|heading| heading.lines().next()).collect();
     assert!(headings.len() > 9, "{headings:?}");
     for heading in headings {
         assert!(tests.contains(&format!("(\"{heading}\")")), "runbook {heading} has no test");

@@ -1,6 +1,9 @@
-//! Delays one member's fsyncs by two seconds while clients send puts to each of three members, and prints the longest stalls.
+//! Delays one member's fsyncs by two seconds while clients send puts to each of three members, and
+//! prints the longest stalls.
 //!
-//! The delay is injected with strace, so it also works on Go etcd builds without failpoints: set `OXETCD_BIN` and `OXETCD_SLOW_SECONDS=20`. crates/cmd/etcd/tests/failpoints.rs has the failpoint-based equivalent.
+//! The delay is injected with strace, so it also works on Go etcd builds without failpoints: set
+//! `OXETCD_BIN` and `OXETCD_SLOW_SECONDS=20`. crates/cmd/etcd/tests/failpoints.rs has the
+//! failpoint-based equivalent.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
@@ -23,11 +26,22 @@ struct Delay(Child);
 impl Delay {
     fn attach(pid: u32) -> Result<Delay, String> {
         let mut strace = Command::new("strace");
-        strace.args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p", &pid.to_string()]);
+        strace.args([
+            "-f",
+            "-o",
+            "/dev/null",
+            "-e",
+            "trace=fdatasync,fsync",
+            "-p",
+            &pid.to_string(),
+        ]);
         strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]);
-        let mut delay = Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
+        let mut delay =
+            Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
         let mut output = String::new();
-        BufReader::new(delay.0.stderr.as_mut().expect("stdio should be piped")).read_line(&mut output).expect("read failed");
+        BufReader::new(delay.0.stderr.as_mut().expect("stdio should be piped"))
+            .read_line(&mut output)
+            .expect("read failed");
         if output.contains(" attached") { Ok(delay) } else { Err(output) }
     }
 }
@@ -50,7 +64,8 @@ struct PutStats {
 async fn puts(client: Wire, deadline: Instant) -> PutStats {
     let (mut stats, mut last) = (PutStats::default(), Instant::now());
     while Instant::now() < deadline {
-        let result = client.unary::<_, pb::PutResponse>(request::PUT, &request::put("k", "v")).await;
+        let result =
+            client.unary::<_, pb::PutResponse>(request::PUT, &request::put("k", "v")).await;
         stats.longest_stall = stats.longest_stall.max(last.elapsed());
         match result {
             Ok(_) => (stats.puts, last) = (stats.puts + 1, Instant::now()),
@@ -61,7 +76,8 @@ async fn puts(client: Wire, deadline: Instant) -> PutStats {
     stats
 }
 
-/// Returns whether the test machine stalls for half an election timeout before `deadline`. If it does, elections cannot be attributed to the slow disk.
+/// Returns whether the test machine stalls for half an election timeout before `deadline`. If it
+/// does, elections cannot be attributed to the slow disk.
 async fn detect_machine_stall(deadline: Instant) -> bool {
     while let Some(before) = Some(Instant::now()).filter(|now| *now < deadline) {
         tokio::time::sleep(10 * PAUSE).await;
@@ -72,16 +88,20 @@ async fn detect_machine_stall(deadline: Instant) -> bool {
     false
 }
 
-/// Slows the disk of member `slow` while member 0 is the leader. Returns the final leader and the number of terms that passed, or `None` if skipped.
+/// Slows the disk of member `slow` while member 0 is the leader. Returns the final leader and the
+/// number of terms that passed, or `None` if skipped.
 async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
     let dir = TempDir::for_cluster("slow-disk");
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     cluster.ensure_leader(0).await;
     cluster.assert_consistent().await;
     let term = cluster.term().await;
-    let delay = Delay::attach(cluster.server(slow).pid()).inspect_err(|reason| skipped!("slow disks: {reason}")).ok()?;
+    let delay = Delay::attach(cluster.server(slow).pid())
+        .inspect_err(|reason| skipped!("slow disks: {reason}"))
+        .ok()?;
     let deadline = Instant::now() + Duration::from_secs(env_count("OXETCD_SLOW_SECONDS", 6));
-    let clients = [0, 1, 2].map(|n| tokio::spawn(puts(Wire::lazy(&cluster.url(n), CLIENT_TIMEOUT), deadline)));
+    let clients = [0, 1, 2]
+        .map(|n| tokio::spawn(puts(Wire::lazy(&cluster.url(n), CLIENT_TIMEOUT), deadline)));
     if detect_machine_stall(deadline).await {
         skipped!("slow disks: the test machine stalled");
         return None;

@@ -1,8 +1,13 @@
-//! Compares the spans that `--enable-distributed-tracing` exports to an OpenTelemetry collector with Go etcd 3.7's.
+//! Compares the spans that `--enable-distributed-tracing` exports to an OpenTelemetry collector
+//! with Go etcd 3.7's.
 
 use api::pb::etcdserverpb as pb;
-use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
-use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
+    TraceService, TraceServiceServer,
+};
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
@@ -46,12 +51,15 @@ impl TraceService for Service {
         &self,
         request: tonic::Request<ExportTraceServiceRequest>,
     ) -> Result<tonic::Response<ExportTraceServiceResponse>, tonic::Status> {
-        self.0.send(request.into_inner()).map_err(|_| tonic::Status::unavailable("the test is over"))?;
+        self.0
+            .send(request.into_inner())
+            .map_err(|_| tonic::Status::unavailable("the test is over"))?;
         Ok(tonic::Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
-/// The parts of an RPC span that are compared. Span events are omitted, because Go etcd's describe its internals.
+/// The parts of an RPC span that are compared. Span events are omitted, because Go etcd's describe
+/// its internals.
 #[derive(Clone, Debug, PartialEq)]
 struct SpanSummary {
     name: String,
@@ -71,7 +79,10 @@ fn attributes(pairs: &[KeyValue]) -> BTreeMap<String, String> {
         Some(Value::IntValue(n)) => n.to_string(),
         other => format!("{other:?}"),
     };
-    pairs.iter().map(|kv| (kv.key.clone(), text(&kv.value.as_ref().and_then(|v| v.value.clone())))).collect()
+    pairs
+        .iter()
+        .map(|kv| (kv.key.clone(), text(&kv.value.as_ref().and_then(|v| v.value.clone()))))
+        .collect()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -80,7 +91,10 @@ fn hex(bytes: &[u8]) -> String {
 
 fn summarize(span: &Span, resource: &BTreeMap<String, String>) -> SpanSummary {
     let mut attributes = attributes(&span.attributes);
-    assert!(span.start_time_unix_nano > 0 && span.end_time_unix_nano >= span.start_time_unix_nano, "{span:?}");
+    assert!(
+        span.start_time_unix_nano > 0 && span.end_time_unix_nano >= span.start_time_unix_nano,
+        "{span:?}"
+    );
     // Exclude the port, because it differs between runs.
     let port = attributes.remove("server.port").expect("the span has no server.port attribute");
     assert!(port.parse::<u16>().is_ok(), "{port}");
@@ -99,12 +113,15 @@ fn summarize(span: &Span, resource: &BTreeMap<String, String>) -> SpanSummary {
 
 impl Collector {
     async fn start() -> Collector {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
+        let listener =
+            tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
         let address = listener.local_addr().expect("the socket has no local address").to_string();
         let (out, exports) = mpsc::unbounded_channel();
         let service = TraceServiceServer::new(Service(out));
         let server = tonic::transport::Server::builder();
-        tokio::spawn(async move { server.serve_with_incoming(service, TcpIncoming::from(listener)).await });
+        tokio::spawn(async move {
+            server.serve_with_incoming(service, TcpIncoming::from(listener)).await
+        });
         Collector { address, exports, spans: Vec::new(), bytes: Vec::new() }
     }
 
@@ -122,12 +139,20 @@ impl Collector {
     async fn calls(&mut self, count: usize) -> &[SpanSummary] {
         while self.spans.len() < count {
             let next = tokio::time::timeout(TIMEOUT, self.exports.recv()).await;
-            let export = next.unwrap_or_else(|_| panic!("timed out waiting for spans; received {:#?}", self.spans)).expect("the collector stopped");
+            let export = next
+                .unwrap_or_else(|_| {
+                    panic!("timed out waiting for spans; received {:#?}", self.spans)
+                })
+                .expect("the collector stopped");
             self.bytes.extend(export.encode_to_vec());
             for item in &export.resource_spans {
-                let resource = attributes(&item.resource.as_ref().expect("the export has no resource").attributes);
+                let resource = attributes(
+                    &item.resource.as_ref().expect("the export has no resource").attributes,
+                );
                 let spans = item.scope_spans.iter().flat_map(|scope| &scope.spans);
-                self.spans.extend(spans.filter(|span| span.kind == 2).map(|span| summarize(span, &resource)));
+                self.spans.extend(
+                    spans.filter(|span| span.kind == 2).map(|span| summarize(span, &resource)),
+                );
             }
         }
         &self.spans
@@ -158,21 +183,34 @@ async fn call_spans_match_go() {
             "--distributed-tracing-service-name=etcd-test",
             "--distributed-tracing-instance-id=m1",
         ];
-        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
+        let server =
+            collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
         put(&server, Some(SAMPLED)).await;
         let client = Wire::connect(&server.client_url()).await;
         let compact = pb::CompactionRequest { revision: 100, ..Default::default() };
-        let compacted: Result<pb::CompactionResponse, _> = client.unary(request::COMPACT, &compact).await;
+        let compacted: Result<pb::CompactionResponse, _> =
+            client.unary(request::COMPACT, &compact).await;
         compacted.expect_err("compacting a future revision should fail");
-        client.bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[]).await.expect_err("an unknown method should fail");
-        let user = pb::AuthUserAddRequest { name: "u".into(), password: SECRET.into(), ..Default::default() };
+        client
+            .bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[])
+            .await
+            .expect_err("an unknown method should fail");
+        let user = pb::AuthUserAddRequest {
+            name: "u".into(),
+            password: SECRET.into(),
+            ..Default::default()
+        };
         let added: Result<pb::AuthUserAddResponse, _> = client.unary(USER_ADD, &user).await;
         added.expect("failed to add the user");
         // This call exports no span, because its parent is not sampled.
         put(&server, Some(NOT_SAMPLED)).await;
-        let (_, status) = client.collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {}).await;
+        let (_, status) = client
+            .collect::<_, pb::SnapshotResponse>(request::SNAPSHOT, &pb::SnapshotRequest {})
+            .await;
         status.expect("the snapshot stream failed");
-        let known = |spans: &[SpanSummary]| spans.iter().filter(|s| !s.name.contains("Nothing")).cloned().collect::<Vec<_>>();
+        let known = |spans: &[SpanSummary]| {
+            spans.iter().filter(|s| !s.name.contains("Nothing")).cloned().collect::<Vec<_>>()
+        };
         let mut count = 4;
         let spans = loop {
             let spans = known(collector.calls(count).await);
@@ -212,7 +250,8 @@ async fn zero_sampling_rate_honors_sampled_parent_and_shutdown_flushes() {
     let dir = TempDir::new("spans-rate");
     for (n, etcd) in programs().iter().enumerate() {
         let mut collector = Collector::start().await;
-        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), LONG_DELAY, &[]).start();
+        let server =
+            collector.launch(etcd, &dir.join(&format!("data{n}")), LONG_DELAY, &[]).start();
         put(&server, None).await;
         put(&server, Some(SAMPLED)).await;
         server.stop();
@@ -257,13 +296,20 @@ async fn child_spans_and_error_texts_match_go() {
     for (n, etcd) in programs().iter().enumerate() {
         let mut collector = Collector::start().await;
         let flags = ["--distributed-tracing-sampling-rate=1000000"];
-        let server = collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
+        let server =
+            collector.launch(etcd, &dir.join(&format!("data{n}")), SHORT_DELAY, &flags).start();
         for (path, body) in [
             ("lease/grant", r#"{"ID":7,"TTL":600}"#),
             ("lease/keepalive", r#"{"ID":7}"#),
             ("kv/put", r#"{"key":"YQ=="}"#),
-            ("kv/range", r#"{"key":"YQ==","range_end":"Yg==","limit":3,"revision":2,"keys_only":true}"#),
-            ("kv/txn", r#"{"compare":[{"key":"Yg=="}],"success":[{"request_put":{"key":"Yw==","lease":7}}]}"#),
+            (
+                "kv/range",
+                r#"{"key":"YQ==","range_end":"Yg==","limit":3,"revision":2,"keys_only":true}"#,
+            ),
+            (
+                "kv/txn",
+                r#"{"compare":[{"key":"Yg=="}],"success":[{"request_put":{"key":"Yw==","lease":7}}]}"#,
+            ),
             ("kv/deleterange", r#"{"key":"YQ==","range_end":"Yg=="}"#),
             ("kv/compaction", r#"{"revision":2,"physical":true}"#),
             ("election/leader", r#"{"name":"ZQ=="}"#),
@@ -272,25 +318,50 @@ async fn child_spans_and_error_texts_match_go() {
             web::post(&server.client_address(), &format!("/v3/{path}"), body);
         }
         let client = Wire::connect(&server.client_url()).await;
-        client.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::range("a", "z")).await.1.expect("range request failed");
+        client
+            .collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request::range("a", "z"))
+            .await
+            .1
+            .expect("range request failed");
         let body = r#"{"create_request":{"key":"YQ==","range_end":"AA==","prev_kv":true}}"#;
         web::open(&server.client_address(), "POST", "/v3/watch", &[], body).close();
 
         let (mut spans, mut children) = (Vec::<Span>::new(), BTreeMap::new());
         while children.len() < CHILDREN.len() {
             let next = tokio::time::timeout(TIMEOUT, collector.exports.recv()).await;
-            let export = next.unwrap_or_else(|_| panic!("{etcd:?}: timed out waiting for child spans; received {children:#?}")).expect("the collector stopped");
-            spans.extend(export.resource_spans.into_iter().flat_map(|item| item.scope_spans).flat_map(|item| item.spans));
+            let export = next
+                .unwrap_or_else(|_| {
+                    panic!("{etcd:?}: timed out waiting for child spans; received {children:#?}")
+                })
+                .expect("the collector stopped");
+            spans.extend(
+                export
+                    .resource_spans
+                    .into_iter()
+                    .flat_map(|item| item.scope_spans)
+                    .flat_map(|item| item.spans),
+            );
             for span in &spans {
-                let Some(parent) = spans.iter().find(|parent| parent.span_id == span.parent_span_id) else { continue };
-                let name = format!("{} {}", parent.name.trim_start_matches("etcdserverpb."), span.name);
+                let Some(parent) =
+                    spans.iter().find(|parent| parent.span_id == span.parent_span_id)
+                else {
+                    continue;
+                };
+                let name =
+                    format!("{} {}", parent.name.trim_start_matches("etcdserverpb."), span.name);
                 if CHILDREN.contains(&name.as_str()) {
                     children.insert(name, (span.kind, attributes(&span.attributes)));
                 }
             }
         }
-        let failed = spans.iter().find(|span| span.name == "v3electionpb.Election/Leader").expect("the Election/Leader span is missing");
-        assert_eq!(failed.status.as_ref().expect("failed to get the status").message, "election: no leader");
+        let failed = spans
+            .iter()
+            .find(|span| span.name == "v3electionpb.Election/Leader")
+            .expect("the Election/Leader span is missing");
+        assert_eq!(
+            failed.status.as_ref().expect("failed to get the status").message,
+            "election: no leader"
+        );
         assert_eq!(children["KV/Put put"].1["key"], "a");
         all.push(children);
     }
@@ -302,13 +373,20 @@ async fn the_exporter_connects_through_https_proxy() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let dir = TempDir::new("spans-proxy");
     let mut collector = Collector::start().await;
-    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
+    let proxy =
+        tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
     let flags = ["--distributed-tracing-address=collector.invalid:4317"];
     let mut launch = collector.launch(&oxetcd_binary(), &dir.join("data"), SHORT_DELAY, &flags);
-    launch.env.insert("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().expect("the socket has no local address")));
+    launch.env.insert(
+        "HTTPS_PROXY".into(),
+        format!("http://{}", proxy.local_addr().expect("the socket has no local address")),
+    );
     let server = launch.start();
     put(&server, Some(SAMPLED)).await;
-    let (mut client, _) = tokio::time::timeout(TIMEOUT, proxy.accept()).await.expect("the exporter did not connect to the proxy").unwrap();
+    let (mut client, _) = tokio::time::timeout(TIMEOUT, proxy.accept())
+        .await
+        .expect("the exporter did not connect to the proxy")
+        .unwrap();
     let mut header = String::new();
     while !header.ends_with("\r\n\r\n") {
         header.push(client.read_u8().await.unwrap().into());

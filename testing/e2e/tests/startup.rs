@@ -1,9 +1,10 @@
-//! Checks that invalid flags, environments and data directories make the server exit with the cause and a fix, never with a panic. Files left by a crash must not prevent a start.
+//! Checks that invalid flags, environments and data directories make the server exit with the cause
+//! and a fix, never with a panic. Files left by a crash must not prevent a start.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
-use oxetcd_e2e::process::{Launch, StartFailure, Server, run, text};
+use oxetcd_e2e::process::{Launch, Server, StartFailure, run, text};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::{TempDir, copy_dir};
 use oxetcd_e2e::wire::Wire;
 use rustix::process::Signal;
@@ -13,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Creates a data directory with 400 keys, a multi-page backend and a `.snap` file. Without the `.snap` file, the server would rebuild a lost backend from the WAL.
+/// Creates a data directory with 400 keys, a multi-page backend and a `.snap` file. Without the
+/// `.snap` file, the server would rebuild a lost backend from the WAL.
 async fn populated_data_dir(dir: &TempDir) -> PathBuf {
     let data = dir.join("used");
     let server = Launch::new(&oxetcd_binary(), &data).with_flags(&["--snapshot-count=100"]).start();
@@ -52,13 +54,15 @@ fn assert_failure(failure: &StartFailure, case: &str, code: i32, expected: &[&st
 }
 
 fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
-    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
+    let mut file =
+        OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
     file.seek(SeekFrom::Start(offset)).expect("seek failed");
     file.write_all(bytes).expect("write failed");
 }
 
 fn flip(path: &Path, offset: u64) {
-    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
+    let mut file =
+        OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
     let mut byte = [0];
     file.seek(SeekFrom::Start(offset)).expect("seek failed");
     file.read_exact(&mut byte).expect("read failed");
@@ -66,7 +70,8 @@ fn flip(path: &Path, offset: u64) {
     file.write_all(&[byte[0] ^ 0x10]).expect("write failed");
 }
 
-/// Returns the offset of the first occurrence of `needle` in a file. Corrupting an arbitrary offset instead could hit unused record padding.
+/// Returns the offset of the first occurrence of `needle` in a file. Corrupting an arbitrary offset
+/// instead could hit unused record padding.
 fn offset_of(path: &Path, needle: &str) -> u64 {
     let bytes = fs::read(path).expect("failed to read the file");
     let at = bytes.windows(needle.len()).position(|window| window == needle.as_bytes());
@@ -77,7 +82,8 @@ fn offset_of(path: &Path, needle: &str) -> u64 {
 fn replace(path: &Path, needle: &str, replacement: &str) {
     let mut bytes = fs::read(path).expect("failed to read the file");
     let offsets = 0..=bytes.len() - needle.len();
-    let found: Vec<usize> = offsets.filter(|at| bytes[*at..].starts_with(needle.as_bytes())).collect();
+    let found: Vec<usize> =
+        offsets.filter(|at| bytes[*at..].starts_with(needle.as_bytes())).collect();
     assert!(!found.is_empty(), "no {needle} in {}", path.display());
     for at in found {
         bytes[at..at + needle.len()].copy_from_slice(replacement.as_bytes());
@@ -93,7 +99,8 @@ fn truncate(path: &Path, len: u64) {
 /// Returns the sorted paths of the files in `dir` that end with `suffix`.
 fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).expect("failed to list the directory");
-    let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
+    let mut paths: Vec<PathBuf> =
+        entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
     paths.retain(|p| p.to_string_lossy().ends_with(suffix));
     paths.sort();
     paths
@@ -107,8 +114,16 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
     let used = populated_data_dir(&dir).await;
     let cases: &[(&str, Damage, &[&str])] = &[
         ("empty backend", |d| truncate(&d.join("member/snap/db"), 0), &["member/snap/db"]),
-        ("backend truncated to half a page", |d| truncate(&d.join("member/snap/db"), 2000), &["member/snap/db"]),
-        ("backend truncated after its meta pages", |d| truncate(&d.join("member/snap/db"), 8192), &["page"]),
+        (
+            "backend truncated to half a page",
+            |d| truncate(&d.join("member/snap/db"), 2000),
+            &["member/snap/db"],
+        ),
+        (
+            "backend truncated after its meta pages",
+            |d| truncate(&d.join("member/snap/db"), 8192),
+            &["page"],
+        ),
         (
             "both metas damaged",
             |d| {
@@ -122,7 +137,8 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
             |d| {
                 let db = d.join("member/snap/db");
                 let len = fs::metadata(&db).expect("failed to stat the file").len();
-                let junk = vec![0xff; usize::try_from(len - 8192).expect("the length is out of range")];
+                let junk =
+                    vec![0xff; usize::try_from(len - 8192).expect("the length is out of range")];
                 write_at(&db, 8192, &junk);
             },
             &["page"],
@@ -132,7 +148,11 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
             |d| fs::remove_file(d.join("member/snap/db")).expect("failed to remove the file"),
             &["of the backend is missing"],
         ),
-        ("missing WAL", |d| fs::remove_dir_all(d.join("member/wal")).expect("failed to remove the directory"), &["WAL directory", "--wal-dir"]),
+        (
+            "missing WAL",
+            |d| fs::remove_dir_all(d.join("member/wal")).expect("failed to remove the directory"),
+            &["WAL directory", "--wal-dir"],
+        ),
         (
             "bit flip in the WAL",
             |d| {
@@ -143,14 +163,20 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
         ),
         (
             "heavily truncated WAL",
-            |d| truncate(files(&d.join("member/wal"), ".wal").last().expect("no WAL segment found"), 9000),
+            |d| {
+                truncate(
+                    files(&d.join("member/wal"), ".wal").last().expect("no WAL segment found"),
+                    9000,
+                )
+            },
             &["db"],
         ),
         (
             "unrelated files in the WAL directory",
             |d| {
                 fs::remove_dir_all(d.join("member")).expect("failed to remove the directory");
-                fs::create_dir_all(d.join("member/wal/precious")).expect("failed to create the directory");
+                fs::create_dir_all(d.join("member/wal/precious"))
+                    .expect("failed to create the directory");
             },
             &["member/wal", "precious", "empty"],
         ),
@@ -164,7 +190,11 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
             |d| replace(&d.join("member/snap/db"), "storageVersion3.7.0", "storageVersion3.8.0"),
             &["written by a newer etcd", "3.8.0", "etcdctl downgrade"],
         ),
-        ("an old proxy's data", |d| fs::create_dir(d.join("proxy")).expect("failed to create the directory"), &["proxy", "remove"]),
+        (
+            "an old proxy's data",
+            |d| fs::create_dir(d.join("proxy")).expect("failed to create the directory"),
+            &["proxy", "remove"],
+        ),
     ];
     for (n, (case, damage, expected)) in cases.iter().enumerate() {
         let data = dir.join(&format!("case{n}"));
@@ -179,17 +209,27 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
 async fn crash_leftovers_do_not_prevent_start() {
     let dir = TempDir::new("leftovers");
     let data = populated_data_dir(&dir).await;
-    for name in ["snap/db.tmp.123", "snap/0000000000000009.snap.broken", "snap/tmp.77", "wal/0.tmp", "wal/1.tmp"] {
+    for name in [
+        "snap/db.tmp.123",
+        "snap/0000000000000009.snap.broken",
+        "snap/tmp.77",
+        "wal/0.tmp",
+        "wal/1.tmp",
+    ] {
         fs::write(data.join("member").join(name), "half a file").expect("failed to write the file");
     }
-    // Kill the server while the newest entries are only in the WAL, followed by its preallocated zeros.
-    let server = Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
+    // Kill the server while the newest entries are only in the WAL, followed by its preallocated
+    // zeros.
+    let server =
+        Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
     fill(&server, 400, 410).await;
     server.kill();
     let server = Launch::new(&oxetcd_binary(), &data).start();
     let client = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse =
-        client.unary(request::RANGE, &pb::RangeRequest { count_only: true, ..request::all_keys() }).await.expect("failed to get the count");
+    let all: pb::RangeResponse = client
+        .unary(request::RANGE, &pb::RangeRequest { count_only: true, ..request::all_keys() })
+        .await
+        .expect("failed to get the count");
     assert_eq!(all.count, 410);
     for name in ["snap/db.tmp.123", "snap/tmp.77", "wal/0.tmp"] {
         assert!(!data.join("member").join(name).exists(), "{name} is still there");
@@ -212,7 +252,12 @@ async fn a_port_in_use_is_refused_before_files_are_touched() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("a")).start();
     let mut second = Launch::new(&oxetcd_binary(), &dir.join("b"));
     second.client_port = server.launch().client_port;
-    assert_failure(&expect_start_failure(&second), "port", 1, &["failed to start etcd", "bind: address already in use"]);
+    assert_failure(
+        &expect_start_failure(&second),
+        "port",
+        1,
+        &["failed to start etcd", "bind: address already in use"],
+    );
     assert!(!dir.join("b").exists(), "the failed start created a data directory");
 }
 
@@ -221,11 +266,28 @@ fn unusable_paths_are_rejected() {
     let dir = TempDir::new("places");
     let file = dir.join("file");
     fs::write(&file, "x").expect("failed to write the file");
-    assert_failure(&expect_start_failure(&Launch::new(&oxetcd_binary(), &file)), "a file", 1, &["cannot access data directory", "file"]);
-    let log = Launch::new(&oxetcd_binary(), &dir.join("d")).with_flags(&["--log-outputs=/nonexistent/x.log"]);
-    assert_failure(&expect_start_failure(&log), "log file in a missing directory", 1, &["open /nonexistent/x.log: no such file or directory"]);
-    let config = Launch::new(&oxetcd_binary(), &dir.join("d")).with_flags(&["--config-file=/nonexistent"]);
-    assert_failure(&expect_start_failure(&config), "no config file", 1, &["open /nonexistent: no such file or directory"]);
+    assert_failure(
+        &expect_start_failure(&Launch::new(&oxetcd_binary(), &file)),
+        "a file",
+        1,
+        &["cannot access data directory", "file"],
+    );
+    let log = Launch::new(&oxetcd_binary(), &dir.join("d"))
+        .with_flags(&["--log-outputs=/nonexistent/x.log"]);
+    assert_failure(
+        &expect_start_failure(&log),
+        "log file in a missing directory",
+        1,
+        &["open /nonexistent/x.log: no such file or directory"],
+    );
+    let config =
+        Launch::new(&oxetcd_binary(), &dir.join("d")).with_flags(&["--config-file=/nonexistent"]);
+    assert_failure(
+        &expect_start_failure(&config),
+        "no config file",
+        1,
+        &["open /nonexistent: no such file or directory"],
+    );
 }
 
 /// Runs the server in a mount namespace whose `/mnt` is a small file system made with `options`.
@@ -257,10 +319,19 @@ fn read_only_and_full_disks_are_refused() {
 #[test]
 fn too_few_descriptors_are_refused() {
     let dir = TempDir::new("descriptors");
-    let script = format!("ulimit -n 120; exec {} --data-dir={}/d", oxetcd_binary().display(), dir.path().display());
+    let script = format!(
+        "ulimit -n 120; exec {} --data-dir={}/d",
+        oxetcd_binary().display(),
+        dir.path().display()
+    );
     let output = run(Command::new("sh").args(["-c", &script]));
     let failure = StartFailure { code: output.status.code(), log: text(&output.stderr) };
-    assert_failure(&failure, "ulimit", 1, &["file descriptor limit of etcd process is too low; please set higher", "120"]);
+    assert_failure(
+        &failure,
+        "ulimit",
+        1,
+        &["file descriptor limit of etcd process is too low; please set higher", "120"],
+    );
 }
 
 #[test]
@@ -277,16 +348,25 @@ fn flag_errors_exit_2_and_config_errors_exit_1() {
         (vec!["--auto-compaction-retention=x"], 1, "error parsing CompactionRetention"),
         (vec!["--listen-client-urls=http://192.0.2.1:1"], 1, "cannot assign requested address"),
     ] {
-        assert_failure(&expect_start_failure(&launch().with_flags(&flags)), &flags.join(" "), code, &[fragment]);
+        assert_failure(
+            &expect_start_failure(&launch().with_flags(&flags)),
+            &flags.join(" "),
+            code,
+            &[fragment],
+        );
     }
     assert!(!dir.join("d").exists(), "the failed start created a data directory");
     let version = run(Command::new(oxetcd_binary()).arg("--version"));
-    assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"), "{version:?}");
+    assert!(
+        version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"),
+        "{version:?}"
+    );
     assert_eq!(text(&version.stdout).lines().count(), 5);
     assert!(run(Command::new(oxetcd_binary()).arg("--help")).status.success());
 }
 
-/// Requires only one of three shutdowns to be fast, because a stalled test machine can delay the others.
+/// Requires only one of three shutdowns to be fast, because a stalled test machine can delay the
+/// others.
 #[tokio::test]
 async fn sigterm_stops_server_quickly_despite_open_streams() {
     const MAX_SHUTDOWN_TIME: Duration = Duration::from_millis(1500);
@@ -305,9 +385,13 @@ async fn stop_with_a_stream() -> Duration {
     let dir = TempDir::new("stop");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
-    let mut stream =
-        client.stream(request::WATCH, prost::Message::encode_to_vec(&request::create(request::watch("a", ""))).into(), &[]);
-    let created: Option<pb::WatchResponse> = stream.next().await.expect("failed to create the watch");
+    let mut stream = client.stream(
+        request::WATCH,
+        prost::Message::encode_to_vec(&request::create(request::watch("a", ""))).into(),
+        &[],
+    );
+    let created: Option<pb::WatchResponse> =
+        stream.next().await.expect("failed to create the watch");
     assert!(created.is_some_and(|c| c.created));
     let before = Instant::now();
     let status = server.stop();
@@ -318,8 +402,9 @@ async fn stop_with_a_stream() -> Duration {
     elapsed
 }
 
-/// A client cannot know about the first GOAWAY while its request is in transit. Each such request must be served, or be
-/// excluded by the final GOAWAY so that the client can safely retry it. This client never acknowledges the server's ping.
+/// A client cannot know about the first GOAWAY while its request is in transit. Each such request
+/// must be served, or be excluded by the final GOAWAY so that the client can safely retry it. This
+/// client never acknowledges the server's ping.
 #[test]
 fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
     use oxetcd_e2e::frames::{DATA, GOAWAY, RawConnection, call, message_frames};
@@ -337,11 +422,16 @@ fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
         (7, request::KEEP_ALIVE, pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
     ];
     for (stream, path, request) in &requests {
-        connection.send(&[call(*stream, path, &[]), message_frames(*stream, false, request, true)].concat());
+        connection.send(
+            &[call(*stream, path, &[]), message_frames(*stream, false, request, true)].concat(),
+        );
     }
     let frames: Vec<_> = std::iter::from_fn(|| connection.receive()).collect();
     let served = |stream| frames.iter().any(|frame| frame.kind == DATA && frame.stream == stream);
-    let last = frames.iter().rfind(|frame| frame.kind == GOAWAY).and_then(|frame| frame.payload.first_chunk());
+    let last = frames
+        .iter()
+        .rfind(|frame| frame.kind == GOAWAY)
+        .and_then(|frame| frame.payload.first_chunk());
     let last_stream = last.map_or(u32::MAX, |id| u32::from_be_bytes(*id));
     for (stream, path, _) in requests {
         assert_eq!(served(stream), stream <= last_stream, "{path}: {frames:?}");
@@ -357,10 +447,15 @@ fn a_gateway_request_that_began_before_a_shutdown_is_served() {
     let dir = TempDir::new("gateway-shutdown");
     let mut server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let body = r#"{"key":"aw==","value":"dg=="}"#;
-    let mut http = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
+    let mut http =
+        std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
     let length = body.len();
-    write!(http, "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n")
-        .expect("write failed");
+    write!(
+        http,
+        "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: \
+         {length}\r\n\r\n"
+    )
+    .expect("write failed");
     http.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()]).expect("read failed");
     let mut grpc = RawConnection::open(&server.client_address());
     server.signal(rustix::process::Signal::TERM);
@@ -375,7 +470,8 @@ fn a_gateway_request_that_began_before_a_shutdown_is_served() {
 /// Server flags and the expected error text, or `None` if the server should start.
 type FlagCase = (&'static [&'static str], Option<&'static str>);
 
-/// Each set of flags is also passed to Go etcd, if available. Both servers must start, or both must exit with the same code.
+/// Each set of flags is also passed to Go etcd, if available. Both servers must start, or both must
+/// exit with the same code.
 #[test]
 fn flag_validation_matches_go() {
     let dir = TempDir::new("as-go");
@@ -389,7 +485,10 @@ fn flag_validation_matches_go() {
         (&["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"], None),
         (&["--auto-compaction-retention=010"], None),
         (&["--auto-compaction-retention=0x10"], Some("time: unknown unit")),
-        (&["--auto-compaction-mode=revision", "--auto-compaction-retention=-5"], Some("time: missing unit")),
+        (
+            &["--auto-compaction-mode=revision", "--auto-compaction-retention=-5"],
+            Some("time: missing unit"),
+        ),
         (&["--log-level="], None),
         (&["--log-level=INFO", "--log-format="], None),
         (&["--log-level=loud"], Some("unrecognized level")),
@@ -416,7 +515,11 @@ fn flag_validation_matches_go() {
     }
     for (n, (text, fragment)) in [
         ("name: default\n---\nname: [\n", None),
-        ("log-level: ''\nlog-format: ''\nlog-outputs: []\nauth-token: ''\nauto-compaction-retention: ''\n", None),
+        (
+            "log-level: ''\nlog-format: ''\nlog-outputs: []\nauth-token: \
+             ''\nauto-compaction-retention: ''\n",
+            None,
+        ),
         ("\tname: x\n", Some("found a tab character that violates indentation")),
     ]
     .into_iter()
@@ -434,8 +537,9 @@ fn flag_validation_matches_go() {
 fn as_file(launch: &Launch) -> String {
     let (client, peer) = (launch.client_url(), launch.peer_url());
     format!(
-        "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n\
-         initial-advertise-peer-urls: {peer}\ninitial-cluster: default={peer}\n",
+        "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: \
+         {client}\nlisten-peer-urls: {peer}\ninitial-advertise-peer-urls: \
+         {peer}\ninitial-cluster: default={peer}\n",
         launch.data_dir.display()
     )
 }
@@ -444,11 +548,15 @@ fn compare(launch: &Launch, fragment: Option<&str>) {
     let case = format!("{} {:?}", launch.binary.display(), launch.flags);
     match (launch.try_start(), fragment) {
         (Ok(server), None) => drop(server),
-        (Ok(_), Some(fragment)) => panic!("{case}: the server started, but should have failed with {fragment:?}"),
+        (Ok(_), Some(fragment)) => {
+            panic!("{case}: the server started, but should have failed with {fragment:?}")
+        }
         (Err(failure), None) => panic!("{case}: {failure}"),
         (Err(failure), Some(fragment)) => {
-            // Exit code 2 is used for flag parse errors and for an invalid log level, on which Go etcd panics.
-            let code = if ["invalid value", "unrecognized level"].contains(&fragment) { 2 } else { 1 };
+            // Exit code 2 is used for flag parse errors and for an invalid log level, on which Go
+            // etcd panics.
+            let code =
+                if ["invalid value", "unrecognized level"].contains(&fragment) { 2 } else { 1 };
             assert_eq!(failure.code, Some(code), "{case}: {failure}");
             assert!(failure.log.contains(fragment), "{case}: no {fragment:?} in {failure}");
         }
@@ -483,8 +591,12 @@ fn signals_that_go_programs_ignore_are_ignored() {
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     for (n, program) in [oxetcd_binary()].into_iter().chain(go).enumerate() {
         let server = Launch::new(&program, &dir.join(&format!("{n}"))).start();
-        for signal in ["USR1", "USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "XCPU", "XFSZ", "PIPE", "35", "64"] {
-            let kill = Command::new("kill").args(["-s", signal, &server.pid().to_string()]).status();
+        for signal in [
+            "USR1", "USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "XCPU", "XFSZ", "PIPE", "35",
+            "64",
+        ] {
+            let kill =
+                Command::new("kill").args(["-s", signal, &server.pid().to_string()]).status();
             assert!(kill.is_ok_and(|status| status.success()), "kill -s {signal}");
         }
         assert!(
@@ -494,13 +606,15 @@ fn signals_that_go_programs_ignore_are_ignored() {
             server.log()
         );
         server.signal(Signal::QUIT);
-        // SIGQUIT determines the exit code even if SIGTERM is also pending, because the lower-numbered signal is delivered first.
+        // SIGQUIT determines the exit code even if SIGTERM is also pending, because the
+        // lower-numbered signal is delivered first.
         let status = server.stop();
         assert_eq!(status.code(), Some(2), "{}: {status}", program.display());
     }
 }
 
-/// valgrind reserves one signal, as qemu does, and gives the program a different auxiliary vector than the kernel reports.
+/// valgrind reserves one signal, as qemu does, and gives the program a different auxiliary vector
+/// than the kernel reports.
 #[tokio::test]
 async fn a_member_serves_under_valgrind() {
     if Command::new("valgrind").arg("--version").output().is_err() {

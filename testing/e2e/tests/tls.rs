@@ -1,4 +1,5 @@
-//! Tests which TLS clients and peers are accepted, in comparison with Go etcd and Go etcdctl. The tests generate their own certificates.
+//! Tests which TLS clients and peers are accepted, in comparison with Go etcd and Go etcdctl. The
+//! tests generate their own certificates.
 
 #[path = "tls/deployments.rs"]
 mod deployments;
@@ -7,7 +8,7 @@ mod tools;
 mod verification;
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::certs::{TestCa, CertPair, CertUsage, CertSpec};
+use oxetcd_e2e::certs::{CertPair, CertSpec, CertUsage, TestCa};
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::latency;
 use oxetcd_e2e::paths::{Reference, env_count, oxetcd_binary, source};
@@ -24,7 +25,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
-use tools::{ToolOutput, run_tool, retry_on_election, our_etcdctl};
+use tools::{ToolOutput, our_etcdctl, retry_on_election, run_tool};
 
 const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 
@@ -78,7 +79,8 @@ fn with_flags(launch: Launch, flags: &[String]) -> Launch {
 fn ctl(program: &Path, dir: &Path, endpoints: &str, flags: &[String], line: &str) -> ToolOutput {
     let endpoints = format!("--endpoints={endpoints}");
     let line = line.split(' ').map(str::to_owned);
-    let arguments: Vec<String> = [endpoints].into_iter().chain(flags.iter().cloned()).chain(line).collect();
+    let arguments: Vec<String> =
+        [endpoints].into_iter().chain(flags.iter().cloned()).chain(line).collect();
     run_tool(program, dir, &[], &arguments, b"")
 }
 
@@ -88,12 +90,23 @@ fn ctl_ok(program: &Path, dir: &Path, endpoints: &str, flags: &[String], line: &
     output.out
 }
 
-/// Runs etcdctl and asserts that it fails to connect. etcdctl retries until its timeout and then reports the last connection error. If a stalled machine let no attempt finish, this retries with a longer timeout.
-fn assert_connection_fails(program: &Path, dir: &Path, endpoints: &str, flags: &[String], line: &str) -> ToolOutput {
+/// Runs etcdctl and asserts that it fails to connect. etcdctl retries until its timeout and then
+/// reports the last connection error. If a stalled machine let no attempt finish, this retries with
+/// a longer timeout.
+fn assert_connection_fails(
+    program: &Path,
+    dir: &Path,
+    endpoints: &str,
+    flags: &[String],
+    line: &str,
+) -> ToolOutput {
     let attempts = [1, 2, 4, 8, 16].map(|seconds| format!("--command-timeout={seconds}s {line}"));
     let mut output = attempts.iter().map(|line| ctl(program, dir, endpoints, flags, line));
-    let conclusive = output.find(|output| output.code != Some(1) || output.err.contains("latest balancer error: "));
-    let output = conclusive.unwrap_or_else(|| panic!("{} {flags:?} {line}: no connection attempt finished", program.display()));
+    let conclusive = output
+        .find(|output| output.code != Some(1) || output.err.contains("latest balancer error: "));
+    let output = conclusive.unwrap_or_else(|| {
+        panic!("{} {flags:?} {line}: no connection attempt finished", program.display())
+    });
     assert_eq!(output.code, Some(1), "{} {flags:?} {line}: {output:?}", program.display());
     output
 }
@@ -127,10 +140,19 @@ fn client_certificate_verification_matches_go() {
         pki.ca.issue(&CertSpec { is_ca: true, ..CertSpec::client("signer", "root") }),
     ];
     let bad: Vec<(CertPair, &str)> = vec![
-        (other_ca.issue(&CertSpec::client("stranger", "root")), "x509: certificate signed by unknown authority"),
-        (pki.ca.issue(&CertSpec { expired: true, ..CertSpec::client("late", "root") }), "x509: certificate has expired"),
         (
-            pki.ca.issue(&CertSpec { purpose: CertUsage::Server, ..CertSpec::client("wrong", "root") }),
+            other_ca.issue(&CertSpec::client("stranger", "root")),
+            "x509: certificate signed by unknown authority",
+        ),
+        (
+            pki.ca.issue(&CertSpec { expired: true, ..CertSpec::client("late", "root") }),
+            "x509: certificate has expired",
+        ),
+        (
+            pki.ca.issue(&CertSpec {
+                purpose: CertUsage::Server,
+                ..CertSpec::client("wrong", "root")
+            }),
             "x509: certificate specifies an incompatible key usage",
         ),
     ];
@@ -141,8 +163,15 @@ fn client_certificate_verification_matches_go() {
         for etcdctl in &programs("etcdctl") {
             for pair in &good {
                 // Include an endpoint without a scheme, for which the certificate flags imply TLS.
-                for url in [server.client_url(), format!("127.0.0.1:{port}"), format!("https://localhost:{port}")] {
-                    assert_eq!(ctl_ok(etcdctl, dir, &url, &pki.client_flags(pair), "put a b"), "OK\n");
+                for url in [
+                    server.client_url(),
+                    format!("127.0.0.1:{port}"),
+                    format!("https://localhost:{port}"),
+                ] {
+                    assert_eq!(
+                        ctl_ok(etcdctl, dir, &url, &pki.client_flags(pair), "put a b"),
+                        "OK\n"
+                    );
                 }
             }
             let refused = |flags: &[String], reason: &str| {
@@ -152,8 +181,15 @@ fn client_certificate_verification_matches_go() {
             for (pair, reason) in &bad {
                 refused(&pki.client_flags(pair), reason);
             }
-            refused(&[format!("--cacert={}", pki.ca.file())], "tls: client didn't provide a certificate");
-            let wrong_ca = [vec![format!("--cacert={}", other_ca.file())], pki.client_flags(&pki.client)[1..].to_vec()].concat();
+            refused(
+                &[format!("--cacert={}", pki.ca.file())],
+                "tls: client didn't provide a certificate",
+            );
+            let wrong_ca = [
+                vec![format!("--cacert={}", other_ca.file())],
+                pki.client_flags(&pki.client)[1..].to_vec(),
+            ]
+            .concat();
             refused(&wrong_ca, "remote error: tls: ");
         }
         let mut plain = TcpStream::connect(server.client_address()).expect("failed to connect");
@@ -174,11 +210,15 @@ fn server_certificate_for_wrong_host_is_rejected() {
         let trust = vec![format!("--cacert={}", pki.ca.file())];
         for etcdctl in &programs("etcdctl") {
             let output = assert_connection_fails(etcdctl, pki.dir.path(), &url, &trust, "get a");
-            let text = "x509: certificate is not valid for any names, but wanted to match localhost";
+            let text =
+                "x509: certificate is not valid for any names, but wanted to match localhost";
             assert!(output.err.contains(text), "{}: {output:?}", etcdctl.display());
             let skip_verify = vec!["--insecure-skip-tls-verify".to_owned()];
             assert_eq!(ctl_ok(etcdctl, pki.dir.path(), &url, &skip_verify, "put a b"), "OK\n");
-            assert_eq!(ctl_ok(etcdctl, pki.dir.path(), &server.client_url(), &trust, "put a b"), "OK\n");
+            assert_eq!(
+                ctl_ok(etcdctl, pki.dir.path(), &server.client_url(), &trust, "put a b"),
+                "OK\n"
+            );
         }
     }
 }
@@ -186,7 +226,8 @@ fn server_certificate_for_wrong_host_is_rejected() {
 #[test]
 fn tls_and_plain_text_share_a_port_and_a_socket_file() {
     let pki = Pki::new("tls-shared");
-    let url = |scheme: &str, launch: &Launch| format!("{scheme}://127.0.0.1:{}", launch.client_port);
+    let url =
+        |scheme: &str, launch: &Launch| format!("{scheme}://127.0.0.1:{}", launch.client_port);
     let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
     let both = format!("--listen-client-urls={},{}", url("http", &launch), url("https", &launch));
     // Peer certificates combined with a plaintext peer URL also cause warnings.
@@ -195,13 +236,18 @@ fn tls_and_plain_text_share_a_port_and_a_socket_file() {
     for etcdctl in &programs("etcdctl") {
         let (plain, encrypted) = (url("http", server.launch()), url("https", server.launch()));
         assert_eq!(ctl_ok(etcdctl, dir, &plain, &[], "put a b"), "OK\n");
-        assert_eq!(ctl_ok(etcdctl, dir, &encrypted, &pki.client_flags(&pki.client), "get a"), "a\nb\n");
+        assert_eq!(
+            ctl_ok(etcdctl, dir, &encrypted, &pki.client_flags(&pki.client), "get a"),
+            "a\nb\n"
+        );
     }
     for warning in [
         "scheme is http or unix while key and cert files are present; ignoring key and cert files",
-        "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL",
+        "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth \
+         for this URL",
         "scheme is HTTP while key and cert files are present; ignoring key and cert files",
-        "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL",
+        "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for \
+         this URL",
     ] {
         assert_logged(&server, warning);
     }
@@ -220,10 +266,14 @@ fn tls_and_plain_text_share_a_port_and_a_socket_file() {
 fn min_and_max_tls_versions_are_enforced() {
     let pki = Pki::new("tls-versions");
     let (old, new): (Version, Version) = (&rustls::version::TLS12, &rustls::version::TLS13);
-    for (flag, expected) in [("--tls-min-version=TLS1.3", [false, true]), ("--tls-max-version=TLS1.2", [true, false])] {
+    for (flag, expected) in
+        [("--tls-min-version=TLS1.3", [false, true]), ("--tls-max-version=TLS1.2", [true, false])]
+    {
         for binary in &programs("etcd") {
             let dir = format!("data-{}-{}", &flag[6..9], binary == &oxetcd_binary());
-            let server = with_flags(pki.launch(binary, &dir, &pki.server_flags()), &[flag.to_owned()]).start();
+            let server =
+                with_flags(pki.launch(binary, &dir, &pki.server_flags()), &[flag.to_owned()])
+                    .start();
             let handshake_succeeds = |version| {
                 let mut stream = dial(&pki, &pki.client, &server, &[version]);
                 while stream.conn.is_handshaking() {
@@ -233,7 +283,12 @@ fn min_and_max_tls_versions_are_enforced() {
                 }
                 true
             };
-            assert_eq!([handshake_succeeds(old), handshake_succeeds(new)], expected, "{flag}: {}", binary.display());
+            assert_eq!(
+                [handshake_succeeds(old), handshake_succeeds(new)],
+                expected,
+                "{flag}: {}",
+                binary.display()
+            );
         }
     }
 }
@@ -244,14 +299,30 @@ fn metrics_and_http_listeners_reject_grpc_over_tls() {
     let local_url = |port: u16| format!("https://127.0.0.1:{port}");
     for (n, etcd) in programs("etcd").iter().enumerate() {
         let (metrics, http) = oxetcd_e2e::process::free_ports();
-        let listeners =
-            [format!("--listen-metrics-urls={}", local_url(metrics)), format!("--listen-client-http-urls={}", local_url(http))];
-        let server = pki.launch(etcd, &format!("data{n}"), &[pki.server_flags(), listeners.into()].concat()).start();
+        let listeners = [
+            format!("--listen-metrics-urls={}", local_url(metrics)),
+            format!("--listen-client-http-urls={}", local_url(http)),
+        ];
+        let server = pki
+            .launch(etcd, &format!("data{n}"), &[pki.server_flags(), listeners.into()].concat())
+            .start();
         let (dir, cert_flags) = (pki.dir.path(), pki.client_flags(&pki.server));
         for etcdctl in &programs("etcdctl") {
             for port in [metrics, http] {
-                let output = ctl(etcdctl, dir, &local_url(port), &cert_flags, "--command-timeout=2s put a b");
-                assert_eq!(output.code, Some(1), "{} at {port} of {}: {output:?}", etcdctl.display(), etcd.display());
+                let output = ctl(
+                    etcdctl,
+                    dir,
+                    &local_url(port),
+                    &cert_flags,
+                    "--command-timeout=2s put a b",
+                );
+                assert_eq!(
+                    output.code,
+                    Some(1),
+                    "{} at {port} of {}: {output:?}",
+                    etcdctl.display(),
+                    etcd.display()
+                );
             }
             assert_eq!(ctl_ok(etcdctl, dir, &server.client_url(), &cert_flags, "get a"), "");
         }
@@ -285,7 +356,10 @@ fn client_cert_auth_uses_common_name_as_user() {
         let output = ctl(etcdctl, dir, &url, &pki.client_flags(&alice), "put a c");
         assert!(output.err.contains("etcdserver: permission denied"), "{output:?}");
         // Password authentication takes precedence over the certificate's common name.
-        assert_eq!(ctl_ok(etcdctl, dir, &url, &pki.client_flags(&alice), "--user=root:r put a b"), "OK\n");
+        assert_eq!(
+            ctl_ok(etcdctl, dir, &url, &pki.client_flags(&alice), "--user=root:r put a b"),
+            "OK\n"
+        );
     }
 }
 
@@ -295,7 +369,10 @@ fn invalid_tls_config_fails_at_startup() {
     let (cert, key) = (pki.server.cert.display().to_string(), pki.client.key.display().to_string());
     for (flags, text) in [
         (vec![], "TLS key/cert (--cert-file, --key-file) must be provided for client url https://"),
-        (vec![format!("--cert-file={cert}")], "KeyFile and CertFile must both be present[key: , cert: "),
+        (
+            vec![format!("--cert-file={cert}")],
+            "KeyFile and CertFile must both be present[key: , cert: ",
+        ),
         (
             vec![format!("--cert-file={cert}"), format!("--key-file={key}")],
             "tls: private key does not match public key",
@@ -305,7 +382,8 @@ fn invalid_tls_config_fails_at_startup() {
             "open no-such-file: no such file or directory",
         ),
         (
-            [pki.server_flags(), vec!["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()]].concat(),
+            [pki.server_flags(), vec!["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()]]
+                .concat(),
             "none of the cipher suites",
         ),
         (
@@ -313,7 +391,10 @@ fn invalid_tls_config_fails_at_startup() {
             "selfSignedCertValidity is invalid",
         ),
     ] {
-        let failure = pki.launch(&oxetcd_binary(), "data", &flags).try_start().expect_err("the server should fail to start");
+        let failure = pki
+            .launch(&oxetcd_binary(), "data", &flags)
+            .try_start()
+            .expect_err("the server should fail to start");
         assert!(failure.code == Some(1) && failure.log.contains(text), "{flags:?}: {failure}");
     }
     let launch = Launch::new(&oxetcd_binary(), &pki.dir.join("data")).with_tls(false, true);
@@ -348,7 +429,8 @@ fn crl_and_allowed_hostname_reject_clients() {
     let list = pki.ca.revoke("clients", &[&other]);
     let crl = format!("--client-crl-file={}", list.display());
     let (dir, etcdctl) = (pki.dir.path(), our_etcdctl());
-    let server = pki.launch(&oxetcd_binary(), "data", &[pki.server_flags(), vec![crl]].concat()).start();
+    let server =
+        pki.launch(&oxetcd_binary(), "data", &[pki.server_flags(), vec![crl]].concat()).start();
     let url = server.client_url();
     assert_eq!(ctl_ok(&etcdctl, dir, &url, &pki.client_flags(&pki.client), "put a b"), "OK\n");
     assert_connection_fails(&etcdctl, dir, &url, &pki.client_flags(&other), "get a");
@@ -360,26 +442,56 @@ fn crl_and_allowed_hostname_reject_clients() {
     server.stop();
 
     let hostname = "--client-cert-allowed-hostname=good.example.com".to_owned();
-    let server = pki.launch(&oxetcd_binary(), "data", &[pki.server_flags(), vec![hostname]].concat()).start();
-    let named = pki.ca.issue(&CertSpec { purpose: CertUsage::Client, ..CertSpec::both("named", "x", &["good.example.com"]) });
-    assert_eq!(ctl_ok(&etcdctl, dir, &server.client_url(), &pki.client_flags(&named), "get a"), "a\nb\n");
-    assert_connection_fails(&etcdctl, dir, &server.client_url(), &pki.client_flags(&pki.client), "get a");
+    let server = pki
+        .launch(&oxetcd_binary(), "data", &[pki.server_flags(), vec![hostname]].concat())
+        .start();
+    let named = pki.ca.issue(&CertSpec {
+        purpose: CertUsage::Client,
+        ..CertSpec::both("named", "x", &["good.example.com"])
+    });
+    assert_eq!(
+        ctl_ok(&etcdctl, dir, &server.client_url(), &pki.client_flags(&named), "get a"),
+        "a\nb\n"
+    );
+    assert_connection_fails(
+        &etcdctl,
+        dir,
+        &server.client_url(),
+        &pki.client_flags(&pki.client),
+        "get a",
+    );
     assert_logged(&server, "client certificate authentication failed");
-    // As in Go, an allowed name that is not a valid host name, such as a wildcard, is compared literally.
+    // As in Go, an allowed name that is not a valid host name, such as a wildcard, is compared
+    // literally.
     server.stop();
     let hostname = "--client-cert-allowed-hostname=*.etcd.local".to_owned();
-    let wild = pki.ca.issue(&CertSpec { purpose: CertUsage::Client, ..CertSpec::both("wild", "x", &["*.etcd.local"]) });
+    let wild = pki.ca.issue(&CertSpec {
+        purpose: CertUsage::Client,
+        ..CertSpec::both("wild", "x", &["*.etcd.local"])
+    });
     for etcd in programs("etcd") {
         let flags = [pki.server_flags(), vec![hostname.clone()]].concat();
-        let server = pki.launch(&etcd, &format!("wild-{}", etcd == oxetcd_binary()), &flags).start();
-        assert_eq!(ctl_ok(&etcdctl, dir, &server.client_url(), &pki.client_flags(&wild), "put a b"), "OK\n");
-        assert_connection_fails(&etcdctl, dir, &server.client_url(), &pki.client_flags(&named), "get a");
+        let server =
+            pki.launch(&etcd, &format!("wild-{}", etcd == oxetcd_binary()), &flags).start();
+        assert_eq!(
+            ctl_ok(&etcdctl, dir, &server.client_url(), &pki.client_flags(&wild), "put a b"),
+            "OK\n"
+        );
+        assert_connection_fails(
+            &etcdctl,
+            dir,
+            &server.client_url(),
+            &pki.client_flags(&named),
+            "get a",
+        );
     }
 }
 
 /// Starts a cluster with TLS between peers and plaintext client ports.
 fn bootstrap(pki: &Pki, binaries: &[PathBuf], flags: impl Fn(usize) -> Vec<String>) -> TestCluster {
-    TestCluster::bootstrap_with(binaries, pki.dir.path(), |n, launch| with_flags(launch.with_tls(false, true), &flags(n)))
+    TestCluster::bootstrap_with(binaries, pki.dir.path(), |n, launch| {
+        with_flags(launch.with_tls(false, true), &flags(n))
+    })
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -392,7 +504,8 @@ fn mixed_cluster_works_with_peer_tls() {
     let Some(reference) = Reference::find() else { return };
     let (go, ours) = (reference.program("3.7", "etcd"), oxetcd_binary());
     let pki = Pki::new("tls-mixed");
-    let mut cluster = bootstrap(&pki, &[go.clone(), ours.clone(), ours.clone()], |_| pki.peer_flags(&pki.server));
+    let mut cluster =
+        bootstrap(&pki, &[go.clone(), ours.clone(), ours.clone()], |_| pki.peer_flags(&pki.server));
     block_on(async {
         cluster.assert_consistent().await;
         let leader = cluster.leader().await;
@@ -422,12 +535,19 @@ fn auth_and_jwts_work_in_mixed_tls_cluster() {
     let Some(reference) = Reference::find() else { return };
     let pki = Pki::new("tls-auth");
     let keys = format!("{}/testdata/jwt/ec256", env!("CARGO_MANIFEST_DIR"));
-    let tokens = format!("--auth-token=jwt,sign-method=ES256,pub-key={keys}.pub,priv-key={keys}.key");
+    let tokens =
+        format!("--auth-token=jwt,sign-method=ES256,pub-key={keys}.pub,priv-key={keys}.key");
     let extra_flags = [tokens, "--bcrypt-cost=4".to_owned()];
-    let flags = [&pki.server.flags("cert-file", "key-file")[..], &pki.peer_flags(&pki.server), &extra_flags].concat();
+    let flags = [
+        &pki.server.flags("cert-file", "key-file")[..],
+        &pki.peer_flags(&pki.server),
+        &extra_flags,
+    ]
+    .concat();
     let binaries = [reference.program("3.7", "etcd"), oxetcd_binary(), oxetcd_binary()];
-    let cluster =
-        TestCluster::bootstrap_with(&binaries, pki.dir.path(), |_, launch| with_flags(launch.with_tls(true, true), &flags));
+    let cluster = TestCluster::bootstrap_with(&binaries, pki.dir.path(), |_, launch| {
+        with_flags(launch.with_tls(true, true), &flags)
+    });
     let (dir, trust) = (pki.dir.path(), vec![format!("--cacert={}", pki.ca.file())]);
     for line in [
         "user add root:r",
@@ -442,7 +562,8 @@ fn auth_and_jwts_work_in_mixed_tls_cluster() {
     }
     let token_of = |n: usize| {
         let login = r#"{"name":"alice","password":"a"}"#;
-        let reply = post_over_tls(&pki, &pki.client, cluster.server(n), "/v3/auth/authenticate", login);
+        let reply =
+            post_over_tls(&pki, &pki.client, cluster.server(n), "/v3/auth/authenticate", login);
         let (_, token) = reply.split_once("\"token\":").unwrap_or_else(|| panic!("{reply}"));
         token.split('"').nth(1).expect("expected a JSON string").to_owned()
     };
@@ -451,7 +572,8 @@ fn auth_and_jwts_work_in_mixed_tls_cluster() {
         for url in cluster.urls() {
             assert_eq!(ctl_ok(etcdctl, dir, &url, &trust, "--user=root:r put a b"), "OK\n");
             assert_eq!(ctl_ok(etcdctl, dir, &url, &trust, "--user=alice:a get a"), "a\nb\n");
-            let output = retry_on_election(|| ctl(etcdctl, dir, &url, &trust, "--user=alice:a put a c"));
+            let output =
+                retry_on_election(|| ctl(etcdctl, dir, &url, &trust, "--user=alice:a put a c"));
             assert!(output.err.contains("etcdserver: permission denied"), "{output:?}");
             for token in &signed {
                 let line = format!("--auth-jwt-token={token} get a");
@@ -467,12 +589,17 @@ fn one_certificate_serves_three_members_and_their_clients() {
     let shared = pki.ca.issue(&CertSpec::both("shared", "kubernetes", LOCAL_HOSTS));
     let flags = |_| {
         let trust = format!("--trusted-ca-file={}", pki.ca.file());
-        let clients = shared.flags("cert-file", "key-file").into_iter().chain([trust, "--client-cert-auth".to_owned()]);
+        let clients = shared
+            .flags("cert-file", "key-file")
+            .into_iter()
+            .chain([trust, "--client-cert-auth".to_owned()]);
         clients.chain(pki.peer_flags(&shared)).collect::<Vec<String>>()
     };
-    let cluster = TestCluster::bootstrap_with(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], pki.dir.path(), |n, launch| {
-        with_flags(launch.with_tls(true, true), &flags(n))
-    });
+    let cluster = TestCluster::bootstrap_with(
+        &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+        pki.dir.path(),
+        |n, launch| with_flags(launch.with_tls(true, true), &flags(n)),
+    );
     let urls = cluster.urls();
     let (dir, cert_flags) = (pki.dir.path(), pki.client_flags(&shared));
     for etcdctl in &programs("etcdctl") {
@@ -488,18 +615,35 @@ fn one_certificate_serves_three_members_and_their_clients() {
 #[test]
 fn auto_tls_generates_certificates_for_cluster() {
     let dir = TempDir::for_cluster("tls-w2");
-    let with_auto_tls = |launch: Launch| launch.with_tls(true, true).with_flags(&["--auto-tls", "--peer-auto-tls"]);
+    let with_auto_tls =
+        |launch: Launch| launch.with_tls(true, true).with_flags(&["--auto-tls", "--peer-auto-tls"]);
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     let third = go.unwrap_or_else(oxetcd_binary);
-    let cluster = TestCluster::bootstrap_with(&[oxetcd_binary(), oxetcd_binary(), third], dir.path(), |_, launch| with_auto_tls(launch));
+    let cluster = TestCluster::bootstrap_with(
+        &[oxetcd_binary(), oxetcd_binary(), third],
+        dir.path(),
+        |_, launch| with_auto_tls(launch),
+    );
     for etcdctl in &programs("etcdctl") {
         let skip_verify = vec!["--insecure-skip-tls-verify".to_owned()];
-        assert_eq!(ctl_ok(etcdctl, dir.path(), &cluster.urls().join(","), &skip_verify, "put mykey myvalue"), "OK\n");
+        assert_eq!(
+            ctl_ok(
+                etcdctl,
+                dir.path(),
+                &cluster.urls().join(","),
+                &skip_verify,
+                "put mykey myvalue"
+            ),
+            "OK\n"
+        );
         for n in 0..3 {
             // A self-signed certificate can be used as its own CA file.
             let self_signed = cluster.server(n).launch().data_dir.join("fixtures/client/cert.pem");
             let trust = vec![format!("--cacert={}", self_signed.display())];
-            assert_eq!(ctl_ok(etcdctl, dir.path(), &cluster.url(n), &trust, "get mykey"), "mykey\nmyvalue\n");
+            assert_eq!(
+                ctl_ok(etcdctl, dir.path(), &cluster.url(n), &trust, "get mykey"),
+                "mykey\nmyvalue\n"
+            );
         }
     }
 }
@@ -521,7 +665,11 @@ fn peer_with_wrong_cn_wrong_ip_or_revoked_cert_is_rejected() {
             format!("--peer-crl-file={}", crl.display()),
             format!("transport: certificate serial {:04x} revoked", pki.server.serial),
         ),
-        (&wrong_host, "--pre-vote=true".to_owned(), "certificate is valid for 192.0.2.7, not 127.0.0.1".to_owned()),
+        (
+            &wrong_host,
+            "--pre-vote=true".to_owned(),
+            "certificate is valid for 192.0.2.7, not 127.0.0.1".to_owned(),
+        ),
     ] {
         let server = with_flags(
             Launch::new(&oxetcd_binary(), &pki.dir.join("data")).with_tls(false, true),
@@ -530,9 +678,14 @@ fn peer_with_wrong_cn_wrong_ip_or_revoked_cert_is_rejected() {
         .start();
         // A joining member first fetches the member list from the peer port.
         let launch = Launch::new(&oxetcd_binary(), &pki.dir.join("other")).with_tls(false, true);
-        let all = format!("--initial-cluster=default={},b={}", server.launch().peer_url(), launch.peer_url());
+        let all = format!(
+            "--initial-cluster=default={},b={}",
+            server.launch().peer_url(),
+            launch.peer_url()
+        );
         let joins = ["--name=b".to_owned(), all, "--initial-cluster-state=existing".to_owned()];
-        let failure = with_flags(launch, &[pki.peer_flags(pair), joins.into()].concat()).try_start();
+        let failure =
+            with_flags(launch, &[pki.peer_flags(pair), joins.into()].concat()).try_start();
         let failure = failure.expect_err("the joining member should be rejected");
         assert!(failure.log.contains("cannot fetch cluster info from peer urls"), "{failure}");
         assert_logged(&server, "rejected connection on peer endpoint");
@@ -554,9 +707,15 @@ impl WatchProcess {
     fn start(url: &str, flags: &[String], key: &str) -> WatchProcess {
         let endpoints = format!("--endpoints={url}");
         let mut command = Command::new(our_etcdctl());
-        command.arg(endpoints).args(flags).args(["watch", key]).stdin(Stdio::null()).stdout(Stdio::piped());
+        command
+            .arg(endpoints)
+            .args(flags)
+            .args(["watch", key])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped());
         let mut child = command.spawn().expect("failed to run the command");
-        let (out, (sender, lines)) = (child.stdout.take().expect("stdio should be piped"), std::sync::mpsc::channel());
+        let (out, (sender, lines)) =
+            (child.stdout.take().expect("stdio should be piped"), std::sync::mpsc::channel());
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
                 if sender.send(line).is_err() {
@@ -644,7 +803,9 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Rotates the CA as in docs/operations/runbooks.md, with both short-lived and long-lived clients. The three steps are: trust both CAs, switch to certificates from the new CA, and stop trusting the old CA.
+/// Rotates the CA as in docs/operations/runbooks.md, with both short-lived and long-lived clients.
+/// The three steps are: trust both CAs, switch to certificates from the new CA, and stop trusting
+/// the old CA.
 #[test]
 fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
     const WATCHES: usize = 8;
@@ -653,7 +814,10 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
     let new = TestCa::new(dir, "new-ca");
     let ca_bundle = pki.dir.join("believed.crt");
     let set_trusted_cas = |files: &[String]| {
-        let all: Vec<String> = files.iter().map(|file| std::fs::read_to_string(file).expect("failed to read the file")).collect();
+        let all: Vec<String> = files
+            .iter()
+            .map(|file| std::fs::read_to_string(file).expect("failed to read the file"))
+            .collect();
         std::fs::write(dir.join("next.crt"), all.concat()).expect("failed to write the file");
         std::fs::rename(dir.join("next.crt"), &ca_bundle).expect("rename failed");
     };
@@ -664,8 +828,13 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
         "--client-cert-auth=true".to_owned(),
         format!("--listen-metrics-urls=http://{metrics}"),
     ];
-    let server =
-        pki.launch(&oxetcd_binary(), "data", &[&pki.server.flags("cert-file", "key-file")[..], &extra_flags].concat()).start();
+    let server = pki
+        .launch(
+            &oxetcd_binary(),
+            "data",
+            &[&pki.server.flags("cert-file", "key-file")[..], &extra_flags].concat(),
+        )
+        .start();
     let url = server.client_url();
     let metric = |name: &str| {
         let page = oxetcd_e2e::web::send(&metrics, "GET", "/metrics", &[], "").body;
@@ -675,7 +844,8 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
         let trust = format!("--cacert={}", ca_bundle.display());
         [vec![trust], pair.flags("cert", "key").into()].concat()
     };
-    let watches: Vec<WatchProcess> = (0..WATCHES).map(|_| WatchProcess::start(&url, &cert_flags(&pki.client), "last")).collect();
+    let watches: Vec<WatchProcess> =
+        (0..WATCHES).map(|_| WatchProcess::start(&url, &cert_flags(&pki.client), "last")).collect();
     let deadline = Instant::now() + CLUSTER_TIMEOUT;
     while metric("etcd_debugging_mvcc_watcher_total") < WATCHES as f64 {
         assert!(Instant::now() < deadline, "the watches were not established\n{}", server.log());
@@ -705,15 +875,23 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
             });
         }
         let _load = StopOnDrop(&stop);
-        // Wait for two calls from each client, because the first may have started before the change.
+        // Wait for two calls from each client, because the first may have started before the
+        // change.
         let switch_clients = |flags: Vec<String>| {
             let mut guard = lock();
             *guard = ClientState { flags, calls: [0; CLIENTS] };
-            let is_pending =
-                |guard: &mut ClientState| guard.calls.iter().any(|calls| *calls < 2) && !stop.load(Ordering::Relaxed);
-            let (guard, waited) = called.wait_timeout_while(guard, CLUSTER_TIMEOUT, is_pending).expect("the mutex is poisoned");
+            let is_pending = |guard: &mut ClientState| {
+                guard.calls.iter().any(|calls| *calls < 2) && !stop.load(Ordering::Relaxed)
+            };
+            let (guard, waited) = called
+                .wait_timeout_while(guard, CLUSTER_TIMEOUT, is_pending)
+                .expect("the mutex is poisoned");
             drop(guard);
-            assert!(!waited.timed_out() && !stop.load(Ordering::Relaxed), "a client failed\n{}", server.log());
+            assert!(
+                !waited.timed_out() && !stop.load(Ordering::Relaxed),
+                "a client failed\n{}",
+                server.log()
+            );
         };
         switch_clients(cert_flags(&pki.client));
         set_trusted_cas(&[pki.ca.file(), new.file()]);
@@ -727,7 +905,8 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
     assert_eq!(ctl_ok(&etcdctl, dir, &url, &lock().flags, "put last one"), "OK\n");
     watches.iter().for_each(|watch| assert_eq!(watch.value(), "one"));
     // Check the server's stream count, because etcdctl would silently re-create a dropped watch.
-    let streams = "grpc_server_started_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
+    let streams = "grpc_server_started_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.\
+                   Watch\",grpc_type=\"bidi_stream\"}";
     assert!((metric(streams) - WATCHES as f64).abs() < 0.5, "{}", metric(streams));
     assert_connection_fails(&etcdctl, dir, &url, &cert_flags(&pki.client), "get last");
 }
@@ -745,8 +924,11 @@ fn silent_connections_do_not_block_other_clients() {
     let address = server.client_address();
     let silent: Vec<TcpStream> = block_on(async {
         let wire = Wire::connect(&plain_url).await;
-        let connect =
-            || (0..env_count("OXETCD_SILENT", 1000)).map(|_| TcpStream::connect(&address).expect("failed to connect")).collect();
+        let connect = || {
+            (0..env_count("OXETCD_SILENT", 1000))
+                .map(|_| TcpStream::connect(&address).expect("failed to connect"))
+                .collect()
+        };
         latency::assert_unaffected(&wire, connect).await
     });
     for n in 0..5 {
@@ -754,13 +936,15 @@ fn silent_connections_do_not_block_other_clients() {
     }
     // The server limits pending handshakes by closing the oldest connection.
     assert_logged(&server, "too many connections have not started a TLS handshake");
-    // A connection that sends non-TLS data is closed immediately, despite the silent ones. Check the socket rather than the log, because repeated log lines are sampled.
+    // A connection that sends non-TLS data is closed immediately, despite the silent ones. Check
+    // the socket rather than the log, because repeated log lines are sampled.
     let mut plain = TcpStream::connect(&address).expect("failed to connect");
     plain.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write failed");
     let mut received = Vec::new();
     let ended = plain.read_to_end(&mut received);
-    let is_closed = ended.as_ref().map_or_else(|e| e.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
+    let is_closed =
+        ended.as_ref().map_or_else(|e| e.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
     assert!(is_closed && !received.starts_with(b"HTTP"), "{ended:?} {received:?}");
     drop(silent);
 }
@@ -768,21 +952,39 @@ fn silent_connections_do_not_block_other_clients() {
 type Version = &'static rustls::SupportedProtocolVersion;
 
 /// Opens a TLS connection to the client port without performing the handshake yet.
-fn dial(pki: &Pki, pair: &CertPair, server: &Server, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
+fn dial(
+    pki: &Pki,
+    pair: &CertPair,
+    server: &Server,
+    versions: &[Version],
+) -> StreamOwned<ClientConnection, TcpStream> {
     dial_port(pki, pair, server.launch().client_port, versions)
 }
 
-fn dial_port(pki: &Pki, pair: &CertPair, port: u16, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
+fn dial_port(
+    pki: &Pki,
+    pair: &CertPair,
+    port: u16,
+    versions: &[Version],
+) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(pki.ca.file()).expect("failed to load the PEM file")).expect("invalid CA certificate");
-    let chain = vec![CertificateDer::from_pem_file(&pair.cert).expect("failed to load the PEM file")];
+    roots
+        .add(CertificateDer::from_pem_file(pki.ca.file()).expect("failed to load the PEM file"))
+        .expect("invalid CA certificate");
+    let chain =
+        vec![CertificateDer::from_pem_file(&pair.cert).expect("failed to load the PEM file")];
     let key = PrivateKeyDer::from_pem_file(&pair.key).expect("failed to load the PEM file");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let config = config.expect("unsupported TLS versions").with_root_certificates(roots).with_client_auth_cert(chain, key);
+    let config =
+        rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+    let config = config
+        .expect("unsupported TLS versions")
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, key);
     let name = ServerName::try_from("127.0.0.1").expect("invalid IP address");
     let config = Arc::new(config.expect("the key does not match the certificate"));
-    let connection = ClientConnection::new(config, name).expect("failed to create the TLS connection");
+    let connection =
+        ClientConnection::new(config, name).expect("failed to create the TLS connection");
     let socket = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
     socket.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
     StreamOwned::new(connection, socket)
@@ -793,8 +995,10 @@ fn post_over_tls(pki: &Pki, pair: &CertPair, server: &Server, path: &str, body: 
     let mut stream = dial(pki, pair, server, rustls::ALL_VERSIONS);
     // Omit the `Accept` header, which Go etcd uses to recognize calls from its gateway.
     let length = body.len();
-    let head =
-        format!("POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: \
+         {length}\r\n\r\n"
+    );
     stream.write_all((head + body).as_bytes()).expect("write failed");
     let mut reply = Vec::new();
     // Ignore read errors, because a server may close the connection without a TLS `close_notify`.
@@ -805,63 +1009,97 @@ fn post_over_tls(pki: &Pki, pair: &CertPair, server: &Server, path: &str, body: 
 #[test]
 fn gateway_works_with_server_only_certificate() {
     let pki = Pki::new("tls-gateway");
-    let server_only = pki.ca.issue(&CertSpec { purpose: CertUsage::Server, ..CertSpec::both("server-only", "etcd", LOCAL_HOSTS) });
+    let server_only = pki.ca.issue(&CertSpec {
+        purpose: CertUsage::Server,
+        ..CertSpec::both("server-only", "etcd", LOCAL_HOSTS)
+    });
     let client_only = pki.ca.issue(&CertSpec::client("client-only", "gateway"));
     let nameless = pki.ca.issue(&CertSpec::client("nameless", ""));
     let flags = |key: &CertPair| {
-        let trust = [format!("--trusted-ca-file={}", pki.ca.file()), "--client-cert-auth".to_owned()];
+        let trust =
+            [format!("--trusted-ca-file={}", pki.ca.file()), "--client-cert-auth".to_owned()];
         let extra_flags = [
             format!("--client-cert-file={}", client_only.cert.display()),
             format!("--client-key-file={}", key.key.display()),
             "--bcrypt-cost=4".to_owned(),
         ];
-        [server_only.flags("cert-file", "key-file").to_vec(), trust.to_vec(), extra_flags.to_vec()].concat()
+        [server_only.flags("cert-file", "key-file").to_vec(), trust.to_vec(), extra_flags.to_vec()]
+            .concat()
     };
     for (n, etcd) in programs("etcd").iter().enumerate() {
         let server = pki.launch(etcd, &format!("data{n}"), &flags(&client_only)).start();
         let post = |path: &str, body: &str| post_over_tls(&pki, &nameless, &server, path, body);
         let post_ok = |path: &str, body: &str| {
             let reply = post(path, body);
-            assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{}: {path}: {reply}", etcd.display());
+            assert!(
+                reply.starts_with("HTTP/1.1 200 OK\r\n"),
+                "{}: {path}: {reply}",
+                etcd.display()
+            );
         };
         post_ok("/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#);
         for (user, password) in [("root", "x"), ("gateway", "x")] {
-            post_ok("/v3/auth/user/add", &format!(r#"{{"name":"{user}","password":"{password}"}}"#));
+            post_ok(
+                "/v3/auth/user/add",
+                &format!(r#"{{"name":"{user}","password":"{password}"}}"#),
+            );
             post_ok("/v3/auth/user/grant", &format!(r#"{{"user":"{user}","role":"root"}}"#));
         }
         post_ok("/v3/auth/enable", "{}");
-        // This client has neither a common name nor a token. Go etcd wrongly authenticates it as the user in the gateway's certificate.
+        // This client has neither a common name nor a token. Go etcd wrongly authenticates it as
+        // the user in the gateway's certificate.
         let reply = post("/v3/kv/range", r#"{"key":"YQ=="}"#);
         match n {
             0 => assert!(reply.contains("etcdserver: user name is empty"), "{reply}"),
-            _ => assert!(reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.contains("\"Yg==\""), "{reply}"),
+            _ => assert!(
+                reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.contains("\"Yg==\""),
+                "{reply}"
+            ),
         }
     }
     // oxetcd never presents `--client-cert-file`, but still rejects a mismatched key at startup.
-    let failure =
-        pki.launch(&oxetcd_binary(), "other", &flags(&server_only)).try_start().expect_err("a mismatched key should prevent the start");
+    let failure = pki
+        .launch(&oxetcd_binary(), "other", &flags(&server_only))
+        .try_start()
+        .expect_err("a mismatched key should prevent the start");
     assert!(failure.log.contains("tls: private key does not match public key"), "{failure}");
 }
 
 #[test]
 fn peers_dial_with_peer_client_certificate() {
     let pki = Pki::new("tls-peer-client");
-    let server_only = pki.ca.issue(&CertSpec { purpose: CertUsage::Server, ..CertSpec::both("server-only", "etcd", LOCAL_HOSTS) });
-    let client_only = pki.ca.issue(&CertSpec { purpose: CertUsage::Client, ..CertSpec::both("client-only", "etcd", LOCAL_HOSTS) });
-    let flags =
-        [pki.peer_flags(&server_only), client_only.flags("peer-client-cert-file", "peer-client-key-file").into()];
-    let binaries = programs("etcd");
-    let cluster = TestCluster::bootstrap_with(&[binaries.clone(), vec![oxetcd_binary()]].concat(), pki.dir.path(), |_, launch| {
-        with_flags(launch.with_tls(false, true), &flags.concat())
+    let server_only = pki.ca.issue(&CertSpec {
+        purpose: CertUsage::Server,
+        ..CertSpec::both("server-only", "etcd", LOCAL_HOSTS)
     });
-    let put: Result<pb::PutResponse, _> =
-        block_on(async { cluster.wire(0).unary(oxetcd_e2e::request::PUT, &oxetcd_e2e::request::put("k", "v")).await });
+    let client_only = pki.ca.issue(&CertSpec {
+        purpose: CertUsage::Client,
+        ..CertSpec::both("client-only", "etcd", LOCAL_HOSTS)
+    });
+    let flags = [
+        pki.peer_flags(&server_only),
+        client_only.flags("peer-client-cert-file", "peer-client-key-file").into(),
+    ];
+    let binaries = programs("etcd");
+    let cluster = TestCluster::bootstrap_with(
+        &[binaries.clone(), vec![oxetcd_binary()]].concat(),
+        pki.dir.path(),
+        |_, launch| with_flags(launch.with_tls(false, true), &flags.concat()),
+    );
+    let put: Result<pb::PutResponse, _> = block_on(async {
+        cluster.wire(0).unary(oxetcd_e2e::request::PUT, &oxetcd_e2e::request::put("k", "v")).await
+    });
     put.expect("replication over peer TLS failed");
     // A peer that dials with a server-only certificate is rejected.
     let launch = Launch::new(&oxetcd_binary(), &pki.dir.join("other")).with_tls(false, true);
-    let all = format!("--initial-cluster=m0={},b={}", cluster.server(0).launch().peer_url(), launch.peer_url());
+    let all = format!(
+        "--initial-cluster=m0={},b={}",
+        cluster.server(0).launch().peer_url(),
+        launch.peer_url()
+    );
     let joins = ["--name=b".to_owned(), all, "--initial-cluster-state=existing".to_owned()];
-    let failure = with_flags(launch, &[pki.peer_flags(&server_only), joins.into()].concat()).try_start();
+    let failure =
+        with_flags(launch, &[pki.peer_flags(&server_only), joins.into()].concat()).try_start();
     let failure = failure.expect_err("the joining member should be rejected");
     assert!(failure.log.contains("cannot fetch cluster info from peer urls"), "{failure}");
     assert_logged(cluster.server(0), "x509: certificate specifies an incompatible key usage");
@@ -870,22 +1108,36 @@ fn peers_dial_with_peer_client_certificate() {
 #[test]
 fn metrics_report_certificate_expiry_and_reload_status() {
     let pki = Pki::new("tls-metrics");
-    let launch = pki.launch(&oxetcd_binary(), "data", &[pki.server_flags(), pki.peer_flags(&pki.server)].concat());
+    let launch = pki.launch(
+        &oxetcd_binary(),
+        "data",
+        &[pki.server_flags(), pki.peer_flags(&pki.server)].concat(),
+    );
     let plain = format!("http://127.0.0.1:{}", oxetcd_e2e::process::free_ports().0);
-    let server = with_flags(launch.with_tls(true, true), &[format!("--listen-metrics-urls={plain}")]).start();
+    let server =
+        with_flags(launch.with_tls(true, true), &[format!("--listen-metrics-urls={plain}")])
+            .start();
     let address = plain.trim_start_matches("http://").to_owned();
     let page = || oxetcd_e2e::web::send(&address, "GET", "/metrics", &[], "").body;
     let metric = |name: &str| oxetcd_e2e::scrape::value(&page(), name);
     for side in ["client", "peer"] {
         for file in [pki.server.cert.display().to_string(), pki.ca.file()] {
-            let days = metric(&format!("oxetcd_tls_certificate_expiry_days{{file=\"{file}\",side=\"{side}\"}}"));
-            assert!(days.is_some_and(|days| (363.0..=365.0).contains(&days)), "{side} {file}: {days:?}\n{}", page());
+            let days = metric(&format!(
+                "oxetcd_tls_certificate_expiry_days{{file=\"{file}\",side=\"{side}\"}}"
+            ));
+            assert!(
+                days.is_some_and(|days| (363.0..=365.0).contains(&days)),
+                "{side} {file}: {days:?}\n{}",
+                page()
+            );
         }
     }
     // A plaintext metrics listener must not cause a scheme warning.
     assert!(!server.log().contains("scheme is"), "{}", server.log());
     let stale = || metric("oxetcd_tls_files_stale{side=\"client\"}");
-    let reloads = |success| metric(&format!("oxetcd_tls_reloads_total{{side=\"client\",success=\"{success}\"}}"));
+    let reloads = |success| {
+        metric(&format!("oxetcd_tls_reloads_total{{side=\"client\",success=\"{success}\"}}"))
+    };
     assert_eq!((stale(), reloads(true), reloads(false)), (Some(0.0), Some(0.0), Some(0.0)));
     let key = std::fs::read(&pki.server.key).expect("failed to read the file");
     std::fs::copy(&pki.client.key, &pki.server.key).expect("failed to copy the file");
@@ -902,11 +1154,15 @@ fn self_signed_cert_validity_sets_expiry() {
     let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
     let plain = format!("127.0.0.1:{}", oxetcd_e2e::process::free_ports().0);
     let metrics = format!("--listen-metrics-urls=http://{plain}");
-    let _server = launch.with_flags(&["--auto-tls", "--self-signed-cert-validity=3", &metrics]).start();
+    let _server =
+        launch.with_flags(&["--auto-tls", "--self-signed-cert-validity=3", &metrics]).start();
     let page = oxetcd_e2e::web::send(&plain, "GET", "/metrics", &[], "").body;
-    let line = page
-        .lines()
-        .find(|line| line.starts_with("oxetcd_tls_certificate_expiry_days{") && line.contains("side=\"client\""));
+    let line = page.lines().find(|line| {
+        line.starts_with("oxetcd_tls_certificate_expiry_days{") && line.contains("side=\"client\"")
+    });
     let days = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-    assert!(days.is_some_and(|days| (3.0 * 365.0 - 2.0..=3.0 * 366.0).contains(&days)), "{days:?}: {page}");
+    assert!(
+        days.is_some_and(|days| (3.0 * 365.0 - 2.0..=3.0 * 366.0).contains(&days)),
+        "{days:?}: {page}"
+    );
 }

@@ -1,10 +1,12 @@
-//! Checks that a cluster of N members tolerates (N - 1) / 2 failures. With one more failure, writes and linearizable reads return Go etcd's errors while serializable reads still work. The cluster recovers when a member returns.
+//! Checks that a cluster of N members tolerates (N - 1) / 2 failures. With one more failure, writes
+//! and linearizable reads return Go etcd's errors while serializable reads still work. The cluster
+//! recovers when a member returns.
 
 use api::pb::{etcdserverpb as pb, grpc_health_v1 as health};
 use health::health_check_response::ServingStatus;
-use oxetcd_e2e::request;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use prost::Message as _;
@@ -30,19 +32,26 @@ async fn reads(client: &Wire, serializable: bool) -> Result<i64, Status> {
     found.map(|found| found.count)
 }
 
-/// Sends a put and a linearizable read to all running members concurrently. Asserts that they fail and returns the distinct errors.
+/// Sends a put and a linearizable read to all running members concurrently. Asserts that they fail
+/// and returns the distinct errors.
 async fn collect_no_quorum_errors(cluster: &TestCluster) -> BTreeSet<String> {
     let all = async |n: usize| {
-        [cluster.put(n, "never").await.err(), reads(&Wire::lazy(&cluster.url(n), RPC_TIMEOUT), false).await.err()]
+        [
+            cluster.put(n, "never").await.err(),
+            reads(&Wire::lazy(&cluster.url(n), RPC_TIMEOUT), false).await.err(),
+        ]
     };
     let running = cluster.running();
     let requests = running.into_iter().map(all);
     let mut errors = BTreeSet::new();
     for responses in join_all(requests).await {
         for (operation, response) in ["a put", "a linearizable read"].into_iter().zip(responses) {
-            let error = response.unwrap_or_else(|| panic!("{operation} was served without a quorum"));
-            let known = error.code() == Code::Unavailable && NO_QUORUM_ERRORS.contains(&error.message())
-                || (error.code(), error.message()) == (Code::DeadlineExceeded, api::Error::NOT_PROPOSED.message());
+            let error =
+                response.unwrap_or_else(|| panic!("{operation} was served without a quorum"));
+            let known = error.code() == Code::Unavailable
+                && NO_QUORUM_ERRORS.contains(&error.message())
+                || (error.code(), error.message())
+                    == (Code::DeadlineExceeded, api::Error::NOT_PROPOSED.message());
             assert!(known, "{operation}: {error:?}\n{}", cluster.logs());
             errors.insert(format!("{operation}: {}", error.message()));
         }
@@ -73,7 +82,11 @@ async fn join_all<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<
 
 /// Kills the leader if `n` is 0, and an arbitrary running member otherwise.
 async fn kill_one(cluster: &mut TestCluster, n: usize) {
-    let victim = if n == 0 { cluster.leader().await } else { cluster.running()[n % cluster.running().len()] };
+    let victim = if n == 0 {
+        cluster.leader().await
+    } else {
+        cluster.running()[n % cluster.running().len()]
+    };
     cluster.kill(victim);
 }
 
@@ -92,7 +105,12 @@ async fn check_fault_tolerance(binary: &Path, count: usize) {
     }
     kill_one(&mut cluster, tolerated).await;
     for n in cluster.running() {
-        assert_eq!(reads(&cluster.wire(n), true).await.expect("a serializable read should work without a quorum"), 1);
+        assert_eq!(
+            reads(&cluster.wire(n), true)
+                .await
+                .expect("a serializable read should work without a quorum"),
+            1
+        );
     }
     let errors = collect_no_quorum_errors(&cluster).await;
     let down: Vec<usize> = (0..count).filter(|n| !cluster.running().contains(n)).collect();
@@ -103,7 +121,11 @@ async fn check_fault_tolerance(binary: &Path, count: usize) {
     }
     cluster.start_members(&down[1..]);
     cluster.assert_consistent().await;
-    println!("{count} members tolerate {tolerated} failures; errors without a quorum: {errors:?}; took {:.1?}", start.elapsed());
+    println!(
+        "{count} members tolerate {tolerated} failures; errors without a quorum: {errors:?}; took \
+         {:.1?}",
+        start.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -141,7 +163,8 @@ async fn three_go_members_tolerate_one_failure() {
 
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
 
-/// As in Go etcd, calls and open streams with `hasleader` metadata fail when there is no leader. Other calls that need no leader are still served.
+/// As in Go etcd, calls and open streams with `hasleader` metadata fail when there is no leader.
+/// Other calls that need no leader are still served.
 #[tokio::test]
 async fn require_leader_calls_fail_without_leader() {
     requires_a_leader(&oxetcd_binary()).await;
@@ -159,27 +182,44 @@ async fn requires_a_leader(program: &Path) {
     let create = pb::watch_request::RequestUnion::CreateRequest(request::watch("after", ""));
     let create = pb::WatchRequest { request_union: Some(create) }.encode_to_vec();
     let mut plain_watch = client.stream(request::WATCH, create.clone().into(), &[]);
-    let created: Option<pb::WatchResponse> = plain_watch.next().await.expect("failed to create the watch");
+    let created: Option<pb::WatchResponse> =
+        plain_watch.next().await.expect("failed to create the watch");
     assert!(created.expect("expected a response").created);
     // Retry, because a machine stall can briefly leave the cluster without a leader.
     let mut leader_watch = loop {
         let mut stream = client.stream(request::WATCH, create.clone().into(), REQUIRED);
         match stream.next::<pb::WatchResponse>().await {
-            Ok(created) => break created.filter(|created| created.created).map(|_| stream).expect("expected a response"),
+            Ok(created) => {
+                break created
+                    .filter(|created| created.created)
+                    .map(|_| stream)
+                    .expect("expected a response");
+            }
             Err(error) => assert_eq!(error.message(), "etcdserver: no leader"),
         }
     };
     cluster.kill(1);
-    let status = leader_watch.next::<pb::WatchResponse>().await.expect_err("the call should fail without a leader");
+    let status = leader_watch
+        .next::<pb::WatchResponse>()
+        .await
+        .expect_err("the call should fail without a leader");
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     // Even a serializable read fails if the client sets `hasleader`.
     let read = pb::RangeRequest { serializable: true, ..request::get("before") }.encode_to_vec();
-    let refused = client.bytes(request::RANGE, read.into(), REQUIRED).await.expect_err("the call should fail without a leader");
+    let refused = client
+        .bytes(request::RANGE, read.into(), REQUIRED)
+        .await
+        .expect_err("the call should fail without a leader");
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
-    assert_eq!(reads(&client, true).await.expect("a serializable read should work without a quorum"), 1);
+    assert_eq!(
+        reads(&client, true).await.expect("a serializable read should work without a quorum"),
+        1
+    );
     // A gRPC liveness probe must not restart a member because its peers are down.
-    let health: health::HealthCheckResponse =
-        client.unary(HEALTH, &health::HealthCheckRequest::default()).await.expect("health check failed");
+    let health: health::HealthCheckResponse = client
+        .unary(HEALTH, &health::HealthCheckRequest::default())
+        .await
+        .expect("health check failed");
     assert_eq!(health.status(), ServingStatus::Serving);
     cluster.start(1);
     cluster.put_with_retry(0, "after").await;

@@ -1,15 +1,17 @@
-//! Replays the terminal transcripts in docs/operations/mistakes.md and compares the output, ignoring addresses, dates, IDs, sizes and durations. Set `OXETCD_REWRITE=1` to write the actual output into the document.
+//! Replays the terminal transcripts in docs/operations/mistakes.md and compares the output,
+//! ignoring addresses, dates, IDs, sizes and durations. Set `OXETCD_REWRITE=1` to write the actual
+//! output into the document.
 
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertSpec};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::net;
 use oxetcd_e2e::paths::{oxetcd_binary, read_source, source};
 use oxetcd_e2e::process::{Launch, Server, free_ports};
 use oxetcd_e2e::temp::TempDir;
 use std::path::Path;
-use tools::{run_tool, our_etcdctl, mask_output, wait_until, split_args};
+use tools::{mask_output, our_etcdctl, run_tool, split_args, wait_until};
 
 const DOCUMENT: &str = "docs/operations/mistakes.md";
 /// The server addresses that appear in the document, in order.
@@ -46,7 +48,10 @@ impl Fixture {
             "No CA" => fixture.serve(Some(&["127.0.0.1"]), &[]),
             "Expired certificate" => {
                 fixture.serve(Some(&["127.0.0.1"]), &[]);
-                fixture.ca.issue(&CertSpec { days: Some((-93, -3)), ..CertSpec::both("server0", "etcd", &["127.0.0.1"]) });
+                fixture.ca.issue(&CertSpec {
+                    days: Some((-93, -3)),
+                    ..CertSpec::both("server0", "etcd", &["127.0.0.1"])
+                });
             }
             "Wrong name" => fixture.serve(Some(&["localhost"]), &[]),
             "Dead endpoint" => {
@@ -66,9 +71,13 @@ impl Fixture {
     /// Starts another server. If `names` is given, it uses TLS with a certificate for those names.
     fn serve(&mut self, names: Option<&[&str]>, flags: &[&str]) {
         let n = self.servers.len();
-        let mut launch = Launch::new(&oxetcd_binary(), &self.dir.join(&format!("data{n}"))).with_flags(flags);
+        let mut launch =
+            Launch::new(&oxetcd_binary(), &self.dir.join(&format!("data{n}"))).with_flags(flags);
         if let Some(names) = names {
-            let pair = self.ca.issue(&CertSpec::both(&format!("server{n}"), "etcd", names)).flags("cert-file", "key-file");
+            let pair = self
+                .ca
+                .issue(&CertSpec::both(&format!("server{n}"), "etcd", names))
+                .flags("cert-file", "key-file");
             launch = launch.with_tls(true, false).with_flags(&[pair[0].as_str(), pair[1].as_str()]);
         }
         let server = launch.start();
@@ -79,7 +88,8 @@ impl Fixture {
     fn lose_quorum(&mut self) {
         let dir = self.dir.join("cluster");
         std::fs::create_dir(&dir).expect("failed to create the directory");
-        let mut cluster = TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], &dir, &[]);
+        let mut cluster =
+            TestCluster::bootstrap(&[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()], &dir, &[]);
         self.addresses = (0..3).map(|n| cluster.server(n).client_address()).collect();
         cluster.kill(1);
         cluster.kill(2);
@@ -89,9 +99,15 @@ impl Fixture {
     fn fill(&self) {
         let value = vec![b'v'; 50_000];
         wait_until("a full database", || {
-            let line = split_args(&format!("--endpoints={} --command-timeout=30s put filler", self.addresses[0]));
+            let line = split_args(&format!(
+                "--endpoints={} --command-timeout=30s put filler",
+                self.addresses[0]
+            ));
             let output = run_tool(&our_etcdctl(), self.dir.path(), &[], &line, &value);
-            assert!(output.code == Some(0) || output.err.contains("database space exceeded"), "{output:?}");
+            assert!(
+                output.code == Some(0) || output.err.contains("database space exceeded"),
+                "{output:?}"
+            );
             (output.code != Some(0)).then_some(())
         });
     }
@@ -109,7 +125,8 @@ impl Fixture {
         }
     }
 
-    /// Runs a transcript command in a shell. Returns its stdout and stderr, with addresses replaced by the documented ones.
+    /// Runs a transcript command in a shell. Returns its stdout and stderr, with addresses replaced
+    /// by the documented ones.
     fn run(&self, line: &str) -> String {
         assert!(line.starts_with("$ etcdctl "), "not an etcdctl command: {line}");
         let mut command = line[2..].to_owned();
@@ -120,7 +137,13 @@ impl Fixture {
         let tools = etcdctl.parent().expect("the path has no parent").display();
         let path = format!("{tools}:{}", std::env::var("PATH").expect("PATH is not set"));
         let variables = [("SSL_CERT_FILE", "system.crt"), ("PATH", path.as_str())];
-        let output = run_tool(Path::new("bash"), self.dir.path(), &variables, &["-c".to_owned(), command], b"");
+        let output = run_tool(
+            Path::new("bash"),
+            self.dir.path(),
+            &variables,
+            &["-c".to_owned(), command],
+            b"",
+        );
         let mut out = output.out + &output.err;
         for (address, documented) in self.hosts() {
             out = out.replace(&address, &documented);
@@ -155,21 +178,27 @@ fn mask_keeping_hints(text: &str) -> String {
 
 /// Replaces a date or number with a placeholder.
 fn normalize_word(word: &str) -> String {
-    let is_date = word.len() > 10 && word.starts_with("20") && word.contains('T') && word.contains('-');
+    let is_date =
+        word.len() > 10 && word.starts_with("20") && word.contains('T') && word.contains('-');
     let bare = word.trim_end_matches([';', ',', '.', ')']);
     match () {
         () if is_date => "DATE".to_owned(),
-        () if !bare.is_empty() && bare.bytes().all(|b| b.is_ascii_digit()) => word.replace(bare, "N"),
+        () if !bare.is_empty() && bare.bytes().all(|b| b.is_ascii_digit()) => {
+            word.replace(bare, "N")
+        }
         () => word.to_owned(),
     }
 }
 
-/// Splits a transcript into commands (`$`) and operator actions (`#`), each with the output that follows it.
+/// Splits a transcript into commands (`$`) and operator actions (`#`), each with the output that
+/// follows it.
 fn parse_transcript(block: &str) -> Vec<(String, String)> {
     let mut all: Vec<(String, String)> = Vec::new();
     for line in block.lines() {
         match all.last_mut() {
-            _ if line.starts_with("$ ") || line.starts_with("# ") => all.push((line.to_owned(), String::new())),
+            _ if line.starts_with("$ ") || line.starts_with("# ") => {
+                all.push((line.to_owned(), String::new()))
+            }
             Some((_, printed)) => *printed += &format!("{line}\n"),
             None => panic!("output before the first line: {line}"),
         }
@@ -202,7 +231,8 @@ fn replay(fixture: &mut Fixture, block: &str) -> String {
     updated
 }
 
-/// Returns how often a command may be retried. Compactions are not repeatable, and rewrite mode must record the first run's output.
+/// Returns how often a command may be retried. Compactions are not repeatable, and rewrite mode
+/// must record the first run's output.
 fn attempts(line: &str) -> usize {
     let once = line.contains(" compaction ") || std::env::var_os("OXETCD_REWRITE").is_some();
     if once { 0 } else { ATTEMPTS }
@@ -216,9 +246,11 @@ fn documented_transcripts_match_actual_output() {
         let sections: Vec<&str> = doc.split("\n## ").skip(1).collect();
         assert_eq!(sections.len(), 7, "unexpected number of sections");
         std::thread::scope(|scope| {
-            let handles: Vec<_> = sections.iter().map(|section| scope.spawn(|| replay_section(section))).collect();
+            let handles: Vec<_> =
+                sections.iter().map(|section| scope.spawn(|| replay_section(section))).collect();
             for handle in handles {
-                let (block, replayed) = handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                let (block, replayed) =
+                    handle.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
                 updated = updated.replace(&block, &replayed);
             }
         });

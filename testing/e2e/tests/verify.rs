@@ -1,18 +1,19 @@
-//! Tests `ETCD_VERIFY`, which makes the server and etcdutl check data invariants at startup and shutdown.
+//! Tests `ETCD_VERIFY`, which makes the server and etcdutl check data invariants at startup and
+//! shutdown.
 
 mod tools;
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_e2e::request;
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
 use tonic::Status;
-use tools::{run_tool as run_command, our_etcdutl, split_args};
+use tools::{our_etcdutl, run_tool as run_command, split_args};
 
 const PASSED: [&str; 2] = ["successful at startup", "successful at shutdown"];
 const UNKNOWN: &str = "unrecognized environment variable";
@@ -28,7 +29,8 @@ async fn three_versions(data: &Path, verify: Option<&str>) -> String {
     let server = launch(data, verify).start();
     let client = Wire::connect(&server.client_url()).await;
     for value in ["1", "2", "3"] {
-        let result: Result<pb::PutResponse, Status> = client.unary(request::PUT, &request::put("verifiedkey", value)).await;
+        let result: Result<pb::PutResponse, Status> =
+            client.unary(request::PUT, &request::put("verifiedkey", value)).await;
         result.expect("put failed");
     }
     server.signal(Signal::TERM);
@@ -68,12 +70,15 @@ async fn broken_invariant_is_detected_only_with_etcd_verify() {
     assert!(server.log().contains(UNKNOWN), "{}", server.log());
     drop(server);
     for value in ["all", "assert"] {
-        let refused = launch(&data, Some(value)).try_start().expect_err("verification should prevent the start");
+        let refused = launch(&data, Some(value))
+            .try_start()
+            .expect_err("verification should prevent the start");
         let expected = ["verification failed", "verifiedkey", "has version 9", "restore a backup"];
         assert!(expected.iter().all(|text| refused.log.contains(text)), "{value}: {refused}");
     }
     let defragment = split_args(&format!("defrag --data-dir {}", data.display()));
-    let offline = |env: &[(&str, &str)]| run_command(&our_etcdutl(), dir.path(), env, &defragment, b"");
+    let offline =
+        |env: &[(&str, &str)]| run_command(&our_etcdutl(), dir.path(), env, &defragment, b"");
     assert_eq!(offline(&[]).code, Some(0));
     let output = offline(&[("ETCD_VERIFY", "ALL")]);
     assert!(output.code == Some(1) && output.err.contains("has version 9"), "{output:?}");

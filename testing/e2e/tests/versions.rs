@@ -1,4 +1,6 @@
-//! Tests data directory compatibility across versions: upgrading from Go etcd 3.5 and 3.6, switching to Go etcd 3.7, and downgrading to 3.6 with the standard procedure. Requires `OXETCD_REFERENCE`.
+//! Tests data directory compatibility across versions: upgrading from Go etcd 3.5 and 3.6,
+//! switching to Go etcd 3.7, and downgrading to 3.6 with the standard procedure. Requires
+//! `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{Cluster, TestCluster, plan};
@@ -24,7 +26,8 @@ async fn status(server: &Server) -> pb::StatusResponse {
     client.unary(request::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
-/// Waits until the server's storage version is `version`: it follows the cluster version within seconds.
+/// Waits until the server's storage version is `version`: it follows the cluster version within
+/// seconds.
 async fn until_storage_is(server: &Server, version: &str) {
     for _ in 0..2400 {
         if status(server).await.storage_version == version {
@@ -32,7 +35,11 @@ async fn until_storage_is(server: &Server, version: &str) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("the storage version never became {version}: {:?}\n{}", status(server).await, server.log());
+    panic!(
+        "the storage version never became {version}: {:?}\n{}",
+        status(server).await,
+        server.log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +62,11 @@ async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
 
         let server = launch.clone().with_binary(&oxetcd_binary()).start();
         history.verify(&server).await;
-        assert_eq!(status(&server).await.header.map(|h| (h.cluster_id, h.member_id)), ids, "the cluster or member ID changed");
+        assert_eq!(
+            status(&server).await.header.map(|h| (h.cluster_id, h.member_id)),
+            ids,
+            "the cluster or member ID changed"
+        );
         until_storage_is(&server, "3.7.0").await;
         write(&mut history, &server).await;
         history.verify(&server).await;
@@ -70,7 +81,8 @@ async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
     }
 }
 
-/// Go etcd 3.7 panics on raft log entries written by 3.5 members, so an oxetcd leader must not send them to it.
+/// Go etcd 3.7 panics on raft log entries written by 3.5 members, so an oxetcd leader must not send
+/// them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
     let Some(reference) = Reference::find() else { return };
@@ -104,21 +116,24 @@ async fn downgrade_procedure_lets_go_3_6_start() {
     until_storage_is(&server, "3.7.0").await;
     server.stop();
 
-    // Without a downgrade, Go etcd 3.6 rejects the data directory, as it does one written by Go etcd 3.7.
+    // Without a downgrade, Go etcd 3.6 rejects the data directory, as it does one written by Go
+    // etcd 3.7.
     let older = launch.clone().with_binary(&reference.program("3.6", "etcd"));
     assert!(older.try_start().is_err(), "Go etcd 3.6 unexpectedly started on a 3.7 data directory");
 
     let server = launch.start();
     let client = Wire::connect(&server.client_url()).await;
     let enable = pb::DowngradeRequest { action: 1, version: "3.6".into() };
-    let enabled: pb::DowngradeResponse = client.unary(request::DOWNGRADE, &enable).await.expect("failed to enable the downgrade");
+    let enabled: pb::DowngradeResponse =
+        client.unary(request::DOWNGRADE, &enable).await.expect("failed to enable the downgrade");
     assert_eq!(enabled.version, "3.7");
     until_storage_is(&server, "3.6.0").await;
     write(&mut history, &server).await;
     history.verify(&server).await;
     server.stop();
 
-    let server = older.try_start().unwrap_or_else(|e| panic!("3.6 does not start after the downgrade: {e}"));
+    let server =
+        older.try_start().unwrap_or_else(|e| panic!("3.6 does not start after the downgrade: {e}"));
     history.verify_keys(&server).await;
     write(&mut history, &server).await;
     history.verify_keys(&server).await;
@@ -133,20 +148,35 @@ const DROP_V2: &str = "--v2-deprecation=write-only-drop-data";
 
 /// Sends a v2 request and returns the body of its response.
 fn v2(server: &Server, method: &str, path: &str, body: &str) -> String {
-    let kind = if body.starts_with('{') { "application/json" } else { "application/x-www-form-urlencoded" };
-    let reply = web::send(&server.client_address(), method, &format!("/v2/{path}"), &[("Content-Type", kind)], body);
+    let kind = if body.starts_with('{') {
+        "application/json"
+    } else {
+        "application/x-www-form-urlencoded"
+    };
+    let reply = web::send(
+        &server.client_address(),
+        method,
+        &format!("/v2/{path}"),
+        &[("Content-Type", kind)],
+        body,
+    );
     assert!((200..300).contains(&reply.status), "{method} {path}: {}", reply.summary());
     reply.body
 }
 
 /// Returns the name, size and checksum of every file of a member.
 fn files(data: &Path) -> BTreeMap<PathBuf, (usize, u32)> {
-    let entries = ["member/snap", "member/wal"].map(|dir| std::fs::read_dir(data.join(dir)).expect("failed to list the directory"));
+    let entries = ["member/snap", "member/wal"]
+        .map(|dir| std::fs::read_dir(data.join(dir)).expect("failed to list the directory"));
     let describe = |path: PathBuf| {
         let bytes = std::fs::read(&path).expect("failed to read the file");
         (path, (bytes.len(), crc32c::crc32c(&bytes)))
     };
-    entries.into_iter().flatten().map(|entry| describe(entry.expect("failed to read a directory entry").path())).collect()
+    entries
+        .into_iter()
+        .flatten()
+        .map(|entry| describe(entry.expect("failed to read a directory entry").path()))
+        .collect()
 }
 
 #[test]
@@ -156,8 +186,8 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
     for snapshot_count in [100_000, 4] {
         let dir = TempDir::new("v2-data");
         let data = dir.join("data");
-        let mut old =
-            Launch::new(&go, &data).with_flags(&["--enable-v2", &format!("--snapshot-count={snapshot_count}")]);
+        let mut old = Launch::new(&go, &data)
+            .with_flags(&["--enable-v2", &format!("--snapshot-count={snapshot_count}")]);
         let server = old.start();
         for key in ["a", "dir/b", "dir/c", "_hidden", "deleted"] {
             v2(&server, "PUT", &format!("keys/{key}"), "value=%FF1");
@@ -170,19 +200,31 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
         let before = files(&data);
         let ours = Launch { flags: Vec::new(), ..old.clone().with_binary(&oxetcd_binary()) };
         let failure = ours.try_start().expect_err("v2 data should prevent the start");
-        assert!(failure.log.contains("holds 5 v2 keys, 1 v2 role.") && failure.log.contains(DROP_V2), "{failure}");
+        assert!(
+            failure.log.contains("holds 5 v2 keys, 1 v2 role.") && failure.log.contains(DROP_V2),
+            "{failure}"
+        );
         let etcdutl = build_binaries(&["etcdutl"]).join("etcdutl");
-        let check = || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
+        let check =
+            || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
         assert!(text(&check().stderr).contains("5 v2 keys, 1 v2 role"), "{:?}", check());
         assert_eq!((failure.code, files(&data)), (Some(1), before));
 
         if snapshot_count == 4 {
-            ours.clone().with_flags(&[DROP_V2]).try_start().expect("the server failed to start").stop();
+            ours.clone()
+                .with_flags(&[DROP_V2])
+                .try_start()
+                .expect("the server failed to start")
+                .stop();
         } else {
             let server = old.try_start().expect("the server failed to start");
-            for path in
-                ["keys/a", "keys/dir?recursive=true", "keys/_hidden", "keys/queue?recursive=true", "auth/roles/reader"]
-            {
+            for path in [
+                "keys/a",
+                "keys/dir?recursive=true",
+                "keys/_hidden",
+                "keys/queue?recursive=true",
+                "auth/roles/reader",
+            ] {
                 v2(&server, "DELETE", path, "");
             }
             server.stop();
@@ -197,9 +239,11 @@ fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     let Some(go) = go_etcd("3.5") else { return };
     let dir = TempDir::new("v2-snapshot");
     let mut launches = plan(&go, dir.path(), 3);
-    let late = launches.pop().expect("the collection should not be empty").with_binary(&oxetcd_binary());
+    let late =
+        launches.pop().expect("the collection should not be empty").with_binary(&oxetcd_binary());
     let flags = ["--enable-v2", "--snapshot-count=4", "--experimental-snapshot-catchup-entries=1"];
-    let launches: Vec<Launch> = launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
+    let launches: Vec<Launch> =
+        launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
     let cluster = Cluster::start(&launches).expect("two of three are a quorum");
     (0..12).for_each(|_| drop(v2(&cluster.members[0], "PUT", "keys/a", "value=1")));
     cluster.wait_for_log("compacted Raft logs");
@@ -208,5 +252,9 @@ fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     refusing.expect_stderr("refusing a snapshot from the leader because it holds v2 data");
     drop(refusing);
     let server = late.with_flags(&[DROP_V2]).try_start().expect("the server failed to start");
-    assert!(server.wait_for_log("discarding v2 data", Duration::from_secs(120)), "{}", server.log());
+    assert!(
+        server.wait_for_log("discarding v2 data", Duration::from_secs(120)),
+        "{}",
+        server.log()
+    );
 }

@@ -1,4 +1,6 @@
-//! Follows the single-member backup and restore tutorial without its container. Covers puts, a watch, a lease, old revisions, a database snapshot, data loss, the legacy `etcdctl snapshot restore`, and auto-compaction.
+//! Follows the single-member backup and restore tutorial without its container. Covers puts, a
+//! watch, a lease, old revisions, a database snapshot, data loss, the legacy
+//! `etcdctl snapshot restore`, and auto-compaction.
 
 mod tools;
 
@@ -15,10 +17,11 @@ use tools::our_etcdctl;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBERNETES: &str = "/registry/services/specs/default/kubernetes";
 const FIRST_VALUE: &str = "etcdctl --endpoints=http://IP:2379 get foo1 --rev=2 --print-value-only";
-const DOCUMENT: &str = "{\n  \"kind\": \"Service\",\n  \"apiVersion\": \"v1\",\n  \"metadata\": {\n    \"name\": \
-                        \"kubernetes\"\n  }\n}";
+const DOCUMENT: &str = "{\n  \"kind\": \"Service\",\n  \"apiVersion\": \"v1\",\n  \"metadata\": \
+                        {\n    \"name\": \"kubernetes\"\n  }\n}";
 
-/// Runs tutorial commands in a shell with oxetcd's tools first in `PATH`, mapping the tutorial's addresses and paths to the test's.
+/// Runs tutorial commands in a shell with oxetcd's tools first in `PATH`, mapping the tutorial's
+/// addresses and paths to the test's.
 struct Shell<'a> {
     root: &'a Path,
     client: String,
@@ -33,7 +36,8 @@ impl Shell<'_> {
             .replace(" /", &format!(" {}/", self.root.display()));
         let tools = our_etcdctl();
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let dirs = tools.parent().map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&path));
+        let dirs =
+            tools.parent().map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&path));
         let mut command = Command::new("sh");
         command.arg("-c").arg(line).current_dir(self.root);
         command.env("PATH", std::env::join_paths(dirs).expect("invalid PATH entry"));
@@ -80,11 +84,18 @@ fn walkthrough_single_member_backup_and_restore() {
     let health = shell.stdout("etcdctl --endpoints=http://IP:2379 endpoint health");
     assert!(health.contains(" is healthy: successfully committed proposal: took = "), "{health}");
     for n in 1..=3 {
-        assert_eq!(shell.stdout(&format!("etcdctl --endpoints=http://IP:2379 put foo{n} bar{n}")), "OK\n");
+        assert_eq!(
+            shell.stdout(&format!("etcdctl --endpoints=http://IP:2379 put foo{n} bar{n}")),
+            "OK\n"
+        );
     }
-    let values = shell.stdout("etcdctl --endpoints=http://IP:2379 get --prefix --limit=2 foo --print-value-only");
+    let values = shell
+        .stdout("etcdctl --endpoints=http://IP:2379 get --prefix --limit=2 foo --print-value-only");
     assert_eq!(values, "bar1\nbar2\n");
-    assert_eq!(shell.stdout("etcdctl --endpoints=http://IP:2379 get foo1 --print-value-only"), "bar1\n");
+    assert_eq!(
+        shell.stdout("etcdctl --endpoints=http://IP:2379 get foo1 --print-value-only"),
+        "bar1\n"
+    );
 
     let put = format!("etcdctl --endpoints=http://IP:2379 put '{KUBERNETES}' '{DOCUMENT}'");
     assert_eq!(shell.stdout(&put), "OK\n");
@@ -95,8 +106,12 @@ fn walkthrough_single_member_backup_and_restore() {
     assert_eq!(shell.stdout("etcdctl --endpoints=http://IP:2379 put foo1 newer"), "OK\n");
     assert_eq!(shell.stdout(FIRST_VALUE), "bar1\n");
 
-    let saved = shell.stdout("etcdctl --endpoints=http://IP:2379 snapshot save /backup-data/snapshot.db");
-    assert!(saved.starts_with("Snapshot saved at ") && saved.ends_with("Server version 3.7.0\n"), "{saved}");
+    let saved =
+        shell.stdout("etcdctl --endpoints=http://IP:2379 snapshot save /backup-data/snapshot.db");
+    assert!(
+        saved.starts_with("Snapshot saved at ") && saved.ends_with("Server version 3.7.0\n"),
+        "{saved}"
+    );
     server.kill();
     std::fs::remove_dir_all(dir.join("etcd-data")).expect("failed to remove the directory");
     std::fs::create_dir(dir.join("etcd-data")).expect("failed to create the directory");
@@ -112,27 +127,48 @@ fn walkthrough_single_member_backup_and_restore() {
     let server = start(&launch);
     assert_eq!(shell.stdout(FIRST_VALUE), "bar1\n");
     assert_eq!(shell.stdout(&get), format!("{KUBERNETES}\n{DOCUMENT}\n"));
-    assert_eq!(shell.stdout("etcdctl --endpoints=http://IP:2379 get foo3 --print-value-only"), "bar3\n");
+    assert_eq!(
+        shell.stdout("etcdctl --endpoints=http://IP:2379 get foo3 --print-value-only"),
+        "bar3\n"
+    );
     assert_eq!(shell.stdout("etcdctl --endpoints=http://IP:2379 put foo4 bar4"), "OK\n");
-    assert!(shell.stdout("etcdctl --endpoints=http://IP:2379 member list").contains("started, node1"));
-    let status = run(&mut shell.command("etcdctl snapshot status /backup-data/snapshot.db -w table"));
-    assert!(status.status.success() && text(&status.stderr).contains("etcdutl snapshot status"), "{status:?}");
-    assert!(text(&status.stdout).contains("│ TOTAL KEYS │ TOTAL SIZE │ VERSION │"), "{}", text(&status.stdout));
+    assert!(
+        shell.stdout("etcdctl --endpoints=http://IP:2379 member list").contains("started, node1")
+    );
+    let status =
+        run(&mut shell.command("etcdctl snapshot status /backup-data/snapshot.db -w table"));
+    assert!(
+        status.status.success() && text(&status.stderr).contains("etcdutl snapshot status"),
+        "{status:?}"
+    );
+    assert!(
+        text(&status.stdout).contains("│ TOTAL KEYS │ TOTAL SIZE │ VERSION │"),
+        "{}",
+        text(&status.stdout)
+    );
     server.stop();
 
     let server = start(&launch.with_flags(&["--auto-compaction-retention=1s"]));
     let stderr = until_it_fails(&shell, FIRST_VALUE);
     assert!(stderr.contains("required revision has been compacted"), "{stderr}");
-    assert_eq!(shell.stdout("etcdctl --endpoints=http://IP:2379 get foo1 --print-value-only"), "newer\n");
+    assert_eq!(
+        shell.stdout("etcdctl --endpoints=http://IP:2379 get foo1 --print-value-only"),
+        "newer\n"
+    );
     server.stop();
 }
 
 /// Checks that revoking a lease deletes its attached key.
 fn lease_a_key(shell: &Shell) {
     let granted = shell.stdout("etcdctl --endpoints=http://IP:2379 lease grant 600");
-    let id = granted.strip_prefix("lease ").and_then(|rest| rest.strip_suffix(" granted with TTL(600s)\n"));
+    let id = granted
+        .strip_prefix("lease ")
+        .and_then(|rest| rest.strip_suffix(" granted with TTL(600s)\n"));
     let id = id.unwrap_or_else(|| panic!("{granted}"));
-    assert_eq!(shell.stdout(&format!("etcdctl --endpoints=http://IP:2379 put --lease={id} leased x")), "OK\n");
+    assert_eq!(
+        shell.stdout(&format!("etcdctl --endpoints=http://IP:2379 put --lease={id} leased x")),
+        "OK\n"
+    );
     let get = "etcdctl --endpoints=http://IP:2379 get leased";
     assert_eq!(shell.stdout(get), "leased\nx\n");
     let revoked = shell.stdout(&format!("etcdctl --endpoints=http://IP:2379 lease revoke {id}"));
@@ -148,20 +184,39 @@ fn until_it_fails(shell: &Shell, line: &str) -> String {
         if !output.status.success() {
             return text(&output.stderr);
         }
-        assert!(Instant::now() < deadline, "{line} still succeeds with output {}", text(&output.stdout));
+        assert!(
+            Instant::now() < deadline,
+            "{line} still succeeds with output {}",
+            text(&output.stdout)
+        );
     }
 }
 
 /// Checks that `watch --prefix` in one shell prints a put made in another.
 fn watch_a_sibling(shell: &Shell) {
-    let mut command =
-        shell.command("exec etcdctl --endpoints=http://IP:2379 watch --prefix '/registry/services/specs/default'");
-    let mut watch = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("failed to run the command");
+    let mut command = shell.command(
+        "exec etcdctl --endpoints=http://IP:2379 watch --prefix '/registry/services/specs/default'",
+    );
+    let mut watch = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("failed to run the command");
     let mut lines = BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
-    // Keep sending puts until the watch prints one, because the watch may start after the first put.
-    let shown = std::thread::spawn(move || [(); 3].map(|()| lines.next().expect("an expected output line is missing").expect("failed to read UTF-8 text")));
+    // Keep sending puts until the watch prints one, because the watch may start after the first
+    // put.
+    let shown = std::thread::spawn(move || {
+        [(); 3].map(|()| {
+            lines
+                .next()
+                .expect("an expected output line is missing")
+                .expect("failed to read UTF-8 text")
+        })
+    });
     while !shown.is_finished() {
-        shell.stdout("etcdctl --endpoints=http://IP:2379 put '/registry/services/specs/default/sibling' 'x'");
+        shell.stdout(
+            "etcdctl --endpoints=http://IP:2379 put '/registry/services/specs/default/sibling' 'x'",
+        );
     }
     let shown = shown.join().expect("the thread panicked");
     watch.kill().expect("failed to signal the process");

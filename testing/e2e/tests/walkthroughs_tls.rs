@@ -1,8 +1,10 @@
-//! Follows two Kubernetes control plane tutorials, using kubeadm-style certificates and static pod flags. The cluster tutorial runs on its original IP addresses, which requires root and `ip`. See walkthroughs_cluster.rs for other cluster tutorials.
+//! Follows two Kubernetes control plane tutorials, using kubeadm-style certificates and static pod
+//! flags. The cluster tutorial runs on its original IP addresses, which requires root and `ip`. See
+//! walkthroughs_cluster.rs for other cluster tutorials.
 
 mod tools;
 
-use oxetcd_e2e::certs::{TestCa, CertPair, CertSpec};
+use oxetcd_e2e::certs::{CertPair, CertSpec, TestCa};
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::net::{self, Net};
 use oxetcd_e2e::paths::oxetcd_binary;
@@ -10,12 +12,17 @@ use oxetcd_e2e::process::{Launch, free_ports};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::web;
 use std::path::Path;
-use tools::{ToolOutput, retry_member_add, run_tool, member_ids, retry_on_election, leader_endpoint, our_etcdctl, wait_until, split_args};
+use tools::{
+    ToolOutput, leader_endpoint, member_ids, our_etcdctl, retry_member_add, retry_on_election,
+    run_tool, split_args, wait_until,
+};
 
 /// The names in kubeadm's server and peer certificates, beside the host's own address.
 const CERT_NAMES: [&str; 4] = ["localhost", "controlplane", "127.0.0.1", "::1"];
 
-/// Certificates like those that kubeadm writes to /etc/kubernetes/pki. The CA has `CA:TRUE`. The server and peer certificates allow both server and client auth; the API server and probe certificates allow only client auth.
+/// Certificates like those that kubeadm writes to /etc/kubernetes/pki. The CA has `CA:TRUE`. The
+/// server and peer certificates allow both server and client auth; the API server and probe
+/// certificates allow only client auth.
 struct Kubeadm {
     dir: TempDir,
     ca: TestCa,
@@ -30,9 +37,12 @@ impl Kubeadm {
         let dir = TempDir::for_cluster(label);
         let ca = TestCa::new(dir.path(), "etcd-ca");
         let names = [&CERT_NAMES, addresses].concat();
-        let [server, peer] = ["server", "peer"].map(|name| ca.issue(&CertSpec::both(name, "controlplane", &names)));
-        let probe = ca.issue(&CertSpec::client("healthcheck-client", "kube-etcd-healthcheck-client"));
-        let api_server = ca.issue(&CertSpec::client("apiserver-etcd-client", "kube-apiserver-etcd-client"));
+        let [server, peer] =
+            ["server", "peer"].map(|name| ca.issue(&CertSpec::both(name, "controlplane", &names)));
+        let probe =
+            ca.issue(&CertSpec::client("healthcheck-client", "kube-etcd-healthcheck-client"));
+        let api_server =
+            ca.issue(&CertSpec::client("apiserver-etcd-client", "kube-apiserver-etcd-client"));
         Kubeadm { dir, ca, server, peer, probe, api_server }
     }
 
@@ -51,7 +61,9 @@ impl Kubeadm {
         ];
         flags.extend(self.server.flags("cert-file", "key-file"));
         flags.extend(self.peer.flags("peer-cert-file", "peer-key-file"));
-        launch.with_tls(true, true).with_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>())
+        launch
+            .with_tls(true, true)
+            .with_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
     /// Returns the `--cacert`, `--cert` and `--key` flags for a client that presents `pair`.
@@ -63,7 +75,8 @@ impl Kubeadm {
 
 /// Runs an etcdctl command in `dir` and asserts success.
 fn etcdctl(dir: &Path, variables: &[(&str, &str)], line: &str) -> ToolOutput {
-    let output = retry_on_election(|| run_tool(&our_etcdctl(), dir, variables, &split_args(line), b""));
+    let output =
+        retry_on_election(|| run_tool(&our_etcdctl(), dir, variables, &split_args(line), b""));
     assert_eq!(output.code, Some(0), "{line}: {output:?}");
     output
 }
@@ -85,19 +98,30 @@ fn walkthrough_kubeadm_backup_with_env_vars_and_flags() {
         ("ETCDCTL_ENDPOINTS", client.as_str()),
     ];
     let version = etcdctl(dir, &exported, "version");
-    assert_eq!((version.out.as_str(), version.err.as_str()), ("etcdctl version: 3.7.5\nAPI version: 3.7\n", ""));
+    assert_eq!(
+        (version.out.as_str(), version.err.as_str()),
+        ("etcdctl version: 3.7.5\nAPI version: 3.7\n", "")
+    );
 
-    // An endpoint without a scheme still uses TLS. Each flag overrides its environment variable and prints a warning.
+    // An endpoint without a scheme still uses TLS. Each flag overrides its environment variable and
+    // prints a warning.
     let flags = format!("{} --endpoints={bare}", pki.client_flags(&pki.server));
     let listed = etcdctl(dir, &exported, &format!("member list {flags}"));
-    let (id, rest) = listed.out.trim_end().split_once(", ").expect("expected comma-separated columns");
+    let (id, rest) =
+        listed.out.trim_end().split_once(", ").expect("expected comma-separated columns");
     assert!(u64::from_str_radix(id, 16).is_ok(), "{listed:?}");
     assert_eq!(rest, format!("started, default, {}, {client}, false", server.launch().peer_url()));
     for (variable, _) in &exported[1..] {
-        let warned = listed.err.lines().filter(|line| line.contains(&format!("\"{variable}\""))).count();
+        let warned =
+            listed.err.lines().filter(|line| line.contains(&format!("\"{variable}\""))).count();
         assert_eq!(warned, 1, "{variable}: {}", listed.err);
     }
-    assert_eq!(listed.err.lines().count(), 4, "ETCDCTL_API=3 should not cause a warning: {}", listed.err);
+    assert_eq!(
+        listed.err.lines().count(),
+        4,
+        "ETCDCTL_API=3 should not cause a warning: {}",
+        listed.err
+    );
 
     assert_eq!(etcdctl(dir, &exported, "put /registry/a 1").out, "OK\n");
     let saved = etcdctl(dir, &exported, "snapshot save etcd-backup.db");
@@ -108,7 +132,14 @@ fn walkthrough_kubeadm_backup_with_env_vars_and_flags() {
     let status = etcdctl(dir, &exported, "snapshot status etcd-backup.db -w table");
     assert!(status.err.contains("etcdutl snapshot status"), "{status:?}");
     let columns = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-    let head: Vec<&str> = status.out.lines().nth(1).expect("an expected output line is missing").split('│').map(str::trim).collect();
+    let head: Vec<&str> = status
+        .out
+        .lines()
+        .nth(1)
+        .expect("an expected output line is missing")
+        .split('│')
+        .map(str::trim)
+        .collect();
     assert_eq!(head, [&[""], &columns[..], &[""]].concat());
 
     server.kill();
@@ -123,7 +154,8 @@ const ADDRESSES: [&str; 4] = ["172.16.68.218", "172.16.68.219", "172.16.68.220",
 /// IDs of the three initial members, in numeric order.
 const MEMBER_IDS: [u64; 3] = [0x42f9_3285_6eb8_87aa, 0x7fc7_8604_4098_7164, 0xa413_3386_5e3c_22ac];
 
-/// Returns the launch configuration of member `infra<n>`. All members share one network namespace, so only the first listens on 127.0.0.1:2379.
+/// Returns the launch configuration of member `infra<n>`. All members share one network namespace,
+/// so only the first listens on 127.0.0.1:2379.
 fn infra(pki: &Kubeadm, n: usize, state: &str, cluster: &str) -> Launch {
     let launch = Launch::bare(&oxetcd_binary(), ADDRESSES[n]).with_tls(true, true);
     let (client, peer) = (launch.client_url(), launch.peer_url());
@@ -147,7 +179,11 @@ fn metrics(n: usize) -> u16 {
 }
 
 fn initial_cluster(members: &[usize]) -> String {
-    members.iter().map(|n| format!("infra{n}=https://{}:2380", ADDRESSES[*n])).collect::<Vec<_>>().join(",")
+    members
+        .iter()
+        .map(|n| format!("infra{n}=https://{}:2380", ADDRESSES[*n]))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[test]
@@ -160,12 +196,16 @@ fn run_cluster_walkthrough() {
     let pki = Kubeadm::new("w5", &ADDRESSES);
     let dir = pki.dir.path();
     let three = initial_cluster(&[0, 1, 2]);
-    let cluster = TestCluster::from_launches((0..3).map(|n| infra(&pki, n, "new", &three)).collect());
+    let cluster =
+        TestCluster::from_launches((0..3).map(|n| infra(&pki, n, "new", &three)).collect());
     for n in 0..3 {
         for path in ["/livez", "/readyz"] {
-            // Retry, because readiness requires a known leader and a stalled member may briefly have none.
+            // Retry, because readiness requires a known leader and a stalled member may briefly
+            // have none.
             wait_until("the probe to succeed", || {
-                (web::send(&format!("127.0.0.1:{}", metrics(n)), "GET", path, &[], "").status == 200).then_some(())
+                (web::send(&format!("127.0.0.1:{}", metrics(n)), "GET", path, &[], "").status
+                    == 200)
+                    .then_some(())
             });
         }
     }
@@ -180,29 +220,57 @@ fn run_cluster_walkthrough() {
     let status = etcdctl(dir, &[], &format!("--write-out=table {all} endpoint status")).out;
     assert!(cluster.urls().iter().all(|url| status.contains(url)), "{status}");
     let members = etcdctl(dir, &[], &format!("--write-out=table {all} member list")).out;
-    assert!(member_ids(&members) == MEMBER_IDS && members.matches("started").count() == 3, "{members}");
+    assert!(
+        member_ids(&members) == MEMBER_IDS && members.matches("started").count() == 3,
+        "{members}"
+    );
     assert_eq!(etcdctl(dir, &[], &format!("{all} put /registry/a 1")).out, "OK\n");
-    assert_eq!(etcdctl(dir, &[], &format!("{all} get / --prefix --keys-only")).out, "/registry/a\n\n");
+    assert_eq!(
+        etcdctl(dir, &[], &format!("{all} get / --prefix --keys-only")).out,
+        "/registry/a\n\n"
+    );
 
     let [cert, key] = pki.server.flags("cert-file", "key-file");
-    let legacy = format!("{cert} {key} --ca-file={} --endpoints={} snapshot save F", pki.ca.file(), cluster.url(1));
+    let legacy = format!(
+        "{cert} {key} --ca-file={} --endpoints={} snapshot save F",
+        pki.ca.file(),
+        cluster.url(1)
+    );
     let saved = etcdctl(dir, &[], &legacy);
     assert!(saved.out.starts_with("Snapshot saved at F\n") && dir.join("F").is_file(), "{saved:?}");
-    for (old, new) in [("--cert-file", "--cert"), ("--key-file", "--key"), ("--ca-file", "--cacert")] {
-        assert!(saved.err.contains(&format!("{old} is a deprecated alias of {new}\n")), "{}", saved.err);
+    for (old, new) in
+        [("--cert-file", "--cert"), ("--key-file", "--key"), ("--ca-file", "--cacert")]
+    {
+        assert!(
+            saved.err.contains(&format!("{old} is a deprecated alias of {new}\n")),
+            "{}",
+            saved.err
+        );
     }
     add_fourth_member(&pki, &cluster);
 }
 
-/// Sends `member add` to a follower, then starts the fourth member with a shuffled `--initial-cluster`.
+/// Sends `member add` to a follower, then starts the fourth member with a shuffled
+/// `--initial-cluster`.
 fn add_fourth_member(pki: &Kubeadm, cluster: &TestCluster) {
     let (dir, cert_flags) = (pki.dir.path(), pki.client_flags(&pki.api_server));
     let all = format!("--endpoints={} {cert_flags}", cluster.urls().join(","));
-    let leader = wait_until("a leader", || leader_endpoint(&etcdctl(dir, &[], &format!("{all} -w json endpoint status")).out));
-    let follower = cluster.urls().into_iter().find(|url| *url != leader).expect("no follower found");
-    let add = format!("--endpoints={follower} {cert_flags} member add infra3 --peer-urls=https://{}:2380", ADDRESSES[3]);
-    let added = retry_member_add(|| retry_on_election(|| run_tool(&our_etcdctl(), dir, &[], &split_args(&add), b"")));
-    assert!(added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\"") && added.contains("infra3="), "{added}");
+    let leader = wait_until("a leader", || {
+        leader_endpoint(&etcdctl(dir, &[], &format!("{all} -w json endpoint status")).out)
+    });
+    let follower =
+        cluster.urls().into_iter().find(|url| *url != leader).expect("no follower found");
+    let add = format!(
+        "--endpoints={follower} {cert_flags} member add infra3 --peer-urls=https://{}:2380",
+        ADDRESSES[3]
+    );
+    let added = retry_member_add(|| {
+        retry_on_election(|| run_tool(&our_etcdctl(), dir, &[], &split_args(&add), b""))
+    });
+    assert!(
+        added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\"") && added.contains("infra3="),
+        "{added}"
+    );
     let server = infra(pki, 3, "existing", &initial_cluster(&[3, 1, 0, 2]));
     let server = server.try_start().unwrap_or_else(|failure| panic!("{failure}"));
     let fourth = format!("--endpoints={} {cert_flags}", server.client_url());

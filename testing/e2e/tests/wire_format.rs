@@ -1,21 +1,25 @@
-//! Requests that are valid by Go's protobuf rules but unusual: unknown fields, wrong wire types and deep nesting.
+//! Requests that are valid by Go's protobuf rules but unusual: unknown fields, wrong wire types and
+//! deep nesting.
 //!
-//! A Go etcd member writes such requests to the raft log unchanged, so every oxetcd member must apply them as Go etcd does.
+//! A Go etcd member writes such requests to the raft log unchanged, so every oxetcd member must
+//! apply them as Go etcd does.
 
 use api::pb::authpb::{UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::{Buf as _, Bytes};
-use oxetcd_e2e::request::{self, Op};
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Proxy};
+use oxetcd_e2e::request::{self, Op};
 use oxetcd_e2e::rng::Rng;
 use oxetcd_e2e::script::auth;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::web;
 use oxetcd_e2e::wire::Wire;
 use prost::Message as _;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
+};
 use tonic::Status;
 
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
@@ -35,12 +39,14 @@ fn field(number: u32, value: &[u8]) -> Vec<u8> {
 
 /// Returns a transaction that puts the key `deep` inside `levels` nested transactions.
 fn nested_put(levels: usize) -> Bytes {
-    let innermost = request::txn(vec![], vec![request::put("deep", "v").op()], vec![]).encode_to_vec();
+    let innermost =
+        request::txn(vec![], vec![request::put("deep", "v").op()], vec![]).encode_to_vec();
     (0..levels).fold(innermost, |inner, _| field(2, &field(4, &inner))).into()
 }
 
 async fn version_of(client: &Wire, key: &str) -> i64 {
-    let range: pb::RangeResponse = client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
+    let range: pb::RangeResponse =
+        client.unary(request::RANGE, &request::get(key)).await.expect("range request failed");
     range.kvs.first().map_or(0, |kv| kv.version)
 }
 
@@ -94,8 +100,9 @@ fn mutate(message: &[u8], rng: &mut Rng) -> Vec<u8> {
     let chosen = fields[at].clone();
     let mut value = &chosen[..];
     let (number, wire_type) = decode_key(&mut value).expect("the field was parsed");
-    let is_message =
-        wire_type == WireType::LengthDelimited && decode_varint(&mut value).is_ok() && split_fields(value).is_some();
+    let is_message = wire_type == WireType::LengthDelimited
+        && decode_varint(&mut value).is_ok()
+        && split_fields(value).is_some();
     match rng.below(12) {
         0..=6 if is_message => fields[at] = field(number, &mutate(value, rng)),
         7 => fields.push(chosen),
@@ -111,7 +118,10 @@ fn valid_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let key = format!("key{}", rng.below(6));
     let name = format!("name{}", rng.below(30));
     let lease = 1 + rng.below(3) as i64;
-    let put = pb::PutRequest { lease: if rng.one_in(3) { lease } else { 0 }, ..request::put(&key, "value") };
+    let put = pb::PutRequest {
+        lease: if rng.one_in(3) { lease } else { 0 },
+        ..request::put(&key, "value")
+    };
     match rng.below(16) {
         0..=3 => (request::PUT, put.encode_to_vec()),
         4 => (request::DELETE, request::delete(&key, "key4").encode_to_vec()),
@@ -119,12 +129,23 @@ fn valid_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
         6 => (request::REVOKE, pb::LeaseRevokeRequest { id: lease }.encode_to_vec()),
         7 => {
             let options = Some(UserAddOptions { no_password: true });
-            (USER_ADD, pb::AuthUserAddRequest { name, options, ..Default::default() }.encode_to_vec())
+            (
+                USER_ADD,
+                pb::AuthUserAddRequest { name, options, ..Default::default() }.encode_to_vec(),
+            )
         }
         8 => (ROLE_ADD, auth::role(&name).encode_to_vec()),
-        9 => (GRANT_PERMISSION, auth::grant_permission_request(&name, auth::permission(Type::Write, &key, "z")).encode_to_vec()),
+        9 => (
+            GRANT_PERMISSION,
+            auth::grant_permission_request(&name, auth::permission(Type::Write, &key, "z"))
+                .encode_to_vec(),
+        ),
         _ => {
-            let inner = request::txn(vec![request::present("key0")], vec![put.op()], vec![request::delete(&key, "").op()]);
+            let inner = request::txn(
+                vec![request::present("key0")],
+                vec![put.op()],
+                vec![request::delete(&key, "").op()],
+            );
             let compares = vec![request::value_is(&key, "value")];
             let failure = vec![request::put("other", "x").op(), request::get(&key).op()];
             let (success, failure) = match rng.one_in(2) {
@@ -146,7 +167,8 @@ fn decode_error(result: &Result<Bytes, Status>) -> Option<String> {
 async fn send_mutations_through(version: &str) {
     let Some(go) = go_etcd(version) else { return };
     let dir = TempDir::for_cluster("mutations");
-    let mut cluster = TestCluster::bootstrap(&[go, oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
+    let mut cluster =
+        TestCluster::bootstrap(&[go, oxetcd_binary(), oxetcd_binary()], dir.path(), &[]);
     cluster.assert_consistent().await;
     let (go, ours) = (cluster.retrying(0), cluster.retrying(1));
     let mut rng = Rng::new(41);
@@ -154,7 +176,8 @@ async fn send_mutations_through(version: &str) {
     let rounds = env_count("OXETCD_MUTATIONS", 600);
     for _ in 0..rounds {
         let (path, valid) = valid_request(&mut rng);
-        let request = Bytes::from((0..=rng.below(3)).fold(valid, |request, _| mutate(&request, &mut rng)));
+        let request =
+            Bytes::from((0..=rng.below(3)).fold(valid, |request, _| mutate(&request, &mut rng)));
         let at_go = go.bytes(path, request.clone(), &[]).await;
         accepted += u64::from(at_go.is_ok());
         // Earlier releases use another protobuf library, whose rules for clients differ.
@@ -164,9 +187,12 @@ async fn send_mutations_through(version: &str) {
         }
     }
     assert!(accepted > rounds / 8, "Go accepted only {accepted} of {rounds} requests");
-    go.bytes(request::TXN, nested_put(127), &[]).await.expect("the default --max-txn-ops allows 127 levels");
+    go.bytes(request::TXN, nested_put(127), &[])
+        .await
+        .expect("the default --max-txn-ops allows 127 levels");
 
-    // One member replays the entries from its WAL, and the other loads their results from its backend.
+    // One member replays the entries from its WAL, and the other loads their results from its
+    // backend.
     cluster.kill(1);
     cluster.start(1);
     cluster.stop(2);
@@ -175,8 +201,10 @@ async fn send_mutations_through(version: &str) {
     let mut states = Vec::new();
     for n in 0..3 {
         let client = cluster.retrying(n);
-        let status: pb::AuthStatusResponse =
-            client.unary(AUTH_STATUS, &pb::AuthStatusRequest {}).await.expect("failed to get the status");
+        let status: pb::AuthStatusResponse = client
+            .unary(AUTH_STATUS, &pb::AuthStatusRequest {})
+            .await
+            .expect("failed to get the status");
         states.push((status.auth_revision, version_of(&client, "deep").await));
     }
     assert_eq!(states, [(states[0].0, 1); 3]);
@@ -209,8 +237,10 @@ async fn a_go_directory_with_unusual_entries_can_be_migrated() {
     let server = launch.with_binary(&oxetcd_binary()).start();
     let client = Wire::connect(&server.client_url()).await;
     assert_eq!((version_of(&client, "k").await, version_of(&client, "deep").await), (1, 1));
-    let users: pb::AuthUserListResponse =
-        client.unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await.expect("list request failed");
+    let users: pb::AuthUserListResponse = client
+        .unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {})
+        .await
+        .expect("list request failed");
     assert_eq!(users.users, ["alice"]);
 }
 
@@ -220,16 +250,28 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let server = launch.start();
     let client = Wire::connect(&server.client_url()).await;
-    client.bytes(request::TXN, nested_put(127), &[]).await.expect("127 nesting levels should be accepted");
+    client
+        .bytes(request::TXN, nested_put(127), &[])
+        .await
+        .expect("127 nesting levels should be accepted");
     for levels in [128, 4998] {
-        let refused = client.bytes(request::TXN, nested_put(levels), &[]).await.expect_err("nesting beyond the limit should fail");
+        let refused = client
+            .bytes(request::TXN, nested_put(levels), &[])
+            .await
+            .expect_err("nesting beyond the limit should fail");
         assert_eq!(refused.message(), "etcdserver: too many operations in txn request");
     }
 
     let innermost = r#"{"success":[{"request_put":{"key":"ZGVlcA=="}}]}"#;
-    let json = [&r#"{"success":[{"request_txn":"#.repeat(127), innermost, &"}]}".repeat(127)].concat();
+    let json =
+        [&r#"{"success":[{"request_txn":"#.repeat(127), innermost, &"}]}".repeat(127)].concat();
     let reply = web::post(&server.client_address(), "/v3/kv/txn", &json);
-    assert_eq!((reply.status, reply.body.matches("response_txn").count()), (200, 127), "{}", reply.body);
+    assert_eq!(
+        (reply.status, reply.body.matches("response_txn").count()),
+        (200, 127),
+        "{}",
+        reply.body
+    );
     server.stop();
 
     let mut launch = launch.with_flags(&["--max-txn-ops=10000"]);
@@ -238,9 +280,18 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     let proxy = Proxy::start(&oxetcd_binary(), "grpc-proxy", &[&endpoints], "started gRPC proxy");
     for url in [server.client_url(), proxy.url()] {
         let client = Wire::connect(&url).await;
-        client.bytes(request::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("the field is ignored");
-        client.bytes(request::TXN, nested_put(4998), &[]).await.expect("Go etcd's maximum nesting depth should be accepted");
-        let refused = client.bytes(request::TXN, nested_put(4999), &[]).await.expect_err("nesting beyond the limit should fail");
+        client
+            .bytes(request::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[])
+            .await
+            .expect("the field is ignored");
+        client
+            .bytes(request::TXN, nested_put(4998), &[])
+            .await
+            .expect("Go etcd's maximum nesting depth should be accepted");
+        let refused = client
+            .bytes(request::TXN, nested_put(4999), &[])
+            .await
+            .expect_err("nesting beyond the limit should fail");
         assert!(refused.message().ends_with("exceeded maximum recursion depth"), "{refused}");
     }
     server.kill();

@@ -1,4 +1,6 @@
-//! Runs the fuzz target named after this binary under libFuzzer. If the target supports it, half of the mutated inputs get their checksums and lengths fixed, because otherwise almost all would be rejected by the checksum check.
+//! Runs the fuzz target named after this binary under libFuzzer. If the target supports it, half of
+//! the mutated inputs get their checksums and lengths fixed, because otherwise almost all would be
+//! rejected by the checksum check.
 
 #![no_main]
 

@@ -1,10 +1,17 @@
 //! Fuzzes the decoders of untrusted input.
 //!
-//! A target fails if any thread panics, if it hangs, or if it uses too much memory for the size of its input. Many targets check further properties: accepted input survives a round trip, a repaired file accepts new writes, and every error has a message.
+//! A target fails if any thread panics, if it hangs, or if it uses too much memory for the size of
+//! its input. Many targets check further properties: accepted input survives a round trip, a
+//! repaired file accepts new writes, and every error has a message.
 //!
-//! The built-in mutator is deterministic and works on stable Rust, so CI can run it. It is not coverage-guided, so each target starts from valid inputs that reach deep code and mutates them according to their [`Shape`]. The same targets run with coverage guidance under cargo-fuzz (`testing/fuzz/cargo-fuzz`).
+//! The built-in mutator is deterministic and works on stable Rust, so CI can run it. It is not
+//! coverage-guided, so each target starts from valid inputs that reach deep code and mutates them
+//! according to their [`Shape`]. The same targets run with coverage guidance under cargo-fuzz
+//! (`testing/fuzz/cargo-fuzz`).
 //!
-//! `cargo run -p oxetcd-fuzz -- --target all --seconds 120` splits the time among all targets. `tests/decoders.rs` checks that every decoder in the workspace has a target or a listed exception.
+//! `cargo run -p oxetcd-fuzz -- --target all --seconds 120` splits the time among all targets.
+//! `tests/decoders.rs` checks that every decoder in the workspace has a target or a listed
+//! exception.
 
 mod meter;
 mod mutate;
@@ -22,12 +29,14 @@ pub use targets::TARGETS;
 /// A fuzz target for one kind of untrusted input.
 pub struct Target {
     pub name: &'static str,
-    /// The decoders that this target reaches, as `crate/file.rs::function`. `tests/decoders.rs` checks the list against the source.
+    /// The decoders that this target reaches, as `crate/file.rs::function`. `tests/decoders.rs`
+    /// checks the list against the source.
     pub covers: &'static [&'static str],
     pub shape: Shape,
     /// Returns the valid seed inputs. `run` must accept each of them.
     pub corpus: fn() -> Vec<Vec<u8>>,
-    /// Fixes the checksums and lengths of a mutated input. It is applied to half of the inputs, so that they get past the checksum check.
+    /// Fixes the checksums and lengths of a mutated input. It is applied to half of the inputs, so
+    /// that they get past the checksum check.
     pub fixup: Option<fn(&mut Vec<u8>)>,
     /// Runs the target on one input and returns whether the decoder accepted it.
     pub run: fn(&[u8]) -> bool,

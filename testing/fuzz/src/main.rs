@@ -1,6 +1,7 @@
-//! Runs fuzz targets for a given time or number of rounds and prints statistics. It can also write the seed corpus for cargo-fuzz, with one directory per target.
+//! Runs fuzz targets for a given time or number of rounds and prints statistics. It can also write
+//! the seed corpus for cargo-fuzz, with one directory per target.
 
-use oxetcd_fuzz::{Budget, CountingAllocator, TARGETS, FuzzStats, Target, count_panics, fuzz};
+use oxetcd_fuzz::{Budget, CountingAllocator, FuzzStats, TARGETS, Target, count_panics, fuzz};
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use std::time::Duration;
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-const USAGE: &str = "usage: oxetcd-fuzz [--target NAME|all] [--seed N] [--rounds N | --seconds TOTAL | --corpus DIRECTORY]";
+const USAGE: &str = "usage: oxetcd-fuzz [--target NAME|all] [--seed N] [--rounds N | --seconds \
+                     TOTAL | --corpus DIRECTORY]";
 
 struct Args {
     targets: Vec<&'static Target>,
@@ -33,7 +35,9 @@ fn main() -> ExitCode {
     };
     let result = match &args.action {
         Action::Fuzz(budget) => run(&args, *budget),
-        Action::WriteCorpus(dir) => write_corpus(&args.targets, dir).inspect_err(|e| eprintln!("{e}")),
+        Action::WriteCorpus(dir) => {
+            write_corpus(&args.targets, dir).inspect_err(|e| eprintln!("{e}"))
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -82,7 +86,8 @@ fn write_corpus(targets: &[&Target], dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Fuzzes the selected targets and prints one line for each. Output of the tools under test is discarded.
+/// Fuzzes the selected targets and prints one line for each. Output of the tools under test is
+/// discarded.
 fn run(args: &Args, budget: Budget) -> std::io::Result<()> {
     let mut out = File::from(rustix::io::dup(std::io::stdout())?);
     let dev_null = File::options().write(true).open("/dev/null")?;
@@ -91,7 +96,11 @@ fn run(args: &Args, budget: Budget) -> std::io::Result<()> {
     rustix::stdio::dup2_stderr(&dev_null)?;
     count_panics(File::create(&panics)?);
     writeln!(out, "panics and hangs are logged to {}", panics.display())?;
-    writeln!(out, "{:<20} {:>10} {:>11} {:>10} {:>9}", "target", "runs", "accepted", "peak KiB", "slowest")?;
+    writeln!(
+        out,
+        "{:<20} {:>10} {:>11} {:>10} {:>9}",
+        "target", "runs", "accepted", "peak KiB", "slowest"
+    )?;
     let mut failed = 0;
     for target in &args.targets {
         match fuzz(target, args.seed, budget) {

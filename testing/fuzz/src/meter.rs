@@ -1,4 +1,5 @@
-//! Measures peak memory usage with a counting allocator. A binary must install it as the global allocator to enforce the memory limit.
+//! Measures peak memory usage with a counting allocator. A binary must install it as the global
+//! allocator to enforce the memory limit.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -15,7 +16,8 @@ fn record_alloc(bytes: usize) {
     PEAK.fetch_max(live, Relaxed);
 }
 
-// SAFETY: every call is forwarded unchanged to the system allocator, and the counters do not allocate.
+// SAFETY: every call is forwarded unchanged to the system allocator, and the counters do not
+// allocate.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         record_alloc(layout.size());
@@ -31,19 +33,22 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         LIVE.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and `System` allocated the block.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and `System` allocated
+        // the block.
         unsafe { System.dealloc(block, layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         record_alloc(size);
         LIVE.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`, and `System` allocated the block.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`, and `System` allocated
+        // the block.
         unsafe { System.realloc(block, layout, size) }
     }
 }
 
-/// Measures the peak bytes allocated by all threads, above the level at the start of the measurement.
+/// Measures the peak bytes allocated by all threads, above the level at the start of the
+/// measurement.
 pub(crate) struct PeakMemory(usize);
 
 impl PeakMemory {

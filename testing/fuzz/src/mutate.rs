@@ -1,4 +1,5 @@
-//! Input mutations: for raw bytes (bit flips, boundary values, truncation, copying and splicing), for text (inserting dictionary tokens), and for protobuf messages ([`crate::proto`]).
+//! Input mutations: for raw bytes (bit flips, boundary values, truncation, copying and splicing),
+//! for text (inserting dictionary tokens), and for protobuf messages ([`crate::proto`]).
 
 use crate::proto;
 
@@ -17,8 +18,22 @@ pub enum Shape {
 }
 
 /// Boundary values for lengths, signs and counters, which often expose decoder bugs.
-const BOUNDARY_VALUES: [u64; 14] =
-    [0, 1, 2, 7, 8, 127, 128, 255, 65_535, 1 << 31, (1 << 32) - 1, (1 << 63) - 1, 1 << 63, u64::MAX];
+const BOUNDARY_VALUES: [u64; 14] = [
+    0,
+    1,
+    2,
+    7,
+    8,
+    127,
+    128,
+    255,
+    65_535,
+    1 << 31,
+    (1 << 32) - 1,
+    (1 << 63) - 1,
+    1 << 63,
+    u64::MAX,
+];
 
 /// Maximum size of a mutated input in bytes. Larger inputs would only slow down fuzzing.
 const INPUT_BYTES_MAX: usize = 256 << 10;
@@ -64,8 +79,12 @@ impl Mutator {
         }
         let mut input = corpus[self.below(corpus.len())].clone();
         match shape {
-            Shape::Proto(header_len) if self.below(4) != 0 => self.mutate_message(&mut input, header_len),
-            Shape::Text(dictionary) if self.below(4) != 0 => self.mutate_text(&mut input, dictionary),
+            Shape::Proto(header_len) if self.below(4) != 0 => {
+                self.mutate_message(&mut input, header_len)
+            }
+            Shape::Text(dictionary) if self.below(4) != 0 => {
+                self.mutate_text(&mut input, dictionary)
+            }
             _ => {
                 for _ in 0..=self.below(8) {
                     self.mutate(&mut input, corpus);
@@ -94,7 +113,11 @@ impl Mutator {
             match self.below(6) {
                 0 => {
                     let number = self.boundary_value();
-                    let text = if self.coin_flip() { number.to_string() } else { number.cast_signed().to_string() };
+                    let text = if self.coin_flip() {
+                        number.to_string()
+                    } else {
+                        number.cast_signed().to_string()
+                    };
                     input.splice(at..at, text.into_bytes());
                 }
                 1 => {
@@ -109,7 +132,8 @@ impl Mutator {
                 }
                 3 => input.truncate(at),
                 _ => {
-                    let token = dictionary.get(self.below(dictionary.len())).copied().unwrap_or("\u{e9}");
+                    let token =
+                        dictionary.get(self.below(dictionary.len())).copied().unwrap_or("\u{e9}");
                     input.splice(at..at, token.bytes());
                 }
             }

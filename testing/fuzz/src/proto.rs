@@ -1,4 +1,6 @@
-//! Schema-independent protobuf mutations. Fields are removed, duplicated, reordered, renumbered or given another wire type. Length-delimited fields are mutated recursively, and their lengths are kept correct.
+//! Schema-independent protobuf mutations. Fields are removed, duplicated, reordered, renumbered or
+//! given another wire type. Length-delimited fields are mutated recursively, and their lengths are
+//! kept correct.
 
 use crate::mutate::Mutator;
 
@@ -34,7 +36,8 @@ fn mutate_at_depth(bytes: &[u8], mutator: &mut Mutator, depth: usize) -> Option<
     Some(out)
 }
 
-/// Returns a random field number. Most are small, but some are 1000 or more, as in etcd's `InternalRaftRequest`.
+/// Returns a random field number. Most are small, but some are 1000 or more, as in etcd's
+/// `InternalRaftRequest`.
 fn random_field_number(mutator: &mut Mutator) -> u64 {
     match mutator.below(8) {
         0 => 1000 + mutator.below(400) as u64,
@@ -80,7 +83,13 @@ fn random_value(mutator: &mut Mutator) -> Value {
 
 fn mutate_value(value: &mut Value, mutator: &mut Mutator, depth: usize) {
     match value {
-        Value::Varint(n) => *n = if mutator.coin_flip() { mutator.boundary_value() } else { *n ^ (1 << mutator.below(64)) },
+        Value::Varint(n) => {
+            *n = if mutator.coin_flip() {
+                mutator.boundary_value()
+            } else {
+                *n ^ (1 << mutator.below(64))
+            }
+        }
         Value::Fixed64(bytes) | Value::Fixed32(bytes) => {
             let len = bytes.len();
             *bytes = mutator.bytes(len);
@@ -129,13 +138,17 @@ fn take(bytes: &mut &[u8], len: usize) -> Option<Vec<u8>> {
 fn encode_field(out: &mut Vec<u8>, field: &Field) {
     let key = |kind| field.number << 3 | kind;
     match &field.value {
-        Value::Varint(n) => [key(0), *n].iter().for_each(|n| prost::encoding::encode_varint(*n, out)),
+        Value::Varint(n) => {
+            [key(0), *n].iter().for_each(|n| prost::encoding::encode_varint(*n, out))
+        }
         Value::Fixed64(bytes) => {
             prost::encoding::encode_varint(key(1), out);
             out.extend_from_slice(bytes);
         }
         Value::Bytes(bytes) => {
-            [key(2), bytes.len() as u64].iter().for_each(|n| prost::encoding::encode_varint(*n, out));
+            [key(2), bytes.len() as u64]
+                .iter()
+                .for_each(|n| prost::encoding::encode_varint(*n, out));
             out.extend_from_slice(bytes);
         }
         Value::Fixed32(bytes) => {
@@ -153,13 +166,19 @@ mod tests {
 
     #[test]
     fn mutated_messages_often_decode_and_rarely_stay_unchanged() {
-        let put = PutRequest { key: "k".into(), value: "v".into(), lease: 7, ..PutRequest::default() };
+        let put =
+            PutRequest { key: "k".into(), value: "v".into(), lease: 7, ..PutRequest::default() };
         let op = RequestOp { request: Some(Request::RequestPut(put)) };
-        let message = TxnRequest { success: vec![op.clone(), op], ..TxnRequest::default() }.encode_to_vec();
+        let message =
+            TxnRequest { success: vec![op.clone(), op], ..TxnRequest::default() }.encode_to_vec();
         let mut mutator = Mutator::new(1);
         let mutated: Vec<_> = (0..1000).filter_map(|_| mutated(&message, &mut mutator)).collect();
-        let decodable = mutated.iter().filter(|bytes| TxnRequest::decode(&bytes[..]).is_ok()).count();
+        let decodable =
+            mutated.iter().filter(|bytes| TxnRequest::decode(&bytes[..]).is_ok()).count();
         let unchanged = mutated.iter().filter(|bytes| **bytes == message).count();
-        assert!(mutated.len() == 1000 && decodable > 300 && unchanged < 200, "{decodable} mutated messages decoded and {unchanged} were unchanged");
+        assert!(
+            mutated.len() == 1000 && decodable > 300 && unchanged < 200,
+            "{decodable} mutated messages decoded and {unchanged} were unchanged"
+        );
     }
 }

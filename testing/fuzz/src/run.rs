@@ -8,10 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-/// Fixed memory allowance per input for the fixtures, such as a simulated disk, member or store. `BYTES_PER_BYTE` times the input size is added to it.
+/// Fixed memory allowance per input for the fixtures, such as a simulated disk, member or store.
+/// `BYTES_PER_BYTE` times the input size is added to it.
 const FIXTURE_BYTES: usize = 48 << 20;
 const BYTES_PER_BYTE: usize = 256;
-/// An input that runs longer than this counts as a hang. It is far above the slowest normal input on a busy machine.
+/// An input that runs longer than this counts as a hang. It is far above the slowest normal input
+/// on a busy machine.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to fuzz a target: a number of inputs or a duration.
@@ -27,7 +29,8 @@ pub struct FuzzStats {
     pub rounds: u64,
     /// Number of mutated inputs that the decoder accepted.
     pub accepted: u64,
-    /// Peak memory used by a single input, in bytes. Zero unless [`crate::CountingAllocator`] is installed.
+    /// Peak memory used by a single input, in bytes. Zero unless [`crate::CountingAllocator`] is
+    /// installed.
     pub peak_bytes: usize,
     /// Run time of the slowest input.
     pub longest: Duration,
@@ -35,7 +38,8 @@ pub struct FuzzStats {
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
-/// Installs a panic hook that counts panics on all threads and writes them to `out`. Otherwise, panics in Tokio tasks would go unnoticed.
+/// Installs a panic hook that counts panics on all threads and writes them to `out`. Otherwise,
+/// panics in Tokio tasks would go unnoticed.
 pub fn count_panics(out: impl Write + Send + 'static) {
     let out = Mutex::new(out);
     std::panic::set_hook(Box::new(move |info| {
@@ -50,17 +54,22 @@ pub fn count_panics(out: impl Write + Send + 'static) {
 /// Runs `target` on its seed corpus, its regression inputs, and then mutated inputs.
 ///
 /// # Errors
-/// Fails if an input causes a panic or exceeds the memory limit, or if a seed input is rejected. For a mutated input, the message has the target, seed, round and input bytes.
+/// Fails if an input causes a panic or exceeds the memory limit, or if a seed input is rejected.
+/// For a mutated input, the message has the target, seed, round and input bytes.
 pub fn fuzz(target: &'static Target, seed: u64, budget: Budget) -> Result<FuzzStats, String> {
     let corpus = (target.corpus)();
     let mut runner = Runner { target, stats: FuzzStats::default(), watchdog: Watchdog::start() };
     for (n, input) in corpus.iter().enumerate() {
-        let accepted = runner.run_input(input).map_err(|e| format!("{}: corpus input {n}: {e}", target.name))?;
+        let accepted = runner
+            .run_input(input)
+            .map_err(|e| format!("{}: corpus input {n}: {e}", target.name))?;
         if !accepted {
             return Err(format!("{}: corpus input {n} was rejected: {}", target.name, hex(input)));
         }
     }
-    for input in REGRESSIONS.iter().filter(|(name, _)| *name == target.name).map(|(_, input)| *input) {
+    for input in
+        REGRESSIONS.iter().filter(|(name, _)| *name == target.name).map(|(_, input)| *input)
+    {
         runner.run_input(input).map_err(|e| format!("{}: regression input: {e}", target.name))?;
     }
     let mut mutator = Mutator::new(seed);
@@ -75,9 +84,9 @@ pub fn fuzz(target: &'static Target, seed: u64, budget: Budget) -> Result<FuzzSt
             fixup(&mut input);
         }
         let round = runner.stats.rounds;
-        let accepted = runner
-            .run_input(&input)
-            .map_err(|e| format!("{}: seed {seed}, round {round}: {e}: {}", target.name, hex(&input)))?;
+        let accepted = runner.run_input(&input).map_err(|e| {
+            format!("{}: seed {seed}, round {round}: {e}: {}", target.name, hex(&input))
+        })?;
         runner.stats.rounds += 1;
         runner.stats.accepted += u64::from(accepted);
     }
@@ -130,8 +139,15 @@ impl Watchdog {
                     Ok(next) => last = next,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => {
-                        // Report through the panic hook, because stdout may be redirected to `/dev/null`.
-                        let _ = catch_unwind(|| panic!("{}: input did not finish within {HANG_TIMEOUT:?}: {}", last.0, hex(&last.1)));
+                        // Report through the panic hook, because stdout may be redirected to
+                        // `/dev/null`.
+                        let _ = catch_unwind(|| {
+                            panic!(
+                                "{}: input did not finish within {HANG_TIMEOUT:?}: {}",
+                                last.0,
+                                hex(&last.1)
+                            )
+                        });
                         std::process::exit(2);
                     }
                 }

@@ -1,20 +1,25 @@
 //! Checks that every decoder of untrusted input has a fuzz target or a documented exception.
 //!
-//! Decoders are found by scanning the source, excluding tests and generated code. A function is a decoder if it:
-//! * has a name that starts with `decode`, `parse`, `unquote`, `split_`, `read_`, `scan`, `load`, `open` or similar, and takes bytes, text, a path or a reader; or
+//! Decoders are found by scanning the source, excluding tests and generated code. A function is a
+//! decoder if it:
+//! * has a name that starts with `decode`, `parse`, `unquote`, `split_`, `read_`, `scan`, `load`,
+//!   `open` or similar, and takes bytes, text, a path or a reader; or
 //! * calls a decoding library (see [`LIBRARIES`]).
 //!
-//! This heuristic can miss decoders. But nearly all external input reaches one of these calls, so adding a format without a fuzz target usually fails this test.
+//! This heuristic can miss decoders. But nearly all external input reaches one of these calls, so
+//! adding a format without a fuzz target usually fails this test.
 
 use oxetcd_fuzz::TARGETS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that parse external input. Excluded are `sim` and `disk` (no formats), `failpoint` (not in releases), `profile` (reads only kernel and jemalloc data about this process), and `xtask` and `tests` (development tools).
+/// The crates that parse external input. Excluded are `sim` and `disk` (no formats), `failpoint`
+/// (not in releases), `profile` (reads only kernel and jemalloc data about this process), and
+/// `xtask` and `tests` (development tools).
 const CRATES: [&str; 15] = [
-    "api", "raft", "wal", "bolt", "store", "server", "rpc", "go", "cobra", "client", "tls", "etcd", "etcdctl",
-    "etcdutl", "bench",
+    "api", "raft", "wal", "bolt", "store", "server", "rpc", "go", "cobra", "client", "tls", "etcd",
+    "etcdctl", "etcdutl", "bench",
 ];
 
 const DECODER_PREFIXES: [&str; 14] = [
@@ -34,9 +39,12 @@ const DECODER_PREFIXES: [&str; 14] = [
     "from_bytes",
 ];
 
-const RAW_INPUT_TYPES: [&str; 8] = ["[u8]", "str", "Bytes", "Path", "OsString", "BufRead", "Read", "Incoming"];
+const RAW_INPUT_TYPES: [&str; 8] =
+    ["[u8]", "str", "Bytes", "Path", "OsString", "BufRead", "Read", "Incoming"];
 
-/// Library calls that decode input, in addition to prost's `Type::decode`: JSON, YAML, DNS, hexadecimal numbers, gzip, base64, certificates with their extensions and keys, and password hashes.
+/// Library calls that decode input, in addition to prost's `Type::decode`: JSON, YAML, DNS,
+/// hexadecimal numbers, gzip, base64, certificates with their extensions and keys, and password
+/// hashes.
 const LIBRARIES: [&str; 14] = [
     "serde_json::from_",
     "serde_json::Deserializer::from_",
@@ -71,29 +79,53 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("etcd/driver/disk.rs::read_at", "only forwards bytes"),
     ("etcd/driver/disk.rs::read_at_once", "only forwards bytes"),
     ("etcd/driver/disk.rs::read_dir", "only forwards file names"),
-    ("rpc/metrics/process.rs::parses_proc_file", "the fuzzer's entry point to the parsers in this file"),
+    (
+        "rpc/metrics/process.rs::parses_proc_file",
+        "the fuzzer's entry point to the parsers in this file",
+    ),
     ("rpc/concurrency.rs::open_watch", "the service generates the key"),
-    ("etcd/driver/auth/jwt.rs::parse_verifier", "the key comes from a file that the operator provides"),
+    (
+        "etcd/driver/auth/jwt.rs::parse_verifier",
+        "the key comes from a file that the operator provides",
+    ),
     ("etcd/driver/auth/jwt.rs::signer", "the key comes from a file that the operator provides"),
     ("tls/files.rs::read_file", "returns the bytes of a file"),
     ("tls/files.rs::read_limited", "returns the bytes of a file"),
     ("tls/material.rs::read_chain", "passes a file to tls/pem.rs and tls/x509/certificate.rs"),
     ("etcd/config/tls.rs::tls_version", "matches one of two fixed strings"),
     ("server/member/verify.rs::parse", "matches one of three fixed strings"),
-    ("server/member/leases.rs::regranted", "decodes the same entries as store/apply.rs and discards them"),
-    ("server/member/peers.rs::sets_attributes", "decodes the same entries as store/apply.rs and discards them"),
-    ("server/member/peers.rs::adds_no_data", "decodes the same entries as store/apply.rs and discards them"),
+    (
+        "server/member/leases.rs::regranted",
+        "decodes the same entries as store/apply.rs and discards them",
+    ),
+    (
+        "server/member/peers.rs::sets_attributes",
+        "decodes the same entries as store/apply.rs and discards them",
+    ),
+    (
+        "server/member/peers.rs::adds_no_data",
+        "decodes the same entries as store/apply.rs and discards them",
+    ),
     ("tls/store.rs::open", "the string is internal, and tls/material.rs parses the files"),
     ("etcd/driver/memory.rs::has_cap_ipc_lock", "parses kernel data about this process"),
     ("etcd/logging/journal.rs::open", "only forwards a path"),
-    ("etcd/logging/layer.rs::record_debug", "parses lists that this program formatted, and keeps other text as is"),
+    (
+        "etcd/logging/layer.rs::record_debug",
+        "parses lists that this program formatted, and keeps other text as is",
+    ),
     ("etcd/logging/rotate.rs::open", "only forwards a path"),
     ("etcd/logging/rotate.rs::open_for_append", "only forwards a path"),
     ("etcdutl/dump/prototext.rs::descriptor", "decodes built-in protobuf descriptors"),
     ("etcdctl/auth.rs::exact_args", "counts arguments parsed by cobra/flags.rs"),
     ("etcdctl/hints/rpc.rs::jwt_expiry", "the operator supplies the token"),
-    ("etcd/driver/auth/passwords.rs::verify", "the hash comes from a member or the trusted root user"),
-    ("etcdctl/globals.rs::open_logging_as", "the string is internal, and cobra/flags.rs parses the flags"),
+    (
+        "etcd/driver/auth/passwords.rs::verify",
+        "the hash comes from a member or the trusted root user",
+    ),
+    (
+        "etcdctl/globals.rs::open_logging_as",
+        "the string is internal, and cobra/flags.rs parses the flags",
+    ),
     ("bench/compare/rows.rs::parse", "the operator supplies the benchmark name"),
     ("bench/compare/server.rs::parse", "the operator supplies the command"),
     ("bench/compare/server.rs::open", "only forwards paths"),
@@ -101,20 +133,27 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("bench/workloads/stm.rs::parse", "matches a few fixed strings"),
     ("bench/conn.rs::decode", "only forwards bytes to prost"),
     ("bench/workloads/lock.rs::wait_for_delete", "only forwards bytes to prost"),
-    ("bench/wire/mod.rs::percent_decode", "decodes an error message that is only counted and printed"),
+    (
+        "bench/wire/mod.rs::percent_decode",
+        "decodes an error message that is only counted and printed",
+    ),
 ];
 
 #[test]
 fn every_decoder_has_fuzz_target_or_exception() {
     let found: BTreeSet<String> = sources().iter().flat_map(|source| source.decoders()).collect();
     assert!(found.len() > 80, "the source scan found only {} decoders", found.len());
-    let covered: BTreeSet<&str> = TARGETS.iter().flat_map(|target| target.covers).copied().collect();
+    let covered: BTreeSet<&str> =
+        TARGETS.iter().flat_map(|target| target.covers).copied().collect();
     let excepted: BTreeMap<&str, &str> = EXCEPTIONS.iter().copied().collect();
-    let missing: Vec<_> =
-        found.iter().filter(|name| !covered.contains(name.as_str()) && !excepted.contains_key(name.as_str())).collect();
+    let missing: Vec<_> = found
+        .iter()
+        .filter(|name| !covered.contains(name.as_str()) && !excepted.contains_key(name.as_str()))
+        .collect();
     assert!(
         missing.is_empty(),
-        "no fuzz target covers {missing:#?}; add one in testing/fuzz/src/targets, or add an exception with a reason"
+        "no fuzz target covers {missing:#?}; add one in testing/fuzz/src/targets, or add an \
+         exception with a reason"
     );
     let both: Vec<_> = covered.iter().filter(|name| excepted.contains_key(*name)).collect();
     assert!(both.is_empty(), "listed both as covered and as an exception: {both:?}");
@@ -125,9 +164,17 @@ fn covered_and_excepted_functions_exist() {
     let sources = sources();
     let known: BTreeSet<String> = sources
         .iter()
-        .flat_map(|source| source.functions().into_iter().map(|(_, function)| format!("{}::{function}", source.name)))
+        .flat_map(|source| {
+            source
+                .functions()
+                .into_iter()
+                .map(|(_, function)| format!("{}::{function}", source.name))
+        })
         .collect();
-    let named = TARGETS.iter().flat_map(|target| target.covers).chain(EXCEPTIONS.iter().map(|(name, _)| name));
+    let named = TARGETS
+        .iter()
+        .flat_map(|target| target.covers)
+        .chain(EXCEPTIONS.iter().map(|(name, _)| name));
     let stale: Vec<_> = named.filter(|name| !known.contains(**name)).collect();
     assert!(stale.is_empty(), "no such function: {stale:?}");
 }
@@ -141,7 +188,8 @@ fn targets_have_unique_names_and_cover_a_decoder() {
 
 #[test]
 fn cargo_fuzz_has_the_same_targets() {
-    let manifest = fs::read_to_string(root().join("testing/fuzz/cargo-fuzz/Cargo.toml")).expect("failed to read the manifest");
+    let manifest = fs::read_to_string(root().join("testing/fuzz/cargo-fuzz/Cargo.toml"))
+        .expect("failed to read the manifest");
     let bins = manifest.split("[[bin]]").skip(1).filter_map(|bin| bin.split('"').nth(1));
     let bins: BTreeSet<_> = bins.collect();
     assert_eq!(bins, TARGETS.iter().map(|target| target.name).collect());
@@ -149,9 +197,10 @@ fn cargo_fuzz_has_the_same_targets() {
 
 #[test]
 fn scan_detects_decoders_by_name_signature_and_calls() {
-    let text = "fn parse(text: &str) -> X {}\nfn parse_all(n: u64) {}\nfn helper() {\n  let x = pb::Y::decode(b);\n}\n\
-                fn of(der: &Der) {\n  Certificate::from_der(der)\n}\n\
-                #[cfg(test)]\nmod tests { fn parse_me(text: &str) {} }\n";
+    let text = "fn parse(text: &str) -> X {}\nfn parse_all(n: u64) {}\nfn helper() {\n  let x = \
+                pb::Y::decode(b);\n}\nfn of(der: &Der) {\n  \
+                Certificate::from_der(der)\n}\n#[cfg(test)]\nmod tests { fn parse_me(text: &str) \
+                {} }\n";
     let source = Source { name: "a/b.rs".into(), text: without_tests(text).into() };
     let expected = ["a/b.rs::parse", "a/b.rs::helper", "a/b.rs::of"].map(str::to_owned);
     assert_eq!(source.decoders(), BTreeSet::from(expected));
@@ -161,7 +210,10 @@ fn scan_detects_decoders_by_name_signature_and_calls() {
 const SKIPPED_FILES: [&str; 2] = ["tests.rs", "decoders.rs"];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crate should be inside the workspace").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("crate should be inside the workspace")
+        .to_owned()
 }
 
 /// A source file with its test module removed.
@@ -195,7 +247,8 @@ fn sources() -> Vec<Source> {
 
 fn source(name: &str, src: &Path, path: &Path) -> Source {
     let text = fs::read_to_string(path).expect("failed to read a source file");
-    let inside = path.strip_prefix(src).expect("file should be under the crate's src directory").display();
+    let inside =
+        path.strip_prefix(src).expect("file should be under the crate's src directory").display();
     Source { name: format!("{name}/{inside}"), text: without_tests(&text).to_owned() }
 }
 
@@ -222,7 +275,8 @@ impl Source {
     fn decoders(&self) -> BTreeSet<String> {
         let functions = self.functions();
         let ends = functions.iter().skip(1).map(|(at, _)| *at).chain([self.text.len()]);
-        let bodies = functions.iter().zip(ends).map(|((at, name), end)| (*name, &self.text[*at..end]));
+        let bodies =
+            functions.iter().zip(ends).map(|((at, name), end)| (*name, &self.text[*at..end]));
         let found = bodies.filter(|(name, body)| is_decoder(name, body));
         found.map(|(name, _)| format!("{}::{name}", self.name)).collect()
     }
@@ -244,11 +298,14 @@ fn contains_word(text: &str, word: &str) -> bool {
     })
 }
 
-/// Returns whether `body` calls `Type::decode`, with any path and generics, or one of [`LIBRARIES`].
+/// Returns whether `body` calls `Type::decode`, with any path and generics, or one of
+/// [`LIBRARIES`].
 fn calls_a_library(body: &str) -> bool {
     let decodes = body.match_indices("::decode(").any(|(at, _)| {
         let path = &body[..at];
-        let start = path.rfind(|c: char| !c.is_alphanumeric() && !"_:<>$".contains(c)).map_or(0, |at| at + 1);
+        let start = path
+            .rfind(|c: char| !c.is_alphanumeric() && !"_:<>$".contains(c))
+            .map_or(0, |at| at + 1);
         path[start..].chars().any(|c| c.is_uppercase() || c == '$')
     });
     decodes || LIBRARIES.iter().any(|entry| body.contains(entry))

@@ -1,4 +1,5 @@
-//! Runs every fuzz target briefly. This is the only test in its binary, because memory is measured for the whole process.
+//! Runs every fuzz target briefly. This is the only test in its binary, because memory is measured
+//! for the whole process.
 
 use oxetcd_fuzz::{Budget, CountingAllocator, TARGETS, count_panics, fuzz};
 use std::fs::File;
@@ -16,7 +17,8 @@ struct SilencedStdout(File);
 impl SilencedStdout {
     fn begin() -> SilencedStdout {
         let stdout = rustix::io::dup(std::io::stdout()).expect("failed to duplicate stdout");
-        let dev_null = File::options().write(true).open("/dev/null").expect("failed to open /dev/null");
+        let dev_null =
+            File::options().write(true).open("/dev/null").expect("failed to open /dev/null");
         rustix::stdio::dup2_stdout(&dev_null).expect("failed to redirect stdout");
         SilencedStdout(stdout.into())
     }
@@ -33,7 +35,13 @@ fn no_target_panics_hangs_or_exceeds_memory_limit() {
     let guard = SilencedStdout::begin();
     count_panics(guard.0.try_clone().expect("failed to duplicate stdout"));
     for target in TARGETS {
-        let stats = fuzz(target, 1, Budget::Time(TIME_PER_TARGET)).unwrap_or_else(|error| panic!("{error}"));
-        assert!(stats.rounds > 0 && stats.peak_bytes > 0, "target {} should run at least once and allocate memory (rounds: {})", target.name, stats.rounds);
+        let stats = fuzz(target, 1, Budget::Time(TIME_PER_TARGET))
+            .unwrap_or_else(|error| panic!("{error}"));
+        assert!(
+            stats.rounds > 0 && stats.peak_bytes > 0,
+            "target {} should run at least once and allocate memory (rounds: {})",
+            target.name,
+            stats.rounds
+        );
     }
 }

@@ -27,15 +27,20 @@ pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, Strin
 /// # Errors
 /// Describes the first difference.
 pub fn check(applied: &Applied, model: &Model) -> Result<(), String> {
-    verify::compare(model, applied).map_err(|e| format!("database snapshot differs from the model: {e}"))?;
+    verify::compare(model, applied)
+        .map_err(|e| format!("database snapshot differs from the model: {e}"))?;
     if model.is_empty() {
         return Ok(());
     }
-    let hash = applied.hash_kv(0, &|_| ()).map_err(|e| format!("failed to hash the database snapshot: {e}"))?.hash;
+    let hash = applied
+        .hash_kv(0, &|_| ())
+        .map_err(|e| format!("failed to hash the database snapshot: {e}"))?
+        .hash;
     match hash == model.hash_kv(model.revision) {
         true => Ok(()),
-        false => {
-            Err(format!("database snapshot has HashKV {hash:08x}, expected {:08x}", model.hash_kv(model.revision)))
-        }
+        false => Err(format!(
+            "database snapshot has HashKV {hash:08x}, expected {:08x}",
+            model.hash_kv(model.revision)
+        )),
     }
 }

@@ -1,18 +1,22 @@
-//! Checks that Go etcd could start from the data directory after any crash, because users may switch between the two servers.
+//! Checks that Go etcd could start from the data directory after any crash, because users may
+//! switch between the two servers.
 
 use disk::SharedDisk;
 use std::path::Path;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
-/// Checks that Go etcd could replay the WAL, and returns the index of the latest raft snapshot recorded in it (0 if none).
+/// Checks that Go etcd could replay the WAL, and returns the index of the latest raft snapshot
+/// recorded in it (0 if none).
 ///
-/// Go etcd starts from the latest readable `.snap` file that the WAL records, or from the first entry if there is none. oxetcd does not need `.snap` files and would not notice a missing one.
+/// Go etcd starts from the latest readable `.snap` file that the WAL records, or from the first
+/// entry if there is none. oxetcd does not need `.snap` files and would not notice a missing one.
 ///
 /// # Errors
 /// Fails if the WAL does not reach back to that starting point.
 pub fn check_go_compatible(disk: &SharedDisk) -> Result<u64, String> {
-    recover_like_go(disk).map_err(|e| format!("Go etcd could not start from this data directory: {e}"))
+    recover_like_go(disk)
+        .map_err(|e| format!("Go etcd could not start from this data directory: {e}"))
 }
 
 fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
@@ -23,8 +27,13 @@ fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
     let recorded = wal::valid_snapshots(disk, wal_dir)?;
     let snapshotter = Snapshotter::new(disk.clone(), snap_dir);
     let names = snapshotter.list()?;
-    let readable = names.iter().filter_map(|name| snapshotter.load(name).ok()).map(|snapshot| snapshot.metadata);
-    let newest = readable.filter_map(|m| recorded.iter().find(|r| (r.index, r.term) == (m.index, m.term))).next();
+    let readable = names
+        .iter()
+        .filter_map(|name| snapshotter.load(name).ok())
+        .map(|snapshot| snapshot.metadata);
+    let newest = readable
+        .filter_map(|m| recorded.iter().find(|r| (r.index, r.term) == (m.index, m.term)))
+        .next();
     Wal::read_only(disk, wal_dir, newest.unwrap_or(&WalSnapshot::default()))?;
     Ok(recorded.last().map_or(0, |snapshot| snapshot.index))
 }

@@ -1,11 +1,14 @@
-//! Tracks the earliest and latest time at which each lease may expire in the single-member simulation, on the member's clock.
+//! Tracks the earliest and latest time at which each lease may expire in the single-member
+//! simulation, on the member's clock.
 
 use crate::model::Model;
 use std::collections::BTreeMap;
 
-/// Maximum delay between a lease's expiry and its revocation: the 500 ms revocation interval plus one 100 ms tick.
+/// Maximum delay between a lease's expiry and its revocation: the 500 ms revocation interval plus
+/// one 100 ms tick.
 const REVOKED_WITHIN_MS: u64 = 600;
-/// Maximum TTL that a lease can regain through a restart when lease checkpoints are enabled: the 5-minute checkpoint interval, plus the polling delay, plus rounding to whole seconds.
+/// Maximum TTL that a lease can regain through a restart when lease checkpoints are enabled: the
+/// 5-minute checkpoint interval, plus the polling delay, plus rounding to whole seconds.
 const CHECKPOINT_WITHIN_MS: u64 = 300_000 + REVOKED_WITHIN_MS + 1000;
 
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +33,12 @@ impl LeaseClocks {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
             let at = now_ms + ttl_ms;
-            self.0.entry(id).or_insert(LeaseClock { grant, ttl_ms, earliest_ms: at, latest_ms: at });
+            self.0.entry(id).or_insert(LeaseClock {
+                grant,
+                ttl_ms,
+                earliest_ms: at,
+                latest_ms: at,
+            });
         }
     }
 
@@ -49,12 +57,15 @@ impl LeaseClocks {
         }
     }
 
-    /// Records a leader election, which restarts each lease's remaining TTL. The earliest expiry times are unchanged.
+    /// Records a leader election, which restarts each lease's remaining TTL. The earliest expiry
+    /// times are unchanged.
     ///
-    /// `checkpointed_ms` is the time the previous leader was last active, or `None` if lease checkpoints are disabled.
+    /// `checkpointed_ms` is the time the previous leader was last active, or `None` if lease
+    /// checkpoints are disabled.
     pub fn elected(&mut self, now_ms: u64, extend_ms: u64, checkpointed_ms: Option<u64>) {
         for c in self.0.values_mut() {
-            let left = checkpointed_ms.map_or(u64::MAX, |at| c.latest_ms.saturating_sub(at) + CHECKPOINT_WITHIN_MS);
+            let left = checkpointed_ms
+                .map_or(u64::MAX, |at| c.latest_ms.saturating_sub(at) + CHECKPOINT_WITHIN_MS);
             c.latest_ms = now_ms + left.min(c.ttl_ms) + extend_ms;
         }
     }
@@ -68,7 +79,8 @@ impl LeaseClocks {
         self.0.iter().find(|(_, c)| c.latest_ms + REVOKED_WITHIN_MS <= now_ms).map(|(id, _)| *id)
     }
 
-    /// Returns the minimum and maximum remaining TTL that may be reported for the lease, in whole seconds.
+    /// Returns the minimum and maximum remaining TTL that may be reported for the lease, in whole
+    /// seconds.
     pub fn ttl_bounds(&self, id: i64, now_ms: u64) -> Option<(i64, i64)> {
         let left = |at: u64| (at as i64 - now_ms as i64) / 1000;
         self.0.get(&id).map(|c| (left(c.earliest_ms), left(c.latest_ms)))

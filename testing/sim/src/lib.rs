@@ -1,6 +1,10 @@
-//! Deterministic simulator: runs the production server code on a simulated disk, network and clock, all driven by one seed.
+//! Deterministic simulator: runs the production server code on a simulated disk, network and clock,
+//! all driven by one seed.
 //!
-//! `cargo run -p oxetcd-sim --bin sim -- --seeds 0..200` runs each seed twice and fails if the two runs differ, because that reveals nondeterminism. `--sweep SEED` performs a short run and then repeats it with a crash at each of its disk operations. On failure, the simulator prints the seed and a command that replays it with a full trace.
+//! `cargo run -p oxetcd-sim --bin sim -- --seeds 0..200` runs each seed twice and fails if the two
+//! runs differ, because that reveals nondeterminism. `--sweep SEED` performs a short run and then
+//! repeats it with a crash at each of its disk operations. On failure, the simulator prints the
+//! seed and a command that replays it with a full trace.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -14,13 +18,13 @@
 //! | `cluster` | multi-member simulation, including the network |
 //! | `parallel` | running seeds on several threads |
 
-mod lease_clocks;
 pub mod cluster;
-mod files;
 mod db_snapshot;
-pub mod parallel;
+mod files;
+mod lease_clocks;
 pub mod model;
 pub mod ops;
+pub mod parallel;
 pub mod rng;
 mod streams;
 pub mod sweep;

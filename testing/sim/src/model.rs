@@ -1,6 +1,9 @@
-//! A deliberately simple reference model of etcd, which keeps revisions in a list and serves queries by scanning it.
+//! A deliberately simple reference model of etcd, which keeps revisions in a list and serves
+//! queries by scanning it.
 //!
-//! The model is written from Go etcd's semantics, independently of the production code. It keeps the full event history for checking watchers, and separately the records that survive compaction for computing HashKV.
+//! The model is written from Go etcd's semantics, independently of the production code. It keeps
+//! the full event history for checking watchers, and separately the records that survive compaction
+//! for computing HashKV.
 
 mod auth;
 mod hash;
@@ -8,10 +11,10 @@ mod members;
 mod range;
 mod txn;
 
-pub use auth::{Auth, AuthInfo, PASSWORDS, User, Access};
+pub use auth::{Access, Auth, AuthInfo, PASSWORDS, User};
 pub use members::{MAX_LEARNERS, Members};
 pub use range::is_filtered;
-pub use txn::{normalize, has_duplicate_key};
+pub use txn::{has_duplicate_key, normalize};
 
 use crate::ops::Op;
 use api::pb::etcdserverpb as pb;
@@ -21,7 +24,8 @@ use member::Response;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Minimum lease TTL, in seconds. Shorter TTLs are raised to this value, in both the model and the simulated members.
+/// Minimum lease TTL, in seconds. Shorter TTLs are raised to this value, in both the model and the
+/// simulated members.
 pub const MIN_LEASE_TTL: i64 = 2;
 
 /// One change to one key, as stored in the backend's `key` bucket.
@@ -53,7 +57,8 @@ pub struct Model {
     compactions: Vec<i64>,
     records: Vec<Rc<Record>>,
     live: BTreeMap<Bytes, KeyValue>,
-    /// Maps each lease ID to its granted TTL in seconds and a grant number, which distinguishes reuses of the ID.
+    /// Maps each lease ID to its granted TTL in seconds and a grant number, which distinguishes
+    /// reuses of the ID.
     leases: BTreeMap<i64, (i64, u64)>,
     grants: u64,
     pub alarms: BTreeSet<(u64, i32)>,
@@ -99,9 +104,17 @@ impl Model {
         self.apply_as(op, &AuthInfo::default(), 0)
     }
 
-    /// Applies `op`, the log entry at `index`, as the user in `auth_info`, and returns the response or error that etcd would. Response headers contain only the revision.
-    pub fn apply_as(&mut self, op: &Op, auth_info: &AuthInfo, index: u64) -> Result<Response, api::Error> {
-        if op.is_blocked_by_corrupt_alarm() && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32) {
+    /// Applies `op`, the log entry at `index`, as the user in `auth_info`, and returns the response
+    /// or error that etcd would. Response headers contain only the revision.
+    pub fn apply_as(
+        &mut self,
+        op: &Op,
+        auth_info: &AuthInfo,
+        index: u64,
+    ) -> Result<Response, api::Error> {
+        if op.is_blocked_by_corrupt_alarm()
+            && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32)
+        {
             return Err(api::Error::Corrupt);
         }
         if op.uses_quota() && self.has_nospace_alarm() {
@@ -136,7 +149,12 @@ impl Model {
                 self.grants += 1;
                 self.leases.insert(*id, (ttl, self.grants));
                 let header = self.header();
-                Ok(Response::LeaseGrant(pb::LeaseGrantResponse { header, id: *id, ttl, error: String::new() }))
+                Ok(Response::LeaseGrant(pb::LeaseGrantResponse {
+                    header,
+                    id: *id,
+                    ttl,
+                    error: String::new(),
+                }))
             }
             Op::Revoke { id } => {
                 self.revoke(*id)?;
@@ -155,11 +173,17 @@ impl Model {
         }
     }
 
-    /// Validates a downgrade to `version`: it must be one minor version lower, and no downgrade may be in progress.
+    /// Validates a downgrade to `version`: it must be one minor version lower, and no downgrade may
+    /// be in progress.
     pub fn check_downgrade(&self, version: &str) -> Result<(), api::Error> {
-        let minor = |version: &str| version.split('.').nth(1).and_then(|minor| minor.parse::<u64>().ok());
+        let minor =
+            |version: &str| version.split('.').nth(1).and_then(|minor| minor.parse::<u64>().ok());
         let target = minor(version).ok_or(api::Error::WrongDowngradeVersionFormat)?;
-        let current = self.cluster_version.as_deref().and_then(minor).ok_or(api::Error::ClusterVersionUnavailable)?;
+        let current = self
+            .cluster_version
+            .as_deref()
+            .and_then(minor)
+            .ok_or(api::Error::ClusterVersionUnavailable)?;
         match (target + 1 == current, &self.downgrade) {
             (false, _) => Err(api::Error::InvalidDowngradeTargetVersion),
             (true, Some(_)) => Err(api::Error::DowngradeInProcess),
@@ -232,7 +256,9 @@ impl Model {
         let target = (r.member_id, r.alarm);
         let none = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(u64, i32)> = match r.action() {
-            AlarmAction::Get => self.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect(),
+            AlarmAction::Get => {
+                self.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect()
+            }
             AlarmAction::Activate if none => Vec::new(),
             AlarmAction::Activate => {
                 self.alarms.insert(target);
@@ -240,7 +266,10 @@ impl Model {
             }
             AlarmAction::Deactivate => self.alarms.take(&target).into_iter().collect(),
         };
-        let alarms = found.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
+        let alarms = found
+            .into_iter()
+            .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
+            .collect();
         pb::AlarmResponse { header: self.header(), alarms }
     }
 
@@ -292,18 +321,22 @@ impl Model {
         self.leases.keys().copied().collect()
     }
 
-    /// Returns whether the model can predict HashKV at `revision`. If no key existed then, the hash depends on the progress of compaction.
+    /// Returns whether the model can predict HashKV at `revision`. If no key existed then, the hash
+    /// depends on the progress of compaction.
     pub fn has_hash_at(&self, revision: i64) -> bool {
         revision > self.compacted && !self.at(revision).is_empty()
     }
 
-    /// Returns whether a compaction at the event's revision may have removed it, because only a key's last change in that revision is kept.
+    /// Returns whether a compaction at the event's revision may have removed it, because only a
+    /// key's last change in that revision is kept.
     ///
-    /// `event` must be borrowed from this model. It is compared by address, since two deletions of a key in one revision are otherwise equal.
+    /// `event` must be borrowed from this model. It is compared by address, since two deletions of
+    /// a key in one revision are otherwise equal.
     pub fn may_be_compacted(&self, event: &KeyEvent) -> bool {
         let KeyEvent { kv, .. } = event;
         let last = || self.events(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
-        self.compactions.contains(&kv.mod_revision) && !last().is_some_and(|last| std::ptr::eq(last, event))
+        self.compactions.contains(&kv.mod_revision)
+            && !last().is_some_and(|last| std::ptr::eq(last, event))
     }
 
     pub fn value(&self, key: &Bytes) -> Option<Bytes> {
@@ -329,7 +362,10 @@ impl WriteTxn<'_> {
             create_revision: old.as_ref().map_or(self.main, |kv| kv.create_revision),
             mod_revision: self.main,
             version: old.as_ref().map_or(0, |kv| kv.version) + 1,
-            value: old.as_ref().filter(|_| r.ignore_value).map_or(r.value.clone(), |kv| kv.value.clone()),
+            value: old
+                .as_ref()
+                .filter(|_| r.ignore_value)
+                .map_or(r.value.clone(), |kv| kv.value.clone()),
             lease: old.as_ref().filter(|_| r.ignore_lease).map_or(r.lease, |kv| kv.lease),
         };
         self.model.live.insert(r.key.clone(), kv.clone());
@@ -343,7 +379,11 @@ impl WriteTxn<'_> {
         let keys = self.model.keys_in(&r.key, &r.range_end);
         let old: Vec<KeyValue> = keys.iter().filter_map(|key| self.delete_key(key)).collect();
         let deleted = old.len() as i64;
-        pb::DeleteRangeResponse { header: None, deleted, prev_kvs: if r.prev_kv { old } else { Vec::new() } }
+        pb::DeleteRangeResponse {
+            header: None,
+            deleted,
+            prev_kvs: if r.prev_kv { old } else { Vec::new() },
+        }
     }
 
     fn delete_key(&mut self, key: &Bytes) -> Option<KeyValue> {
@@ -355,7 +395,8 @@ impl WriteTxn<'_> {
         old
     }
 
-    /// Returns the `prev_kv` for a watch event, skipping any value written earlier in the same revision.
+    /// Returns the `prev_kv` for a watch event, skipping any value written earlier in the same
+    /// revision.
     fn prev_kv(&self, old: Option<KeyValue>) -> Option<KeyValue> {
         match old {
             Some(kv) if kv.mod_revision == self.main => {
@@ -371,7 +412,8 @@ impl WriteTxn<'_> {
     }
 }
 
-/// Returns whether `[key, end)` contains `k`. An empty `end` matches only `key`, and `\0` means no upper bound.
+/// Returns whether `[key, end)` contains `k`. An empty `end` matches only `key`, and `\0` means no
+/// upper bound.
 pub fn covers(key: &Bytes, end: &Bytes, k: &Bytes) -> bool {
     match end.as_ref() {
         [] => k == key,

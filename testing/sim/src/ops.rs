@@ -2,20 +2,21 @@
 
 mod auth;
 
-pub use auth::{user_name, root};
+pub use auth::{root, user_name};
 
 use crate::model::{Model, has_duplicate_key};
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use member::Request;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as TxnOp;
 use prost::Message as _;
-use member::Request;
 
 /// Number of distinct keys that clients write: `k00` to `k11`.
 const KEYS: u64 = 12;
-/// Maximum number of leases. It is below a member's limit on concurrent revocations, so leases that expire together are revoked together.
+/// Maximum number of leases. It is below a member's limit on concurrent revocations, so leases that
+/// expire together are revoked together.
 const LEASES_MAX: usize = 12;
 
 /// A request that the member proposes.
@@ -45,7 +46,8 @@ pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 const HEADER_BYTES_MAX: usize = 100;
 
 impl Op {
-    /// Returns whether a member may reject this operation with `e` regardless of its state, without proposing it.
+    /// Returns whether a member may reject this operation with `e` regardless of its state, without
+    /// proposing it.
     pub fn is_refused_with(&self, e: &api::Error) -> bool {
         match e {
             api::Error::RequestTooLarge => self.is_too_large(),
@@ -94,7 +96,8 @@ impl Op {
         !matches!(self, Op::Alarm(_) | Op::Auth(_) | Op::Downgrade(_))
     }
 
-    /// Returns whether the operation counts against the backend quota: puts, transactions that contain a put, and lease grants.
+    /// Returns whether the operation counts against the backend quota: puts, transactions that
+    /// contain a put, and lease grants.
     pub fn uses_quota(&self) -> bool {
         match self {
             Op::Put(_) | Op::Grant { .. } => true,
@@ -126,7 +129,8 @@ pub struct Generator<'a> {
     /// Minimum and maximum TTL of new leases, in seconds.
     pub ttl: (u64, u64),
     pub big_values: bool,
-    /// Whether the simulation uses auth. If so, no empty or inverted ranges are generated, because Go etcd's permission check for them depends on the shape of its interval tree.
+    /// Whether the simulation uses auth. If so, no empty or inverted ranges are generated, because
+    /// Go etcd's permission check for them depends on the shape of its interval tree.
     pub auth: bool,
 }
 
@@ -143,7 +147,9 @@ impl Generator<'_> {
             29..=32 => Op::Revoke { id: self.lease_or_unknown() },
             33..=37 => self.compact(),
             38 => self.alarm(pb::alarm_request::AlarmAction::Get, pb::AlarmType::None),
-            39 if self.rng.one_in(4) => self.alarm(pb::alarm_request::AlarmAction::Activate, pb::AlarmType::Nospace),
+            39 if self.rng.one_in(4) => {
+                self.alarm(pb::alarm_request::AlarmAction::Activate, pb::AlarmType::Nospace)
+            }
             _ => self.alarm(pb::alarm_request::AlarmAction::Deactivate, pb::AlarmType::Nospace),
         }
     }
@@ -156,7 +162,8 @@ impl Generator<'_> {
             1..=2 => DowngradeAction::Enable,
             _ => DowngradeAction::Cancel,
         };
-        let version = ["3.6.0", "3.6.0", "3.6.0", "3.5.0", "3.7.0", "x"][self.rng.below(6) as usize];
+        let version =
+            ["3.6.0", "3.6.0", "3.6.0", "3.5.0", "3.7.0", "x"][self.rng.below(6) as usize];
         let version = if action == DowngradeAction::Cancel { "" } else { version };
         pb::DowngradeRequest { action: action as i32, version: version.into() }
     }
@@ -185,7 +192,8 @@ impl Generator<'_> {
 
     fn value(&mut self) -> Bytes {
         let size = match self.rng.below(100) {
-            // The largest values, together with another event, exceed the size limit of one watch response.
+            // The largest values, together with another event, exceed the size limit of one watch
+            // response.
             0 if self.big_values => {
                 if self.fork_rng().one_in(8) {
                     600_000
@@ -232,7 +240,14 @@ impl Generator<'_> {
         let (ignore_value, ignore_lease) = (self.rng.one_in(12), self.rng.one_in(12));
         let value = if ignore_value { Bytes::new() } else { self.value() };
         let lease = if ignore_lease { 0 } else { self.lease() };
-        pb::PutRequest { key, value, lease, prev_kv: self.rng.one_in(4), ignore_value, ignore_lease }
+        pb::PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv: self.rng.one_in(4),
+            ignore_value,
+            ignore_lease,
+        }
     }
 
     fn delete_request(&mut self) -> pb::DeleteRangeRequest {
@@ -249,14 +264,21 @@ impl Generator<'_> {
     }
 
     fn alarm(&mut self, action: pb::alarm_request::AlarmAction, alarm: pb::AlarmType) -> Op {
-        Op::Alarm(pb::AlarmRequest { action: action as i32, member_id: self.member_id, alarm: alarm as i32 })
+        Op::Alarm(pb::AlarmRequest {
+            action: action as i32,
+            member_id: self.member_id,
+            alarm: alarm as i32,
+        })
     }
 
     pub fn range_request(&mut self) -> pb::RangeRequest {
         let old = self.rng.one_in(3);
         let back = self.rng.below(40) as i64;
-        let (key, range_end) =
-            if self.rng.one_in(3) { (Bytes::from_static(&[0]), Bytes::from_static(&[0])) } else { self.span() };
+        let (key, range_end) = if self.rng.one_in(3) {
+            (Bytes::from_static(&[0]), Bytes::from_static(&[0]))
+        } else {
+            self.span()
+        };
         let mut request = pb::RangeRequest {
             key,
             range_end,
@@ -270,7 +292,8 @@ impl Generator<'_> {
         request
     }
 
-    /// Returns a separate random generator, so that newly added choices do not change the sequence of existing seeds.
+    /// Returns a separate random generator, so that newly added choices do not change the sequence
+    /// of existing seeds.
     fn fork_rng(&self) -> Rng {
         Rng::new(self.rng.clone().next_u64())
     }
@@ -303,7 +326,8 @@ impl Generator<'_> {
         self.txn_of(&mut keys, 2)
     }
 
-    /// Generates a transaction whose puts pop their keys from `keys`. Both branches may use the same keys, because only one runs.
+    /// Generates a transaction whose puts pop their keys from `keys`. Both branches may use the
+    /// same keys, because only one runs.
     fn txn_of(&mut self, keys: &mut Vec<Bytes>, depth: u32) -> pb::TxnRequest {
         let compares = self.rng.below(3);
         let compare = (0..compares).map(|_| self.compare()).collect();
@@ -344,18 +368,28 @@ impl Generator<'_> {
         let near = (self.model.revision - self.rng.below(20) as i64).max(0);
         let (target, union) = match self.rng.below(5) {
             0 => (CompareTarget::Version, TargetUnion::Version(self.rng.below(3) as i64)),
-            1 => (CompareTarget::Create, TargetUnion::CreateRevision(if self.rng.one_in(2) { 0 } else { near })),
+            1 => (
+                CompareTarget::Create,
+                TargetUnion::CreateRevision(if self.rng.one_in(2) { 0 } else { near }),
+            ),
             2 => (CompareTarget::Mod, TargetUnion::ModRevision(near)),
             3 => (CompareTarget::Lease, TargetUnion::Lease(self.lease())),
             _ => (CompareTarget::Value, TargetUnion::Value(self.value())),
         };
         let (key, range_end) = self.span();
-        let same = self.model.value(&key).filter(|_| target == CompareTarget::Value && self.rng.one_in(2));
+        let same =
+            self.model.value(&key).filter(|_| target == CompareTarget::Value && self.rng.one_in(2));
         let (union, range_end) = match same {
             // Compare with the key's current value, as a compare-and-swap does.
             Some(value) => (TargetUnion::Value(value), Bytes::new()),
             None => (union, range_end),
         };
-        pb::Compare { result: result as i32, target: target as i32, key, target_union: Some(union), range_end }
+        pb::Compare {
+            result: result as i32,
+            target: target as i32,
+            key,
+            target_union: Some(union),
+            range_end,
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Runs independent simulations on several threads and reports the results in input order, as a single thread would.
+//! Runs independent simulations on several threads and reports the results in input order, as a
+//! single thread would.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -14,7 +15,8 @@ pub fn cpu_count() -> usize {
     thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }
 
-/// Calls `run` on each item using `threads` threads, and passes the results to `on_result` in input order until it returns `Break`. Items are taken from the iterator only when a thread is free.
+/// Calls `run` on each item using `threads` threads, and passes the results to `on_result` in input
+/// order until it returns `Break`. Items are taken from the iterator only when a thread is free.
 ///
 /// # Panics
 /// Panics if `run` panics or a thread cannot be spawned.
@@ -36,7 +38,10 @@ pub fn for_each_ordered<I: Copy + Send, T: Send>(
                     && results.send((at, item, run(item))).is_ok()
                 {}
             };
-            thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, worker).expect("failed to spawn a worker thread");
+            thread::Builder::new()
+                .stack_size(STACK_BYTES)
+                .spawn_scoped(scope, worker)
+                .expect("failed to spawn a worker thread");
         }
         drop(results);
         let (mut early, mut due) = (BTreeMap::new(), 0);
@@ -52,7 +57,8 @@ pub fn for_each_ordered<I: Copy + Send, T: Send>(
     });
 }
 
-/// Returns the first item, in input order, for which `run` returns `Some`, together with that value.
+/// Returns the first item, in input order, for which `run` returns `Some`, together with that
+/// value.
 pub fn find_map<I: Copy + Send, T: Send>(
     threads: usize,
     items: impl Iterator<Item = I> + Send,

@@ -1,4 +1,6 @@
-//! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does. Simulated clients read their streams at different speeds, reconnect when a stream ends, and check every response.
+//! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does.
+//! Simulated clients read their streams at different speeds, reconnect when a stream ends, and
+//! check every response.
 
 use crate::model::{Auth, Model};
 use crate::ops::{self, Generator};
@@ -6,18 +8,21 @@ use crate::rng::Rng;
 use crate::watchers::{Spec, Watcher};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use member::{Principal, WatchAccess};
 use pb::watch_request::RequestUnion;
-use member::{WatchAccess, Principal};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
 use store::{Applied, Change};
 
-/// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill it.
+/// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill
+/// it.
 pub const OUTBOX_MAX: usize = 128;
-/// Capacity of a stream's response channel. As in the driver, it has spare slots beyond `OUTBOX_MAX` for responses to client requests.
+/// Capacity of a stream's response channel. As in the driver, it has spare slots beyond
+/// `OUTBOX_MAX` for responses to client requests.
 const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
-/// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver also adds jitter.
+/// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver
+/// also adds jitter.
 const JITTER_MS: u64 = 30;
 /// Maximum interval between hub ticks in the liveness phase, in milliseconds.
 const MAX_TICK_INTERVAL_MS: u64 = 2000;
@@ -59,7 +64,8 @@ pub struct Client {
     watchers: BTreeMap<i64, Watcher>,
     /// Watch IDs with a cancel request that awaits a response.
     canceling: Vec<i64>,
-    /// State of the liveness phase's progress request: `None` if not sent, otherwise whether the response has arrived.
+    /// State of the liveness phase's progress request: `None` if not sent, otherwise whether the
+    /// response has arrived.
     progress: Option<bool>,
     /// IDs of watchers canceled by the server. These IDs remain reserved.
     ended: BTreeSet<i64>,
@@ -88,7 +94,8 @@ pub struct Streams {
     /// Set when the hub sent an event that the model does not allow its client to read.
     leak: Option<String>,
     inbox: VecDeque<Input>,
-    /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must resync.
+    /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must
+    /// resync.
     capacity: usize,
     gap: bool,
     job: Option<HistoryJob>,
@@ -96,7 +103,8 @@ pub struct Streams {
     next_stream: u64,
     pub want_prev: Option<bool>,
     progress_interval_ms: u64,
-    /// Number of outbox slots whose credit is withheld from the hub, to simulate a smaller outbox until [`Streams::drain`].
+    /// Number of outbox slots whose credit is withheld from the hub, to simulate a smaller outbox
+    /// until [`Streams::drain`].
     withheld: usize,
     pub delivered: u64,
     /// Number of response fragments received.
@@ -131,7 +139,8 @@ impl Streams {
         self.clients.iter().map(Client::watchers).sum()
     }
 
-    /// Creates a hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the number of slots that a client may leave unread before its watchers fall behind.
+    /// Creates a hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the
+    /// number of slots that a client may leave unread before its watchers fall behind.
     pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
@@ -221,13 +230,19 @@ impl Streams {
     fn request(&mut self, at: usize, union: RequestUnion) {
         let client = &mut self.clients[at];
         let request = pb::WatchRequest { request_union: Some(union) };
-        client.requests.push_back(Input::Request { stream: client.stream, request, permitted: Ok(()) });
+        client.requests.push_back(Input::Request {
+            stream: client.stream,
+            request,
+            permitted: Ok(()),
+        });
     }
 
-    /// Disconnects a random client and returns it with its watchers, so that it can move to another member.
+    /// Disconnects a random client and returns it with its watchers, so that it can move to another
+    /// member.
     pub fn detach_client(&mut self, rng: &mut Rng) -> Option<Client> {
         let clients = self.clients.len() as u64;
-        let client = (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
+        let client =
+            (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
         self.inbox.push_back(Input::Close { stream: client.stream });
         Some(client)
     }
@@ -243,7 +258,8 @@ impl Streams {
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
         self.auth = applied.auth().clone();
         if !self.gap {
-            let input = Input::Published { revision: applied.revision(), term: applied.term(), changes };
+            let input =
+                Input::Published { revision: applied.revision(), term: applied.term(), changes };
             self.try_send(input);
         }
     }
@@ -255,7 +271,8 @@ impl Streams {
         }
     }
 
-    /// Records that a database snapshot replaced the member's state. The hub must resync, because the skipped changes were never published.
+    /// Records that a database snapshot replaced the member's state. The hub must resync, because
+    /// the skipped changes were never published.
     pub fn on_state_replaced(&mut self, applied: &Applied) {
         self.auth = applied.auth().clone();
         self.gap = true;
@@ -272,7 +289,8 @@ impl Streams {
 
     // ---- Watch hub thread ----
 
-    /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its clock.
+    /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its
+    /// clock.
     pub fn pump(&mut self, n: usize, now_ms: u64, authorize: Authorizer<'_>) {
         let mut effects = Vec::new();
         for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
@@ -296,7 +314,8 @@ impl Streams {
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];
-            let free = client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
+            let free =
+                client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
             let taken = client.outstanding.drain(..free).sum();
             if taken > 0 {
                 self.hub.handle(Input::Credit { stream: client.stream, n: taken }, &mut effects);
@@ -313,7 +332,9 @@ impl Streams {
         }
         let Input::Request { stream, request, permitted } = input else { return };
         let Some(RequestUnion::CreateRequest(r)) = &request.request_union else { return };
-        let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else { return };
+        let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else {
+            return;
+        };
         let permission = authorize(&client.principal, r);
         *permitted = permission.seen.clone();
         if permitted.is_ok() {
@@ -325,15 +346,24 @@ impl Streams {
     fn apply_effects(&mut self, effects: &mut Vec<Effect>, now_ms: u64, authorize: Authorizer<'_>) {
         for effect in std::mem::take(effects) {
             match effect {
-                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, authorize),
+                Effect::Send { stream, response } => {
+                    self.send(stream, vec![response], now_ms, authorize)
+                }
                 Effect::SendBurst { stream, burst } => {
-                    let slots = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
+                    let slots = self
+                        .clients
+                        .iter()
+                        .find(|c| c.stream == stream)
+                        .map_or(0, |c| c.outstanding.len());
                     assert!(slots < OUTBOX_MAX, "the hub sent events to a full outbox");
                     self.full_outboxes += u64::from(slots + 1 == OUTBOX_MAX);
                     self.send(stream, burst.responses().collect(), now_ms, authorize);
                 }
                 Effect::ReadHistory { job } => {
-                    assert!(self.job.is_none(), "the hub must request only one history read at a time");
+                    assert!(
+                        self.job.is_none(),
+                        "the hub must request only one history read at a time"
+                    );
                     self.job = Some(job);
                 }
                 Effect::WantPrev(on) => self.want_prev = Some(on),
@@ -341,14 +371,27 @@ impl Streams {
         }
     }
 
-    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64, authorize: Authorizer<'_>) {
+    fn send(
+        &mut self,
+        stream: StreamId,
+        responses: Vec<pb::WatchResponse>,
+        now_ms: u64,
+        authorize: Authorizer<'_>,
+    ) {
         let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
         let client = &mut self.clients[at];
         let principal = client.principal.long_lived();
-        for kv in responses.iter().flat_map(|response| &response.events).filter_map(|event| event.kv.as_ref()) {
+        for kv in responses
+            .iter()
+            .flat_map(|response| &response.events)
+            .filter_map(|event| event.kv.as_ref())
+        {
             let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
             if let Err(e) = authorize(&principal, &key).expected {
-                self.leak = Some(format!("watch stream {}: {kv:?} was sent after a revocation ({e})", stream.0));
+                self.leak = Some(format!(
+                    "watch stream {}: {kv:?} was sent after a revocation ({e})",
+                    stream.0
+                ));
             }
         }
         if client.responses.len() >= CHANNEL_CAPACITY {
@@ -360,7 +403,8 @@ impl Streams {
 
     /// Closes the client's stream without a final response, and reconnects the client.
     fn disconnect(&mut self, at: usize, now_ms: u64) {
-        // `Close` goes through the inbox like any input. It ignores the capacity here, because the driver would wait for a free slot.
+        // `Close` goes through the inbox like any input. It ignores the capacity here, because the
+        // driver would wait for a free slot.
         self.inbox.push_back(Input::Close { stream: self.clients[at].stream });
         self.connect(at, now_ms);
     }
@@ -374,7 +418,8 @@ impl Streams {
         self.inbox.push_back(Input::HistoryRead(result));
     }
 
-    // ---- clients ----------------------------------------------------------------------------------------------
+    // ---- clients
+    // ----------------------------------------------------------------------------------------------
 
     /// Makes a random client create a watch, cancel one, request progress, or reconnect.
     pub fn act(&mut self, generator: &mut Generator<'_>, now_ms: u64) {
@@ -390,7 +435,8 @@ impl Streams {
             }
             0..=12 => self.request(at, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             13..=18 => {
-                let ids: Vec<i64> = client.watchers.keys().chain(&client.ended).copied().chain([99]).collect();
+                let ids: Vec<i64> =
+                    client.watchers.keys().chain(&client.ended).copied().chain([99]).collect();
                 let watch_id = ids[generator.rng.below(ids.len() as u64) as usize];
                 self.clients[at].canceling.push(watch_id);
                 self.request(at, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
@@ -420,18 +466,27 @@ impl Streams {
         }
         for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
             let stream = self.clients[at].stream;
-            self.handle_response(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
+            self.handle_response(at, response, model)
+                .map_err(|e| format!("watch stream {}: {e}", stream.0))?;
         }
         Ok(())
     }
 
-    fn handle_response(&mut self, at: usize, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
+    fn handle_response(
+        &mut self,
+        at: usize,
+        response: pb::WatchResponse,
+        model: &Model,
+    ) -> Result<(), String> {
         let client = &mut self.clients[at];
         let id = response.watch_id;
         if response.created {
             self.forbidden += u64::from(client.is_forbidden());
             if let Some(spec) = client.creating.front().filter(|_| !response.canceled) {
-                self.option_counts.iter_mut().zip(WATCH_OPTIONS).for_each(|(n, (_, uses_option))| *n += u64::from(uses_option(&spec.request)));
+                self.option_counts
+                    .iter_mut()
+                    .zip(WATCH_OPTIONS)
+                    .for_each(|(n, (_, uses_option))| *n += u64::from(uses_option(&spec.request)));
             }
             return client.created(response, model);
         }
@@ -456,14 +511,26 @@ impl Streams {
         }
     }
 
-    fn canceled(&mut self, at: usize, response: &pb::WatchResponse, model: &Model) -> Result<(), String> {
+    fn canceled(
+        &mut self,
+        at: usize,
+        response: &pb::WatchResponse,
+        model: &Model,
+    ) -> Result<(), String> {
         let client = &mut self.clients[at];
         let id = response.watch_id;
         if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
-            // Watching again must be refused too, unless the permission has been granted again since.
-            let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
-            let request =
-                pb::WatchCreateRequest { start_revision: watcher.cursor, watch_id: 0, ..watcher.spec.request };
+            // Watching again must be refused too, unless the permission has been granted again
+            // since.
+            let watcher = client
+                .watchers
+                .remove(&id)
+                .ok_or(format!("{response:?} for an unknown watcher"))?;
+            let request = pb::WatchCreateRequest {
+                start_revision: watcher.cursor,
+                watch_id: 0,
+                ..watcher.spec.request
+            };
             self.create(at, Spec { request });
             return Ok(());
         }
@@ -477,24 +544,35 @@ impl Streams {
                 false => Err(format!("{response:?} for an unknown watcher")),
             };
         }
-        let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
+        let watcher =
+            client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
         watcher.compacted(response, model)?;
         client.ended.insert(id);
         // Do not count watchers whose start revision was already compacted when they were created.
         self.compacted += u64::from(response.compact_revision > watcher.compacted_at_creation);
-        let request =
-            pb::WatchCreateRequest { start_revision: response.compact_revision, watch_id: 0, ..watcher.spec.request };
+        let request = pb::WatchCreateRequest {
+            start_revision: response.compact_revision,
+            watch_id: 0,
+            ..watcher.spec.request
+        };
         self.create(at, Spec { request });
         Ok(())
     }
 
-    /// Runs the hub and lets all clients read until no responses remain. Returns true if no work or progress notification is outstanding.
-    pub fn drain(&mut self, model: &Model, now_ms: u64, authorize: Authorizer<'_>) -> Result<bool, String> {
+    /// Runs the hub and lets all clients read until no responses remain. Returns true if no work or
+    /// progress notification is outstanding.
+    pub fn drain(
+        &mut self,
+        model: &Model,
+        now_ms: u64,
+        authorize: Authorizer<'_>,
+    ) -> Result<bool, String> {
         self.withheld = 0;
         for at in 0..self.clients.len() {
             self.request_progress(at, model);
         }
-        // Loop because the hub receives credit only in the next `pump`, and may then send more (found by seed 13079).
+        // Loop because the hub receives credit only in the next `pump`, and may then send more
+        // (found by seed 13079).
         loop {
             self.pump(usize::MAX, now_ms, authorize);
             for at in 0..self.clients.len() {
@@ -509,10 +587,15 @@ impl Streams {
             let notified = c.progress != Some(false) || !c.expects_progress(model);
             c.requests.is_empty() && c.responses.is_empty() && c.creating.is_empty() && notified
         };
-        Ok(notified && self.inbox.is_empty() && self.job.is_none() && !self.gap && self.clients.iter().all(quiet))
+        Ok(notified
+            && self.inbox.is_empty()
+            && self.job.is_none()
+            && !self.gap
+            && self.clients.iter().all(quiet))
     }
 
-    /// Sends a progress request unless the client already got a response. It may need repeating, because the hub responds only when all of the stream's watchers have started and are synced.
+    /// Sends a progress request unless the client already got a response. It may need repeating,
+    /// because the hub responds only when all of the stream's watchers have started and are synced.
     fn request_progress(&mut self, at: usize, model: &Model) {
         let client = &mut self.clients[at];
         if client.progress != Some(true) && client.expects_progress(model) {
@@ -521,14 +604,17 @@ impl Streams {
         }
     }
 
-    /// Returns whether every idle watcher with `progress_notify` has received a periodic notification. Allows two intervals, because events may have suppressed the first notification.
+    /// Returns whether every idle watcher with `progress_notify` has received a periodic
+    /// notification. Allows two intervals, because events may have suppressed the first
+    /// notification.
     fn idle_watchers_notified(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
         let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + MAX_TICK_INTERVAL_MS);
         let mut all = true;
         for client in &mut self.clients {
             for (id, watcher) in &mut client.watchers {
                 let awaits = watcher.awaits_progress(model, now_ms, within_ms);
-                all &= !awaits.map_err(|e| format!("watcher {id} of stream {}: {e}", client.stream.0))?;
+                all &= !awaits
+                    .map_err(|e| format!("watcher {id} of stream {}: {e}", client.stream.0))?;
             }
         }
         Ok(all)
@@ -539,7 +625,9 @@ impl Streams {
             for (id, watcher) in &client.watchers {
                 if let Some(revision) = watcher.first_undelivered(model, model.revision) {
                     let stream = client.stream.0;
-                    return Err(format!("watcher {id} of stream {stream} never received revision {revision}"));
+                    return Err(format!(
+                        "watcher {id} of stream {stream} never received revision {revision}"
+                    ));
                 }
             }
         }
@@ -553,9 +641,11 @@ impl Client {
         self.watchers.len() as u64
     }
 
-    /// Returns whether a progress request can get a response: the client has watchers, and none starts at a future revision.
+    /// Returns whether a progress request can get a response: the client has watchers, and none
+    /// starts at a future revision.
     fn expects_progress(&self, model: &Model) -> bool {
-        !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_started(model))
+        !self.watchers.is_empty()
+            && self.watchers.values().all(|watcher| watcher.has_started(model))
     }
 
     /// Returns whether the model denies permission for the oldest pending create request.
@@ -564,22 +654,31 @@ impl Client {
     }
 
     fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
-        let Some(spec) = self.creating.pop_front() else { return Err(format!("unrequested create response: {response:?}")) };
-        let Some(permission) = self.permissions.pop_front() else { return Err(format!("{response:?} arrived before the request was authorized")) };
+        let Some(spec) = self.creating.pop_front() else {
+            return Err(format!("unrequested create response: {response:?}"));
+        };
+        let Some(permission) = self.permissions.pop_front() else {
+            return Err(format!("{response:?} arrived before the request was authorized"));
+        };
         let name = ops::user_name(&self.principal).to_owned();
         let refused = permission.expected.is_err()
             || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
         match response.canceled {
-            true if refused && response.watch_id == -1 && !response.cancel_reason.is_empty() => Ok(()),
+            true if refused && response.watch_id == -1 && !response.cancel_reason.is_empty() => {
+                Ok(())
+            }
             false if !refused && !self.watchers.contains_key(&response.watch_id) => {
                 let id = response.watch_id;
                 if spec.request.watch_id != 0 && spec.request.watch_id != id {
                     return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));
                 }
-                self.watchers.insert(id, Watcher::created(spec, &response, model, (name, permission.auth))?);
+                self.watchers
+                    .insert(id, Watcher::created(spec, &response, model, (name, permission.auth))?);
                 Ok(())
             }
-            _ => Err(format!("unexpected response to {spec:?}: {response:?} (rejection expected: {refused})")),
+            _ => Err(format!(
+                "unexpected response to {spec:?}: {response:?} (rejection expected: {refused})"
+            )),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Crash sweep: repeats a short run with a crash at every disk operation, in every mode of losing unsynced data.
+//! Crash sweep: repeats a short run with a crash at every disk operation, in every mode of losing
+//! unsynced data.
 
 use crate::world::run_with_crash;
 use disk::Crash;
@@ -13,7 +14,8 @@ pub struct Report {
     pub runs: u64,
 }
 
-/// Runs the seed once to count its disk operations, then reruns it with a crash at every `stride`-th operation in each crash mode.
+/// Runs the seed once to count its disk operations, then reruns it with a crash at every
+/// `stride`-th operation in each crash mode.
 ///
 /// # Errors
 /// Describes the failed check and the crash point.
@@ -23,9 +25,11 @@ pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
     let mut uncrashed = 0;
     for at in (0..operations).step_by(stride.max(1) as usize) {
         for mode in MODES {
-            let run_report = run_with_crash(seed, steps, Some(at), mode, false)
-                .map_err(|e| format!("crash at disk operation {at} of {operations}, {mode:?}: {e}"))?;
-            // Expect two crashes: the injected one and the one that ends every run. They coincide at one operation per mode.
+            let run_report = run_with_crash(seed, steps, Some(at), mode, false).map_err(|e| {
+                format!("crash at disk operation {at} of {operations}, {mode:?}: {e}")
+            })?;
+            // Expect two crashes: the injected one and the one that ends every run. They coincide
+            // at one operation per mode.
             uncrashed += usize::from(run_report.crashes < 2);
             if uncrashed > MODES.len() {
                 return Err(format!("no crash at disk operation {at} of {operations}, {mode:?}"));

@@ -1,8 +1,12 @@
-//! Verifies a single member by searching for an execution of the model that explains the observed responses and state.
+//! Verifies a single member by searching for an execution of the model that explains the observed
+//! responses and state.
 //!
-//! Operations enter the log in the order they were sent. Revocations of expired leases follow the operations sent before the tick that proposed them. After a step, all pending operations have been applied; after a crash, some prefix has.
+//! Operations enter the log in the order they were sent. Revocations of expired leases follow the
+//! operations sent before the tick that proposed them. After a step, all pending operations have
+//! been applied; after a crash, some prefix has.
 //!
-//! Responses leave two things open: whether the quota rejected an operation before or after it took effect, and whether an operation that timed out was applied. The published changes decide both.
+//! Responses leave two things open: whether the quota rejected an operation before or after it took
+//! effect, and whether an operation that timed out was applied. The published changes decide both.
 
 use crate::lease_clocks::LeaseClocks;
 use crate::model::{Auth, KeyEvent, Model, User, normalize};
@@ -20,7 +24,8 @@ pub struct PendingOp {
     pub call_id: u64,
     pub op: Op,
     pub sent_ms: u64,
-    /// Whether both the disk and the last WAL segment were full, apart from the reserve for the member's internal entries.
+    /// Whether both the disk and the last WAL segment were full, apart from the reserve for the
+    /// member's internal entries.
     pub wal_full: bool,
     pub reply: Option<Outcome>,
 }
@@ -58,15 +63,21 @@ struct Search<'a> {
 #[derive(Clone)]
 struct Execution {
     model: Model,
-    /// Whether an operation exceeded the quota when it was applied, so that the NOSPACE alarm follows it.
+    /// Whether an operation exceeded the quota when it was applied, so that the NOSPACE alarm
+    /// follows it.
     late_alarm: bool,
 }
 
-/// Finds an execution that matches `observed`. Returns the resulting model and the number of `pending` operations that it includes.
+/// Finds an execution that matches `observed`. Returns the resulting model and the number of
+/// `pending` operations that it includes.
 ///
 /// # Errors
 /// If no execution matches, describes why the candidates were rejected.
-pub fn find_execution(model: &Model, pending: &[PendingOp], observed: &Observation<'_>) -> Result<(Model, usize), String> {
+pub fn find_execution(
+    model: &Model,
+    pending: &[PendingOp],
+    observed: &Observation<'_>,
+) -> Result<(Model, usize), String> {
     let mut search = Search { observed, pending, reasons: Vec::new() };
     let execution = Execution { model: model.clone(), late_alarm: false };
     match search.explore(execution, 0) {
@@ -78,7 +89,9 @@ pub fn find_execution(model: &Model, pending: &[PendingOp], observed: &Observati
 impl Search<'_> {
     fn explore(&mut self, execution: Execution, at: usize) -> Option<(Model, usize)> {
         let is_acknowledged = |a: &PendingOp| matches!(a.reply, Some(Ok(_)));
-        if at == self.pending.len() || self.observed.crashed && !self.pending[at..].iter().any(is_acknowledged) {
+        if at == self.pending.len()
+            || self.observed.crashed && !self.pending[at..].iter().any(is_acknowledged)
+        {
             match self.finish(execution.clone(), at == self.pending.len()) {
                 Ok(model) => return Some((model, at)),
                 Err(reason) => self.fail(at, reason),
@@ -93,7 +106,10 @@ impl Search<'_> {
             }
             Err(reason) => self.fail(at, reason),
         }
-        let refused = [self.refused_for_space(execution.clone(), pending), self.refused_without_effect(execution, pending)];
+        let refused = [
+            self.refused_for_space(execution.clone(), pending),
+            self.refused_without_effect(execution, pending),
+        ];
         refused.into_iter().flatten().find_map(|execution| self.explore(execution, at + 1))
     }
 
@@ -114,14 +130,26 @@ impl Search<'_> {
         Ok(execution)
     }
 
-    fn check_response(&self, pending: &PendingOp, outcome: &Outcome, execution: &mut Execution) -> Result<(), String> {
+    fn check_response(
+        &self,
+        pending: &PendingOp,
+        outcome: &Outcome,
+        execution: &mut Execution,
+    ) -> Result<(), String> {
         let physical = matches!(&pending.op, Op::Compact(r) if r.physical);
         let mut reply = match &pending.reply {
             None if self.observed.crashed || physical => return Ok(()),
-            None => return Err(format!("request {} {:?} got no response", pending.call_id, pending.op)),
+            None => {
+                return Err(format!(
+                    "request {} {:?} got no response",
+                    pending.call_id, pending.op
+                ));
+            }
             Some(reply) => reply.clone(),
         };
-        if reply == Err(api::Error::Timeout) && self.observed.now_ms >= pending.sent_ms + self.observed.timeout_ms {
+        if reply == Err(api::Error::Timeout)
+            && self.observed.now_ms >= pending.sent_ms + self.observed.timeout_ms
+        {
             return Ok(());
         }
         let over_quota = self.observed.quota && pending.op.uses_quota() && outcome.is_ok();
@@ -134,13 +162,22 @@ impl Search<'_> {
         }
         match reply == *outcome {
             true => Ok(()),
-            false => Err(format!("request {} {:?} returned {reply:?}, expected {outcome:?}", pending.call_id, pending.op)),
+            false => Err(format!(
+                "request {} {:?} returned {reply:?}, expected {outcome:?}",
+                pending.call_id, pending.op
+            )),
         }
     }
 
-    /// Extends the execution, assuming that the quota check rejected the operation and a NOSPACE alarm was proposed instead.
-    fn refused_for_space(&self, mut execution: Execution, pending: &PendingOp) -> Option<Execution> {
-        let reply_fits = matches!(pending.reply, None | Some(Err(api::Error::NoSpace | api::Error::Timeout)));
+    /// Extends the execution, assuming that the quota check rejected the operation and a NOSPACE
+    /// alarm was proposed instead.
+    fn refused_for_space(
+        &self,
+        mut execution: Execution,
+        pending: &PendingOp,
+    ) -> Option<Execution> {
+        let reply_fits =
+            matches!(pending.reply, None | Some(Err(api::Error::NoSpace | api::Error::Timeout)));
         if !self.observed.quota || !pending.op.uses_quota() || !reply_fits {
             return None;
         }
@@ -148,8 +185,13 @@ impl Search<'_> {
         Some(execution)
     }
 
-    /// Extends the execution, assuming that the operation was rejected without effect: because of a full WAL, backpressure or an invalid request.
-    fn refused_without_effect(&self, execution: Execution, pending: &PendingOp) -> Option<Execution> {
+    /// Extends the execution, assuming that the operation was rejected without effect: because of a
+    /// full WAL, backpressure or an invalid request.
+    fn refused_without_effect(
+        &self,
+        execution: Execution,
+        pending: &PendingOp,
+    ) -> Option<Execution> {
         // Operations that the quota does not count may use a reserved part of the last WAL segment.
         let full = self.observed.disk_full && (pending.op.uses_quota() || pending.wal_full);
         let possible = match &pending.reply {
@@ -176,29 +218,41 @@ impl Search<'_> {
             ));
         }
         if self.observed.crashed && revision <= self.observed.applied.compact_revision() {
-            // A revision recovered after a crash may already be compacted, so its events cannot be compared.
+            // A revision recovered after a crash may already be compacted, so its events cannot be
+            // compared.
             return Ok(());
         }
         let Some(change) = self.observed.changes.get(&revision) else {
-            return Err(format!("{description} creates revision {revision}, which was not published"));
+            return Err(format!(
+                "{description} creates revision {revision}, which was not published"
+            ));
         };
         let expected = model.events(revision);
         let same = change.events.len() == expected.len()
-            && change.events.iter().zip(expected).all(|(event, expected_event)| is_same(event, expected_event));
+            && change
+                .events
+                .iter()
+                .zip(expected)
+                .all(|(event, expected_event)| is_same(event, expected_event));
         match same {
             true => Ok(()),
-            false => Err(format!("{description} should produce {expected:?}, but {change:?} was published")),
+            false => Err(format!(
+                "{description} should produce {expected:?}, but {change:?} was published"
+            )),
         }
     }
 
-    /// Attributes any remaining changes to lease expiry, then checks that the model equals the member's state.
+    /// Attributes any remaining changes to lease expiry, then checks that the model equals the
+    /// member's state.
     fn finish(&self, mut execution: Execution, all: bool) -> Result<Model, String> {
         let applied = self.observed.applied;
         if all {
             while execution.model.revision < applied.revision() {
                 execution.model = self.expire_next(&execution.model)?;
             }
-            for id in execution.model.lease_ids().into_iter().filter(|id| applied.lease(*id).is_none()) {
+            for id in
+                execution.model.lease_ids().into_iter().filter(|id| applied.lease(*id).is_none())
+            {
                 if execution.model.attached(id).is_empty() {
                     execution.model = self.expire(&execution.model, id)?;
                 }
@@ -208,7 +262,8 @@ impl Search<'_> {
             execution.model.alarms.insert(self.nospace());
         }
         if self.observed.crashed && self.observed.quota {
-            // The alarm raised by an operation that exceeded the quota may or may not have survived the crash.
+            // The alarm raised by an operation that exceeded the quota may or may not have survived
+            // the crash.
             let alarmed = applied.alarms().iter().any(|a| (a.member_id, a.alarm) == self.nospace());
             if alarmed {
                 execution.model.alarms.insert(self.nospace());
@@ -219,9 +274,13 @@ impl Search<'_> {
     }
 
     fn expire_next(&self, model: &Model) -> Result<Model, String> {
-        let mut reason = format!("revision {} was published, but no request explains it", model.revision + 1);
+        let mut reason =
+            format!("revision {} was published, but no request explains it", model.revision + 1);
         for id in model.lease_ids().into_iter().filter(|id| !model.attached(*id).is_empty()) {
-            match self.expire(model, id).and_then(|m| self.check_change(&m, "an expiry").map(|()| m)) {
+            match self
+                .expire(model, id)
+                .and_then(|m| self.check_change(&m, "an expiry").map(|()| m))
+            {
                 Ok(next) => return Ok(next),
                 Err(e) => reason = format!("{reason}; lease {id}: {e}"),
             }
@@ -246,7 +305,9 @@ fn is_same(event: &Event, expected_event: &KeyEvent) -> bool {
         Prev::None => expected_event.prev.is_none(),
         Prev::Some(kv) => expected_event.prev.as_ref() == Some(kv),
     };
-    matches!(event, Event::Delete { .. }) == expected_event.delete && **event.kv() == expected_event.kv && prev
+    matches!(event, Event::Delete { .. }) == expected_event.delete
+        && **event.kv() == expected_event.kv
+        && prev
 }
 
 fn text(name: &bytes::Bytes) -> String {
@@ -261,9 +322,13 @@ pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     let seen = (applied.revision(), applied.compact_revision());
     if seen != (model.revision, model.compacted) {
         let expected = (model.revision, model.compacted);
-        return Err(format!("the member is at revision {} (compacted {}), the model {expected:?}", seen.0, seen.1));
+        return Err(format!(
+            "the member is at revision {} (compacted {}), the model {expected:?}",
+            seen.0, seen.1
+        ));
     }
-    let leases: BTreeMap<_, _> = applied.leases().map(|(id, l)| (id, (l.ttl(), l.keys()))).collect();
+    let leases: BTreeMap<_, _> =
+        applied.leases().map(|(id, l)| (id, (l.ttl(), l.keys()))).collect();
     if leases != model.leases() {
         return Err(format!("leases are {leases:?}, the model has {:?}", model.leases()));
     }
@@ -286,7 +351,8 @@ pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     if seen != *model.auth {
         return Err(format!("users and roles are {seen:?}, the model has {:?}", model.auth));
     }
-    let everything = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+    let everything =
+        pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
     let mut seen = Response::Range(applied.range(&everything).map_err(|e| e.to_string())?);
     normalize(&mut seen);
     match seen == Response::Range(model.range_all()) {

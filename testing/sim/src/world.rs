@@ -1,10 +1,14 @@
-//! Single-member simulation: the production member on a simulated disk and clock, with fault injection.
+//! Single-member simulation: the production member on a simulated disk and clock, with fault
+//! injection.
 //!
-//! The seed determines the client requests, the passage of time, and when flushes complete, watchers read and the disk fails. After every crash, the member must recover all acknowledged writes, a prefix of the other proposals, and nothing else. Responses, watch events and HashKV must match the model.
+//! The seed determines the client requests, the passage of time, and when flushes complete,
+//! watchers read and the disk fails. After every crash, the member must recover all acknowledged
+//! writes, a prefix of the other proposals, and nothing else. Responses, watch events and HashKV
+//! must match the model.
 
-mod requests;
 mod db_snapshots;
 mod reboot;
+mod requests;
 mod step;
 
 use crate::lease_clocks::LeaseClocks;
@@ -13,11 +17,11 @@ use crate::ops::Generator;
 use crate::rng::Rng;
 use crate::streams::{Streams, allow_all};
 use crate::verify::PendingOp;
-use requests::Call;
-use disk::{Crash, Fault, SimDisk, SimOptions};
 use db_snapshots::{DbSnapshotTransfer, Pin};
+use disk::{Crash, Fault, SimDisk, SimOptions};
 use member::member::{FlushDone, FlushJob};
-use member::{Fatal, WalWriter, Member};
+use member::{Fatal, Member, WalWriter};
+use requests::Call;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 
@@ -26,7 +30,8 @@ const CLUSTER_ID: u64 = 0xcdf8_18e1_94e3_a8c4;
 const TICK_MS: u64 = 100;
 /// WAL segment size, in bytes.
 const SEGMENT_BYTES: u64 = 16 << 10;
-/// Bytes of a WAL segment that client requests can never use. Mirrors `INTERNAL_RESERVE_DIVISOR` in the server's WAL writer.
+/// Bytes of a WAL segment that client requests can never use. Mirrors `INTERNAL_RESERVE_DIVISOR` in
+/// the server's WAL writer.
 const RESERVED_BYTES: u64 = SEGMENT_BYTES / 8;
 const COMPACTION_PAUSE_MS: u64 = 10;
 const ELECTION_TICKS: u64 = 10;
@@ -78,8 +83,9 @@ impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} operations acknowledged, {} refused, {} reads, {} crashes, {} watch events, {} gaps, {} watchers \
-             canceled by compaction, {} leases revoked, {} snapshots compared, {} defragmentations, {} disk operations",
+            "{} operations acknowledged, {} refused, {} reads, {} crashes, {} watch events, {} \
+             gaps, {} watchers canceled by compaction, {} leases revoked, {} snapshots compared, \
+             {} defragmentations, {} disk operations",
             self.acknowledged,
             self.refused,
             self.reads,
@@ -119,7 +125,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Generates a random plan, so that each seed tests a different mix of settings (swarm testing).
+    /// Generates a random plan, so that each seed tests a different mix of settings (swarm
+    /// testing).
     fn random(rng: &mut Rng) -> Plan {
         Plan {
             faults: true,
@@ -145,9 +152,11 @@ struct World {
     disk: SimDisk,
     /// Whether an injected disk fault may trigger, which makes a fatal error acceptable.
     armed: bool,
-    /// Whether any fault was injected since the member started, which makes some request errors acceptable.
+    /// Whether any fault was injected since the member started, which makes some request errors
+    /// acceptable.
     fault_injected: bool,
-    /// Whether a full-disk fault was injected, so that requests that need space may have been rejected.
+    /// Whether a full-disk fault was injected, so that requests that need space may have been
+    /// rejected.
     disk_full: bool,
     /// The last time at which the final WAL segment was also found to be full.
     wal_full_ms: Option<u64>,
@@ -191,11 +200,18 @@ pub fn run(seed: u64, steps: u64, verbose: bool) -> Result<Report, String> {
 
 /// Runs one seed without random faults, crashing at disk operation number `at` if it is given.
 ///
-/// `crash` determines which unsynced data survives. The final crash of the run always loses all unsynced data.
+/// `crash` determines which unsynced data survives. The final crash of the run always loses all
+/// unsynced data.
 ///
 /// # Errors
 /// Returns a description of the failed check.
-pub fn run_with_crash(seed: u64, steps: u64, at: Option<u64>, crash: Crash, verbose: bool) -> Result<Report, String> {
+pub fn run_with_crash(
+    seed: u64,
+    steps: u64,
+    at: Option<u64>,
+    crash: Crash,
+    verbose: bool,
+) -> Result<Report, String> {
     let mut world = World::new(seed, verbose);
     world.plan.faults = false;
     world.plan.streams = world.plan.streams.min(1);
@@ -241,7 +257,8 @@ impl World {
         }
     }
 
-    /// Runs a started member through `steps` random steps, a liveness phase, a final crash and a second liveness phase.
+    /// Runs a started member through `steps` random steps, a liveness phase, a final crash and a
+    /// second liveness phase.
     fn run(mut self, steps: u64) -> Result<Report, String> {
         for _ in 0..steps {
             self.step()?;
@@ -261,7 +278,8 @@ impl World {
     fn log_event(&mut self, message: impl FnOnce() -> String) {
         let text = message();
         for byte in text.bytes() {
-            self.report.trace = (self.report.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            self.report.trace =
+                (self.report.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
         if self.verbose {
             println!("{:>8} ms  {:.400}", self.now_ms, text);
@@ -294,13 +312,17 @@ impl World {
     }
 
     fn random_crash_mode(&mut self) -> Crash {
-        self.crash_mode.unwrap_or_else(|| [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize])
+        self.crash_mode.unwrap_or_else(|| {
+            [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize]
+        })
     }
 
-    /// Schedules a fault in one of the next disk operations. It surfaces as a fatal error in a later step.
+    /// Schedules a fault in one of the next disk operations. It surfaces as a fatal error in a
+    /// later step.
     fn inject_disk_fault(&mut self) -> Result<(), String> {
         let after = self.rng.below(40);
-        // Record now whether the WAL is full, because the new fault may free space before the member notices.
+        // Record now whether the WAL is full, because the new fault may free space before the
+        // member notices.
         self.wal_may_be_full(0);
         match self.rng.below(4) {
             0 => self.disk.inject(Fault::Sync { after }),
@@ -328,7 +350,8 @@ impl World {
         }
     }
 
-    /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains the error.
+    /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains
+    /// the error.
     fn on_fatal_error(&mut self, e: &Fatal) -> Result<(), String> {
         if !self.armed && !self.disk.crashed() {
             return Err(format!("the member stopped although no fault was injected: {e}"));
@@ -338,7 +361,8 @@ impl World {
         self.crash(crash)
     }
 
-    /// Returns whether the member may consider the WAL too full for any request of `bytes` bytes. It rechecks free space only once per tick.
+    /// Returns whether the member may consider the WAL too full for any request of `bytes` bytes.
+    /// It rechecks free space only once per tick.
     fn wal_may_be_full(&mut self, bytes: u64) -> bool {
         if self.disk_full && self.is_wal_full(bytes) {
             self.wal_full_ms = Some(self.now_ms);
@@ -346,10 +370,12 @@ impl World {
         self.wal_full_ms.is_some_and(|at_ms| self.now_ms <= at_ms + TICK_MS)
     }
 
-    /// Returns whether the WAL on disk lacks space for `bytes` more bytes, excluding the reserve for the member's internal entries.
+    /// Returns whether the WAL on disk lacks space for `bytes` more bytes, excluding the reserve
+    /// for the member's internal entries.
     fn is_wal_full(&self, bytes: u64) -> bool {
         let wal_dir = Path::new("/data/member/wal");
-        let files: Vec<_> = self.disk.list().into_iter().filter(|path| path.starts_with(wal_dir)).collect();
+        let files: Vec<_> =
+            self.disk.list().into_iter().filter(|path| path.starts_with(wal_dir)).collect();
         let newest = |end: &str| {
             let path = files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == end));
             path.and_then(|path| self.disk.read_whole(path)).unwrap_or_default()
@@ -431,12 +457,16 @@ impl World {
         }
     }
 
-    /// Returns whether a compaction is in progress, or other work is due within `COMPACTION_PAUSE_MS`.
+    /// Returns whether a compaction is in progress, or other work is due within
+    /// `COMPACTION_PAUSE_MS`.
     fn is_busy(&self) -> bool {
-        self.member.as_ref().is_some_and(|m| m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS)
+        self.member.as_ref().is_some_and(|m| {
+            m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS
+        })
     }
 
-    /// Runs without faults until all requests complete, then checks that watchers received all events and that HashKV matches the model.
+    /// Runs without faults until all requests complete, then checks that watchers received all
+    /// events and that HashKV matches the model.
     fn run_liveness_phase(&mut self) -> Result<(), String> {
         // In a crash sweep, leave the scheduled crash armed, because it may fall in this phase.
         if self.plan.faults {
@@ -455,13 +485,22 @@ impl World {
                 None => true,
             };
             self.capture_prev();
-            let completed = self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
-            if round >= 20 && !busy && quiet && completed && self.job.is_none() && self.done.is_none() {
+            let completed =
+                self.pending.is_empty() && self.calls.is_empty() && self.db_snapshots.is_empty();
+            if round >= 20
+                && !busy
+                && quiet
+                && completed
+                && self.job.is_none()
+                && self.done.is_none()
+            {
                 break;
             }
             if round > 4000 {
                 let waiting = self.calls.values().next();
-                return Err(format!("the member did not become idle; watches idle: {quiet}, pending: {waiting:?}"));
+                return Err(format!(
+                    "the member did not become idle; watches idle: {quiet}, pending: {waiting:?}"
+                ));
             }
         }
         self.disk_full = false;
@@ -477,7 +516,8 @@ mod tests {
     #[test]
     fn runs_are_deterministic() {
         for seed in 0..20 {
-            let (first, second) = (super::run(seed, 300, false).unwrap(), super::run(seed, 300, false).unwrap());
+            let (first, second) =
+                (super::run(seed, 300, false).unwrap(), super::run(seed, 300, false).unwrap());
             assert_eq!(first, second, "seed {seed}");
             assert!(first.acknowledged > 20, "{first}");
         }

@@ -1,4 +1,5 @@
-//! Checks that the tests, scenarios and mutants listed in docs/TESTING.md exist, and that the lists are complete.
+//! Checks that the tests, scenarios and mutants listed in docs/TESTING.md exist, and that the lists
+//! are complete.
 
 use std::path::Path;
 
@@ -14,18 +15,24 @@ fn has_test(root: &Path, file: &str, name: &str) -> bool {
     text.contains(&format!("fn {name}("))
 }
 
-/// Checks that the scenario, mutant or test functions named in `reference` exist. Other text is ignored.
+/// Checks that the scenario, mutant or test functions named in `reference` exist. Other text is
+/// ignored.
 fn check_reference(root: &Path, reference: &str) {
     if let Some(mutant) = reference.trim().strip_prefix("mutant ") {
         let name = quoted(mutant).next().expect("a mutant has a name");
-        let list = std::fs::read_to_string(root.join("crates/support/failpoint/src/mutant.rs")).expect("mutant.rs is readable");
+        let list = std::fs::read_to_string(root.join("crates/support/failpoint/src/mutant.rs"))
+            .expect("mutant.rs is readable");
         assert!(list.contains(&format!("\"{name}\"")), "there is no mutant {name}");
     } else if let Some(scenario) = reference.trim().strip_prefix("scenario ") {
         let name = quoted(scenario).next().expect("a scenario has a name");
-        assert!(sim::cluster::SCENARIOS.iter().any(|s| s.name == name), "there is no scenario {name}");
+        assert!(
+            sim::cluster::SCENARIOS.iter().any(|s| s.name == name),
+            "there is no scenario {name}"
+        );
     } else if let Some((tests, file)) = reference.split_once(" in `") {
         let file = file.trim_end().trim_end_matches('`');
-        quoted(tests).for_each(|name| assert!(has_test(root, file, name), "{file} has no test {name}"));
+        quoted(tests)
+            .for_each(|name| assert!(has_test(root, file, name), "{file} has no test {name}"));
     }
 }
 
@@ -39,9 +46,11 @@ fn check_row(root: &Path, row: &str) {
 fn bugs_found_by_seeds_list_existing_regression_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
-    let (_, after) = text.split_once("### What seeds found").expect("docs/TESTING.md has this heading");
+    let (_, after) =
+        text.split_once("### What seeds found").expect("docs/TESTING.md has this heading");
     let section = after.split_once("\n### ").expect("another section follows").0;
-    let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
+    let rows: Vec<&str> =
+        section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
     assert!(rows.len() > 9, "{rows:?}");
     rows.into_iter().for_each(|row| check_row(&root, row));
 }
@@ -52,7 +61,10 @@ fn known_bugs_and_scenarios_are_documented() {
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
     for n in 1..=27 {
         let start = format!("| T{n} |");
-        let row = text.lines().find(|line| line.starts_with(&start)).unwrap_or_else(|| panic!("T{n} has no row"));
+        let row = text
+            .lines()
+            .find(|line| line.starts_with(&start))
+            .unwrap_or_else(|| panic!("T{n} has no row"));
         check_row(&root, row);
     }
     for scenario in sim::cluster::SCENARIOS {
@@ -67,13 +79,18 @@ fn mutants_are_documented_with_a_detecting_seed() {
     let (text, list) = (read("docs/TESTING.md"), read("crates/support/failpoint/src/mutant.rs"));
     let (_, text) = text.split_once("### Mutants").expect("docs/TESTING.md has this heading");
     // Parse the source text, because `MUTANTS` is compiled only with the `mutants` feature.
-    let list =
-        list.split_once("pub const MUTANTS").and_then(|(_, rest)| rest.split_once("\n];")).expect("mutant.rs defines MUTANTS").0;
+    let list = list
+        .split_once("pub const MUTANTS")
+        .and_then(|(_, rest)| rest.split_once("\n];"))
+        .expect("mutant.rs defines MUTANTS")
+        .0;
     let names: Vec<&str> = list.split('"').skip(1).step_by(4).collect();
     assert!(names.len() >= 25, "{names:?}");
     for name in names {
         let row = text.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
-        let seed = row.and_then(|row| row.trim_end_matches('|').rsplit('|').next()?.trim().parse::<u64>().ok());
+        let seed = row.and_then(|row| {
+            row.trim_end_matches('|').rsplit('|').next()?.trim().parse::<u64>().ok()
+        });
         assert!(seed.is_some_and(|seed| seed < 500), "{name}: {row:?}");
     }
 }

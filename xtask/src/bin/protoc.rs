@@ -1,4 +1,6 @@
-//! A minimal `protoc` replacement that compiles proto files to a file descriptor set for `prost-build`. It lets crates with build scripts that call `protoc` build without it installed (`PROTOC=target/debug/protoc`).
+//! A minimal `protoc` replacement that compiles proto files to a file descriptor set for
+//! `prost-build`. It lets crates with build scripts that call `protoc` build without it installed
+//! (`PROTOC=target/debug/protoc`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,14 +21,20 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     while let Some(arg) = args.next() {
         match arg.as_str() {
             // Ignore these flags: imports and source info are always included.
-            "--include_imports" | "--include_source_info" | "--experimental_allow_proto3_optional" => {}
-            "-I" | "--proto_path" => includes.push(PathBuf::from(args.next().ok_or("-I needs a directory")?)),
+            "--include_imports"
+            | "--include_source_info"
+            | "--experimental_allow_proto3_optional" => {}
+            "-I" | "--proto_path" => {
+                includes.push(PathBuf::from(args.next().ok_or("-I needs a directory")?))
+            }
             "-o" => out = Some(PathBuf::from(args.next().ok_or("-o needs a file")?)),
             "--version" => {
                 println!("libprotoc 29.0");
                 return Ok(());
             }
-            other if other.starts_with('-') => return Err(format!("{other} is not supported").into()),
+            other if other.starts_with('-') => {
+                return Err(format!("{other} is not supported").into());
+            }
             file => files.push(PathBuf::from(file)),
         }
     }

@@ -29,7 +29,11 @@ impl Arch {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Arch::Amd64),
             "aarch64" => Ok(Arch::Arm64),
-            other => Err(format!("unsupported host architecture {other}; select a supported one, such as --arch amd64").into()),
+            other => Err(format!(
+                "unsupported host architecture {other}; select a supported one, such as --arch \
+                 amd64"
+            )
+            .into()),
         }
     }
 
@@ -94,7 +98,11 @@ impl Binaries {
     pub fn read(dir: &Path) -> Result<Binaries> {
         let read = |name: &'static str| match std::fs::read(dir.join(name)) {
             Ok(bytes) => Ok((name, bytes)),
-            Err(e) => Err(format!("{}: {e}; build the three programs: {}", dir.join(name).display(), NAMES.join(", "))),
+            Err(e) => Err(format!(
+                "{}: {e}; build the three programs: {}",
+                dir.join(name).display(),
+                NAMES.join(", ")
+            )),
         };
         let files = NAMES.into_iter().map(read).collect::<std::result::Result<_, _>>()?;
         Ok(Binaries { dir: dir.to_owned(), files })
@@ -108,7 +116,10 @@ impl Binaries {
     /// Runs one of the binaries and returns its stdout.
     pub fn run(&self, name: &str, args: &[&str]) -> Result<Vec<u8>> {
         let program = self.dir.join(name);
-        let output = Command::new(&program).args(args).output().map_err(|e| format!("{}: {e}", program.display()))?;
+        let output = Command::new(&program)
+            .args(args)
+            .output()
+            .map_err(|e| format!("{}: {e}", program.display()))?;
         if output.status.success() {
             return Ok(output.stdout);
         }
@@ -123,16 +134,26 @@ impl Binaries {
         format!("{major}.{minor}")
     }
 
-    /// Returns the host paths of the binaries' shared libraries. Empty if they are statically linked.
+    /// Returns the host paths of the binaries' shared libraries. Empty if they are statically
+    /// linked.
     pub fn libraries(&self) -> Result<Vec<PathBuf>> {
         let mut all = Vec::new();
         for (name, _) in &self.files {
-            let output = Command::new("ldd").arg(self.dir.join(name)).output().map_err(|e| format!("ldd: {e}"))?;
+            let output = Command::new("ldd")
+                .arg(self.dir.join(name))
+                .output()
+                .map_err(|e| format!("ldd: {e}"))?;
             let text = String::from_utf8_lossy(&output.stdout);
             if let Some(missing) = text.lines().find(|line| line.contains("not found")) {
-                return Err(format!("{name} needs a shared library that is not installed: {}", missing.trim()).into());
+                return Err(format!(
+                    "{name} needs a shared library that is not installed: {}",
+                    missing.trim()
+                )
+                .into());
             }
-            all.extend(text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
+            all.extend(
+                text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from),
+            );
         }
         all.retain(|path| !self.dir.join(NAMES[0]).eq(path));
         all.sort();
@@ -141,34 +162,42 @@ impl Binaries {
     }
 }
 
-/// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for backtraces, and host paths are remapped.
+/// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for
+/// backtraces, and host paths are remapped.
 pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     let target = arch.target();
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     if !arch.is_host() {
         cross(arch, &mut cargo)?;
     }
-    let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
+    let home = std::env::var("CARGO_HOME")
+        .or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
     let prefixes: Vec<(String, &str)> =
         [Some((root.display().to_string(), "/oxetcd")), home.ok().map(|home| (home, "/cargo"))]
             .into_iter()
             .flatten()
             .collect();
     // Remap paths for the C compiler too, because it embeds file names in assertions.
-    let remap_flags = |flag: &str| prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
+    let remap_flags = |flag: &str| {
+        prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>()
+    };
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
     cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
-    // Select all packages even when building one binary. A different feature set would change symbol names, which would no longer match the PGO profile.
+    // Select all packages even when building one binary. A different feature set would change
+    // symbol names, which would no longer match the PGO profile.
     cargo.args(NAMES.iter().map(|name| format!("--package=oxetcd-{name}")));
     match pgo {
         Pgo::Generate => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
         Pgo::None | Pgo::Use(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),
     };
     let flags = remap_flags("--remap-path-prefix") + &pgo.flags();
-    cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo").env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+    cargo
+        .env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo")
+        .env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
     if arch == Arch::Arm64 {
-        // arm64 kernels use 4, 16 or 64 KiB pages, and jemalloc must be built for the largest size that it will run on.
+        // arm64 kernels use 4, 16 or 64 KiB pages, and jemalloc must be built for the largest size
+        // that it will run on.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
     }
     if !cargo.status()?.success() {
@@ -182,13 +211,20 @@ pub fn target_dir(root: &Path) -> PathBuf {
     root.join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Configures `cargo` for cross-compiling. Fails with a hint if the Rust target or the linker is missing.
+/// Configures `cargo` for cross-compiling. Fails with a hint if the Rust target or the linker is
+/// missing.
 fn cross(arch: Arch, cargo: &mut Command) -> Result<()> {
     let (target, linker) = (arch.target(), arch.linker());
-    let libdir = Command::new("rustc").args(["--print", "target-libdir", "--target", target]).output()?;
+    let libdir =
+        Command::new("rustc").args(["--print", "target-libdir", "--target", target]).output()?;
     if !Path::new(String::from_utf8_lossy(&libdir.stdout).trim()).is_dir() {
-        let hint = format!("run `rustup target add {target}`, or build on a host of that architecture");
-        return Err(format!("--arch {}: the target {target} is not installed here: {hint}", arch.name()).into());
+        let hint =
+            format!("run `rustup target add {target}`, or build on a host of that architecture");
+        return Err(format!(
+            "--arch {}: the target {target} is not installed here: {hint}",
+            arch.name()
+        )
+        .into());
     }
     let variable = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
     if std::env::var_os(&variable).is_none() {

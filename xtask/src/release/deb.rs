@@ -1,4 +1,5 @@
-//! Builds the Debian package `oxetcd` without dpkg: an `ar` archive of `debian-binary`, `control.tar.gz` and `data.tar.gz` (deb(5)).
+//! Builds the Debian package `oxetcd` without dpkg: an `ar` archive of `debian-binary`,
+//! `control.tar.gz` and `data.tar.gz` (deb(5)).
 
 use super::Release;
 use super::tree::{Tree, gzip};
@@ -68,7 +69,11 @@ fn manuals(release: &Release, tree: &mut Tree) -> Result<()> {
         let section = page.extension().and_then(|section| section.to_str());
         let name = page.file_name().and_then(|name| name.to_str());
         if let (Some(name), Some(section @ ("1" | "5" | "8"))) = (name, section) {
-            tree.file(&format!("usr/share/man/man{section}/{name}.gz"), gzip(&std::fs::read(&page)?)?, 0o644);
+            tree.file(
+                &format!("usr/share/man/man{section}/{name}.gz"),
+                gzip(&std::fs::read(&page)?)?,
+                0o644,
+            );
         }
     }
     Ok(())
@@ -90,7 +95,8 @@ fn control(release: &Release, version: &str, data: &Tree) -> Result<Tree> {
     Ok(tree)
 }
 
-/// Builds an `ar` archive as in deb(5). Each member has a 60-byte header and starts at an even offset.
+/// Builds an `ar` archive as in deb(5). Each member has a 60-byte header and starts at an even
+/// offset.
 ///
 /// ```text
 /// 0        16        28      34      40        48        58
@@ -117,7 +123,10 @@ mod tests {
 
     #[test]
     fn ar_members_start_at_even_offsets() {
-        let archive = ar(&[("debian-binary", b"2.0\n".to_vec()), ("odd", b"x".to_vec()), ("end", Vec::new())], 5);
+        let archive = ar(
+            &[("debian-binary", b"2.0\n".to_vec()), ("odd", b"x".to_vec()), ("end", Vec::new())],
+            5,
+        );
         assert_eq!(archive.len(), 8 + 60 + 4 + 60 + 2 + 60);
         let header = &archive[8 + 60 + 4..][..60];
         assert_eq!(header, b"odd             5           0     0     100644  1         `\n");

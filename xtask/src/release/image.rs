@@ -1,10 +1,14 @@
-//! Builds container images without a daemon. Each is an archive in the OCI image layout, with an additional `manifest.json` for loaders that expect Docker's format.
+//! Builds container images without a daemon. Each is an archive in the OCI image layout, with an
+//! additional `manifest.json` for loaders that expect Docker's format.
 //!
 //! ```text
 //! oci-layout · index.json ─► manifest ─► config, layers (blobs/sha256/…)
 //! manifest.json ────────────────────────► config, layers
 //! ```
-//! Like etcd's image, they have the binaries in /usr/local/bin, no entrypoint, `CMD etcd`, ports 2379 and 2380, and no volume. The default image has a base layer with /bin/sh and mv for shell commands, and the `-noshell` image does not. Any shared libraries that the binaries need are included.
+//! Like etcd's image, they have the binaries in /usr/local/bin, no entrypoint, `CMD etcd`, ports
+//! 2379 and 2380, and no volume. The default image has a base layer with /bin/sh and mv for shell
+//! commands, and the `-noshell` image does not. Any shared libraries that the binaries need are
+//! included.
 
 use super::Release;
 use super::tree::{Tree, gzip};
@@ -22,9 +26,9 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const BUSYBOX: [&str; 2] = ["/usr/bin/busybox", "/bin/busybox"];
 /// The busybox commands that the image provides for administration.
 const APPLETS: [&str; 32] = [
-    "awk", "base64", "cat", "chmod", "chown", "cp", "cut", "date", "df", "du", "env", "find", "grep", "gzip", "head",
-    "hostname", "id", "kill", "ls", "mkdir", "mv", "nslookup", "ps", "rm", "sed", "sh", "sleep", "tail", "tar", "tee",
-    "vi", "wget",
+    "awk", "base64", "cat", "chmod", "chown", "cp", "cut", "date", "df", "du", "env", "find",
+    "grep", "gzip", "head", "hostname", "id", "kill", "ls", "mkdir", "mv", "nslookup", "ps", "rm",
+    "sed", "sh", "sleep", "tail", "tar", "tee", "vi", "wget",
 ];
 /// Contents of /etc/passwd. Includes `nobody` so that a member can run as a non-root user.
 const PASSWD: &str = "root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
@@ -48,10 +52,10 @@ impl Base {
         match (rootfs, busybox.or_else(host_busybox)) {
             (Some(rootfs), _) => Ok(Base::Rootfs(rootfs.to_owned())),
             (None, Some(busybox)) => Ok(Base::Busybox(busybox.to_owned())),
-            (None, None) => {
-                Err("image: no base layer to provide /bin/sh and mv; pass --busybox FILE with a static busybox (Debian package busybox-static) or --rootfs FILE with a root file system archive"
-                    .into())
-            }
+            (None, None) => Err("image: no base layer to provide /bin/sh and mv; pass --busybox \
+                                 FILE with a static busybox (Debian package busybox-static) or \
+                                 --rootfs FILE with a root file system archive"
+                .into()),
         }
     }
 }
@@ -86,7 +90,10 @@ pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
     let tag = &release.version;
     Ok(vec![
         (format!("{stem}.oci.tar"), archive(release, tag, &[&base_layer, &programs])?),
-        (format!("{stem}-noshell.oci.tar"), archive(release, &format!("{tag}-noshell"), &[&bare, &programs])?),
+        (
+            format!("{stem}-noshell.oci.tar"),
+            archive(release, &format!("{tag}-noshell"), &[&bare, &programs])?,
+        ),
     ])
 }
 
@@ -98,7 +105,8 @@ fn programs(release: &Release) -> Tree {
     tree
 }
 
-/// Returns the minimal root file system: user and resolver configuration, /tmp, the working directory and shared libraries.
+/// Returns the minimal root file system: user and resolver configuration, /tmp, the working
+/// directory and shared libraries.
 fn runtime(release: &Release) -> Result<Tree> {
     let mut tree = Tree::default();
     tree.file("etc/passwd", PASSWD, 0o644);
@@ -107,7 +115,9 @@ fn runtime(release: &Release) -> Result<Tree> {
     tree.dir("tmp", 0o1777);
     tree.dir("var/lib/etcd", 0o700);
     for library in release.binaries.libraries()? {
-        let path = library.to_str().ok_or_else(|| format!("path {} is not valid UTF-8", library.display()))?;
+        let path = library
+            .to_str()
+            .ok_or_else(|| format!("path {} is not valid UTF-8", library.display()))?;
         let bytes = std::fs::read(&library).map_err(|e| format!("{path}: {e}"))?;
         tree.file(path.trim_start_matches('/'), bytes, 0o755);
     }
@@ -151,11 +161,14 @@ fn archive(release: &Release, tag: &str, layers: &[&Layer]) -> Result<Vec<u8>> {
     };
     let config = blob(CONFIG, config(release, layers)?.to_string().as_bytes());
     let blobs: Vec<Value> = layers.iter().map(|layer| blob(LAYER, &layer.blob)).collect();
-    let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": blobs});
+    let manifest =
+        json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": blobs});
     let mut top = blob(MANIFEST, manifest.to_string().as_bytes());
     top["platform"] = json!({"os": "linux", "architecture": release.arch.name()});
     top["annotations"] = json!({"org.opencontainers.image.ref.name": name});
-    let path = |blob: &Value| format!("blobs/{}", blob["digest"].as_str().unwrap_or_default().replace(':', "/"));
+    let path = |blob: &Value| {
+        format!("blobs/{}", blob["digest"].as_str().unwrap_or_default().replace(':', "/"))
+    };
     let docker = json!([{
         "Config": path(&config), "RepoTags": [name], "Layers": blobs.iter().map(path).collect::<Vec<_>>(),
     }]);
@@ -190,5 +203,8 @@ fn config(release: &Release, layers: &[&Layer]) -> Result<Value> {
 }
 
 fn digest(bytes: &[u8]) -> String {
-    format!("sha256:{}", Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!(
+        "sha256:{}",
+        Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+    )
 }

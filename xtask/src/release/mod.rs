@@ -1,6 +1,8 @@
 //! Builds reproducible release artifacts: a tarball, a Debian package and container images.
 //!
-//! No container daemon, debhelper or root access is needed. Files are owned by root, sorted by path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. See packaging/README.md for usage.
+//! No container daemon, debhelper or root access is needed. Files are owned by root, sorted by
+//! path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. See packaging/README.md
+//! for usage.
 
 mod binaries;
 mod deb;
@@ -20,7 +22,8 @@ use tree::Tree;
 /// Usage text of `xtask release`.
 pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm64] [--out DIR] \
                          [--bin-dir DIR | --profile FILE] [--busybox FILE | --rootfs FILE]";
-/// The etcd version that the release is compatible with. Included by path, because xtask generates code for the `api` crate and cannot depend on it.
+/// The etcd version that the release is compatible with. Included by path, because xtask generates
+/// code for the `api` crate and cannot depend on it.
 #[allow(dead_code, reason = "xtask uses only part of this module")]
 #[path = "../../../crates/core/api/src/version.rs"]
 mod etcd_version;
@@ -65,11 +68,14 @@ pub fn run(args: &[&str]) -> Result<()> {
     let root = root()?;
     let arch = options.arch.map_or_else(Arch::host, Ok)?;
     if !arch.is_host()
-        && let Some(kind) = [Artifact::Deb, Artifact::Image].into_iter().find(|kind| options.includes(*kind))
+        && let Some(kind) =
+            [Artifact::Deb, Artifact::Image].into_iter().find(|kind| options.includes(*kind))
     {
         return Err(cross_build_error(kind, arch).into());
     }
-    let base = options.includes(Artifact::Image).then(|| Base::choose(options.busybox.as_deref(), options.rootfs.as_deref()));
+    let base = options
+        .includes(Artifact::Image)
+        .then(|| Base::choose(options.busybox.as_deref(), options.rootfs.as_deref()));
     let base = base.transpose()?;
     let out = options.out.clone().unwrap_or_else(|| root.join("target").join("dist"));
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
@@ -80,7 +86,10 @@ pub fn run(args: &[&str]) -> Result<()> {
     })?;
     let release = Release { version: version(), arch, time: time(&root)?, binaries, root };
     let mut sums = Vec::new();
-    for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image].into_iter().filter(|kind| options.includes(*kind)) {
+    for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image]
+        .into_iter()
+        .filter(|kind| options.includes(*kind))
+    {
         for (name, bytes) in release.make(kind, base.as_ref())? {
             let file = out.join(&name);
             std::fs::write(&file, &bytes).map_err(|e| format!("{}: {e}", file.display()))?;
@@ -98,7 +107,9 @@ impl Options {
         let mut options = Options::default();
         let mut args = args.iter();
         while let Some(arg) = args.next() {
-            let mut value = || args.next().copied().ok_or_else(|| format!("{arg} needs a value; usage: {USAGE}"));
+            let mut value = || {
+                args.next().copied().ok_or_else(|| format!("{arg} needs a value; usage: {USAGE}"))
+            };
             match *arg {
                 "tarball" => options.kinds.push(Artifact::Tarball),
                 "deb" => options.kinds.push(Artifact::Deb),
@@ -116,7 +127,9 @@ impl Options {
             return Err("--busybox and --rootfs are mutually exclusive".into());
         }
         if options.bin_dir.is_some() && options.profile.is_some() {
-            return Err("--profile cannot be used with --bin-dir, because those binaries are already built".into());
+            return Err("--profile cannot be used with --bin-dir, because those binaries are \
+                        already built"
+                .into());
         }
         Ok(options)
     }
@@ -133,7 +146,9 @@ impl Release {
         Ok(match (kind, base) {
             (Artifact::Tarball, _) => vec![tarball::make(self)?],
             (Artifact::Deb, _) => vec![deb::make(self)?],
-            (Artifact::Image, base) => image::make(self, base.ok_or("no base layer was selected for the image")?)?,
+            (Artifact::Image, base) => {
+                image::make(self, base.ok_or("no base layer was selected for the image")?)?
+            }
         })
     }
 
@@ -148,32 +163,40 @@ impl Release {
         Ok(std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?)
     }
 
-    /// Recursively copies a file or directory from the source tree to `to`. A missing source is skipped.
+    /// Recursively copies a file or directory from the source tree to `to`. A missing source is
+    /// skipped.
     fn copy(&self, tree: &mut Tree, from: &str, to: &str) -> Result<()> {
         let path = self.root.join(from);
         if path.is_dir() {
             let mut names: Vec<_> = std::fs::read_dir(&path)?.collect::<std::io::Result<_>>()?;
             names.sort_by_key(std::fs::DirEntry::file_name);
             for name in names {
-                let name = name.file_name().into_string().map_err(|name| format!("file name {name:?} is not valid UTF-8"))?;
+                let name = name
+                    .file_name()
+                    .into_string()
+                    .map_err(|name| format!("file name {name:?} is not valid UTF-8"))?;
                 // Skip the bytecode that running a Python example leaves behind.
                 if name != "__pycache__" {
                     self.copy(tree, &format!("{from}/{name}"), &format!("{to}/{name}"))?;
                 }
             }
         } else if path.exists() {
-            let is_executable = std::os::unix::fs::PermissionsExt::mode(&path.metadata()?.permissions()) & 0o100 != 0;
+            let is_executable =
+                std::os::unix::fs::PermissionsExt::mode(&path.metadata()?.permissions()) & 0o100
+                    != 0;
             tree.file(to, self.source(from)?, if is_executable { 0o755 } else { 0o644 });
         }
         Ok(())
     }
 }
 
-/// Returns the error for an artifact that cannot be cross-built. Completions require running `etcdctl`, and shared libraries are copied from the host.
+/// Returns the error for an artifact that cannot be cross-built. Completions require running
+/// `etcdctl`, and shared libraries are copied from the host.
 fn cross_build_error(kind: Artifact, arch: Arch) -> String {
     let (artifact, arch) = (if kind == Artifact::Deb { "deb" } else { "image" }, arch.name());
     format!(
-        "{artifact}: building it runs {arch} binaries, which this host cannot do; build on an {arch} host or use `release tarball`"
+        "{artifact}: building it runs {arch} binaries, which this host cannot do; build on an \
+         {arch} host or use `release tarball`"
     )
 }
 
@@ -186,16 +209,21 @@ fn version() -> String {
     format!("{}-oxetcd.{}", etcd_version::SERVER, env!("CARGO_PKG_VERSION"))
 }
 
-/// Returns the timestamp for archived files: `SOURCE_DATE_EPOCH` if set, otherwise the time of the last commit.
+/// Returns the timestamp for archived files: `SOURCE_DATE_EPOCH` if set, otherwise the time of the
+/// last commit.
 fn time(root: &Path) -> Result<u64> {
     if let Ok(text) = std::env::var("SOURCE_DATE_EPOCH") {
-        return Ok(text.parse().map_err(|_| format!("SOURCE_DATE_EPOCH={text}: not a number of seconds"))?);
+        return Ok(text
+            .parse()
+            .map_err(|_| format!("SOURCE_DATE_EPOCH={text}: not a number of seconds"))?);
     }
     let git = Command::new("git").current_dir(root).args(["log", "-1", "--format=%ct"]).output();
     let output = git.ok().filter(|output| output.status.success());
-    let seconds = output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok());
-    Ok(seconds
-        .ok_or("failed to read the commit time because this is not a git checkout; set SOURCE_DATE_EPOCH")?)
+    let seconds =
+        output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok());
+    Ok(seconds.ok_or(
+        "failed to read the commit time because this is not a git checkout; set SOURCE_DATE_EPOCH",
+    )?)
 }
 
 fn sha256_hex(bytes: &[u8]) -> String {
@@ -226,7 +254,10 @@ mod tests {
     #[test]
     fn version_combines_etcd_and_oxetcd_versions() {
         let version = version();
-        assert!(version.starts_with("3.") && version.ends_with(env!("CARGO_PKG_VERSION")), "{version}");
+        assert!(
+            version.starts_with("3.") && version.ends_with(env!("CARGO_PKG_VERSION")),
+            "{version}"
+        );
         assert!(etcd_version::Version::parse(&version).is_some(), "{version}");
     }
 }

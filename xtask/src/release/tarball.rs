@@ -1,10 +1,12 @@
-//! Builds `etcd-vX-linux-ARCH.tar.gz`. As in etcd's tarball, the binaries are at the top of a single directory.
+//! Builds `etcd-vX-linux-ARCH.tar.gz`. As in etcd's tarball, the binaries are at the top of a
+//! single directory.
 
 use super::Release;
 use super::tree::{Tree, gzip};
 use crate::Result;
 
-/// Files shipped with the binaries. None may start with `etcd`, because users install with the glob `etcd-v*/etcd*`.
+/// Files shipped with the binaries. None may start with `etcd`, because users install with the glob
+/// `etcd-v*/etcd*`.
 const EXTRA_FILES: [&str; 10] = [
     "README.md",
     "CHANGELOG.md",

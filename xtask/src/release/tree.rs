@@ -49,7 +49,8 @@ impl Tree {
         })
     }
 
-    /// Returns a tar archive in which every entry is owned by root and has the modification time `time`.
+    /// Returns a tar archive in which every entry is owned by root and has the modification time
+    /// `time`.
     pub fn tar(&self, time: u64) -> Result<Vec<u8>> {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, entry) in &self.0 {

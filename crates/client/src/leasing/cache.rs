@@ -2,8 +2,10 @@
 //!
 //! A value is cached only for an owned key, and only if it cannot have changed since it was read:
 //! * Another client must revoke the ownership before it writes the key (`Cache::invalidate`).
-//! * No value is cached while a local write is in flight (`Cache::begin_write`), because the write may take effect at any moment.
-//! * A write with an unknown outcome ends the ownership. If that write arrives after any client has reacquired the key, its guard fails.
+//! * No value is cached while a local write is in flight (`Cache::begin_write`), because the write
+//!   may take effect at any moment.
+//! * A write with an unknown outcome ends the ownership. If that write arrives after any client has
+//!   reacquired the key, its guard fails.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -11,10 +13,12 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::time::{Duration, Instant};
 
-/// How long to wait before reacquiring a key that another client revoked (clientv3's `revokeBackoff`).
+/// How long to wait before reacquiring a key that another client revoked (clientv3's
+/// `revokeBackoff`).
 const BACKOFF: Duration = Duration::from_secs(2);
 
-/// Size limits of the leasing cache. When either is exceeded, the least recently read keys are released.
+/// Size limits of the leasing cache. When either is exceeded, the least recently read keys are
+/// released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of cached keys.
@@ -34,7 +38,8 @@ pub struct CachedValue {
 struct Entry {
     /// Distinguishes this ownership from earlier ownerships of the same key.
     id: u64,
-    /// Upper bound on the create revision of this client's leasing key. Any later owner's leasing key is newer.
+    /// Upper bound on the create revision of this client's leasing key. Any later owner's leasing
+    /// key is newer.
     revision: i64,
     /// Number of local writes in flight.
     writes_in_flight: usize,
@@ -58,14 +63,16 @@ struct Acquisition {
 pub struct PendingRead {
     key: Bytes,
     session: u64,
-    /// If the key is already owned, the entry's ID and its `writes_started` count when the read began. The count is `None` if a write was in flight.
+    /// If the key is already owned, the entry's ID and its `writes_started` count when the read
+    /// began. The count is `None` if a write was in flight.
     refreshes: Option<(u64, Option<u64>)>,
 }
 
 /// Handle for an in-flight write, returned by `begin_write`.
 #[derive(Debug, Default)]
 pub struct PendingWrite {
-    /// Key, entry ID and `writes_started` count of each owned key that the write affects. The count is `None` if another write was in flight.
+    /// Key, entry ID and `writes_started` count of each owned key that the write affects. The count
+    /// is `None` if another write was in flight.
     touched: Vec<(Bytes, u64, Option<u64>)>,
 }
 
@@ -93,7 +100,11 @@ pub struct Cache {
 }
 
 fn size(key: &Bytes, cached: &Option<CachedValue>) -> usize {
-    key.len() + cached.as_ref().and_then(|cached| cached.kv.as_ref()).map_or(0, |kv| kv.key.len() + kv.value.len())
+    key.len()
+        + cached
+            .as_ref()
+            .and_then(|cached| cached.kv.as_ref())
+            .map_or(0, |kv| kv.key.len() + kv.value.len())
 }
 
 impl Cache {
@@ -121,12 +132,14 @@ impl Cache {
         entry.cached.as_ref()
     }
 
-    /// Returns the highest create revision at which the leasing key of `key` belongs to this client, or 0 if the key is not owned.
+    /// Returns the highest create revision at which the leasing key of `key` belongs to this
+    /// client, or 0 if the key is not owned.
     pub fn revision(&self, key: &Bytes) -> i64 {
         self.entries.get(key).map_or(0, |entry| entry.revision)
     }
 
-    /// Registers a read that will try to acquire `key`. Returns `None` if the key was recently revoked or is being released.
+    /// Registers a read that will try to acquire `key`. Returns `None` if the key was recently
+    /// revoked or is being released.
     pub fn begin_read(&mut self, key: &Bytes, now: Instant) -> Option<PendingRead> {
         if self.revoked.get(key).is_some_and(|until| now < *until) {
             return None;
@@ -135,15 +148,20 @@ impl Cache {
         if entry.is_some_and(|entry| entry.is_releasing) {
             return None;
         }
-        let refreshes = entry.map(|entry| (entry.id, Some(entry.writes_started).filter(|_| entry.writes_in_flight == 0)));
+        let refreshes = entry.map(|entry| {
+            (entry.id, Some(entry.writes_started).filter(|_| entry.writes_in_flight == 0))
+        });
         self.reading.entry(key.clone()).or_default().readers += 1;
         Some(PendingRead { key: key.clone(), session: self.session, refreshes })
     }
 
-    /// Completes a read. `cached` is the result if this client owned the key at the response's revision. Returns the keys to release to stay within the limits.
+    /// Completes a read. `cached` is the result if this client owned the key at the response's
+    /// revision. Returns the keys to release to stay within the limits.
     pub fn end_read(&mut self, pending: PendingRead, cached: Option<CachedValue>) -> Vec<Release> {
         let lost_at = self.end_reading(&pending.key);
-        let Some(cached) = cached.filter(|cached| cached.header.revision > lost_at) else { return Vec::new() };
+        let Some(cached) = cached.filter(|cached| cached.header.revision > lost_at) else {
+            return Vec::new();
+        };
         if pending.session != self.session {
             return Vec::new();
         }
@@ -178,7 +196,15 @@ impl Cache {
         self.bytes += size(&key, &None);
         let revision = cached.header.revision;
         let (id, used) = (self.ids, self.uses);
-        let entry = Entry { id, revision, writes_in_flight: 0, writes_started: 0, cached: None, is_releasing: false, used };
+        let entry = Entry {
+            id,
+            revision,
+            writes_in_flight: 0,
+            writes_started: 0,
+            cached: None,
+            is_releasing: false,
+            used,
+        };
         self.entries.insert(key.clone(), entry);
         self.store(&key, cached);
     }
@@ -213,7 +239,8 @@ impl Cache {
         releases
     }
 
-    /// Drops the cached value of `key`. The key stays owned until its leasing key is deleted on the server.
+    /// Drops the cached value of `key`. The key stays owned until its leasing key is deleted on the
+    /// server.
     fn begin_release(&mut self, key: &Bytes) -> Option<Release> {
         self.set(key, None);
         let entry = self.entries.get_mut(key)?;
@@ -226,12 +253,17 @@ impl Cache {
 
     /// Removes an entry after its leasing key was deleted on the server.
     pub fn end_release(&mut self, release: &Release) {
-        if self.entries.get(&release.key).is_some_and(|entry| entry.is_releasing && entry.revision == release.revision) {
+        if self
+            .entries
+            .get(&release.key)
+            .is_some_and(|entry| entry.is_releasing && entry.revision == release.revision)
+        {
             self.remove(&release.key);
         }
     }
 
-    /// Records that the ownership of `key` ended at `revision`, because a writer revoked it (`is_revoked`) or its leasing key was deleted.
+    /// Records that the ownership of `key` ended at `revision`, because a writer revoked it
+    /// (`is_revoked`) or its leasing key was deleted.
     pub fn invalidate(&mut self, key: &Bytes, revision: i64, is_revoked: bool, now: Instant) {
         if let Some(reading) = self.reading.get_mut(key) {
             reading.lost_at = reading.lost_at.max(revision);
@@ -248,9 +280,13 @@ impl Cache {
 
     /// Registers a write to `keys` and `ranges` before it is sent, and drops their cached values.
     pub fn begin_write(&mut self, keys: &[Bytes], ranges: &[(Bytes, Bytes)]) -> PendingWrite {
-        let mut touched: Vec<Bytes> = keys.iter().filter(|key| self.entries.contains_key(*key)).cloned().collect();
-        let is_in = |key: &Bytes, (from, end): &(Bytes, Bytes)| key >= from && (end == "\0" || key < end);
-        touched.extend(self.entries.keys().filter(|key| ranges.iter().any(|range| is_in(key, range))).cloned());
+        let mut touched: Vec<Bytes> =
+            keys.iter().filter(|key| self.entries.contains_key(*key)).cloned().collect();
+        let is_in =
+            |key: &Bytes, (from, end): &(Bytes, Bytes)| key >= from && (end == "\0" || key < end);
+        touched.extend(
+            self.entries.keys().filter(|key| ranges.iter().any(|range| is_in(key, range))).cloned(),
+        );
         touched.sort();
         touched.dedup();
         let mut pending = PendingWrite::default();
@@ -265,13 +301,18 @@ impl Cache {
         pending
     }
 
-    /// Completes a write whose outcome is known. `cached` is the new value, as read back by the same transaction.
+    /// Completes a write whose outcome is known. `cached` is the new value, as read back by the
+    /// same transaction.
     pub fn end_write(&mut self, pending: PendingWrite, cached: Option<(&Bytes, CachedValue)>) {
         for (key, id, begun) in pending.touched {
-            let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else { continue };
+            let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else {
+                continue;
+            };
             entry.writes_in_flight -= 1;
             let is_only_writer = !entry.is_releasing && begun == Some(entry.writes_started);
-            if let Some((_, cached)) = cached.as_ref().filter(|(of, _)| is_only_writer && **of == key) {
+            if let Some((_, cached)) =
+                cached.as_ref().filter(|(of, _)| is_only_writer && **of == key)
+            {
                 self.store(&key, cached.clone());
             }
         }
@@ -281,7 +322,9 @@ impl Cache {
     pub fn abandon_write(&mut self, pending: PendingWrite) -> Vec<Release> {
         let mut releases = Vec::new();
         for (key, id, _) in pending.touched {
-            let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else { continue };
+            let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else {
+                continue;
+            };
             entry.writes_in_flight -= 1;
             releases.extend(self.begin_release(&key));
         }
@@ -298,7 +341,12 @@ mod tests {
     }
 
     fn cached_value(revision: i64, value: &'static str) -> CachedValue {
-        let kv = KeyValue { key: "k".into(), value: value.into(), mod_revision: revision, ..Default::default() };
+        let kv = KeyValue {
+            key: "k".into(),
+            value: value.into(),
+            mod_revision: revision,
+            ..Default::default()
+        };
         CachedValue { header: pb::ResponseHeader { revision, ..Default::default() }, kv: Some(kv) }
     }
 
@@ -325,7 +373,10 @@ mod tests {
         assert!(value(&mut cache, "k").is_some());
         cache.invalidate(&key, 10, true, now);
         assert_eq!(value(&mut cache, "k"), None);
-        assert!(cache.begin_read(&key, now).is_none(), "a revoked key must not be reacquired during the backoff");
+        assert!(
+            cache.begin_read(&key, now).is_none(),
+            "a revoked key must not be reacquired during the backoff"
+        );
         assert!(cache.begin_read(&key, now + BACKOFF).is_some());
         assert!(cache.reading.len() == 1);
     }

@@ -1,4 +1,6 @@
-//! Linearizable reads from a client-side cache (clientv3's `leasing`). A client that reads a key becomes its owner and caches the value. Other leasing clients with the same prefix must revoke the ownership before they write the key.
+//! Linearizable reads from a client-side cache (clientv3's `leasing`). A client that reads a key
+//! becomes its owner and caches the value. Other leasing clients with the same prefix must revoke
+//! the ownership before they write the key.
 //!
 //! ```text
 //! key   leasing key        state
@@ -7,14 +9,21 @@
 //! a     PREFIXa = REVOKE   a writer waits for the owner to delete the leasing key, or for its lease to expire
 //! ```
 //!
-//! Keys, values and comparisons match clientv3, so this client interoperates with its users, such as `etcd grpc-proxy --experimental-leasing-prefix`. **All writers of these keys must use the protocol**, because the owner does not see a write that bypasses it.
+//! Keys, values and comparisons match clientv3, so this client interoperates with its users, such
+//! as `etcd grpc-proxy --experimental-leasing-prefix`. **All writers of these keys must use the
+//! protocol**, because the owner does not see a write that bypasses it.
 //!
 //! Invariants:
-//! * Every write is guarded by a comparison that the key has no newer owner. If the guard fails, the writer revokes that ownership and retries.
-//! * A cached value is served only while the lease cannot have expired, counted from before its last renewal was sent. The `cache` module has the other caching rules.
-//! * Reads of ranges, past revisions and keys with a lease go to the server. [`Limits`] bounds the cache size.
+//! * Every write is guarded by a comparison that the key has no newer owner. If the guard fails,
+//!   the writer revokes that ownership and retries.
+//! * A cached value is served only while the lease cannot have expired, counted from before its
+//!   last renewal was sent. The `cache` module has the other caching rules.
+//! * Reads of ranges, past revisions and keys with a lease go to the server. [`Limits`] bounds the
+//!   cache size.
 //!
-//! These clientv3 bugs are not reproduced: caching a value after a write with an unknown outcome, losing a key's lease, never releasing a key that was reacquired, and looping forever in a transaction on a key that the client itself owns.
+//! These clientv3 bugs are not reproduced: caching a value after a write with an unknown outcome,
+//! losing a key's lease, never releasing a key that was reacquired, and looping forever in a
+//! transaction on a key that the client itself owns.
 
 mod cache;
 mod session;
@@ -24,10 +33,10 @@ use crate::call::Client;
 use crate::error::Error;
 use crate::recipes::wait_for_deletion;
 use api::pb::etcdserverpb as pb;
-use api::recipes::{self, created_before, created_at, op, prefix_end};
+use api::recipes::{self, created_at, created_before, op, prefix_end};
 use bytes::Bytes;
 pub use cache::Limits;
-use cache::{CachedValue, Release, Cache, PendingRead, PendingWrite};
+use cache::{Cache, CachedValue, PendingRead, PendingWrite, Release};
 use parking_lot::Mutex;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
@@ -47,7 +56,8 @@ impl Default for Limits {
     }
 }
 
-/// Maps between keys and leasing keys. A leasing key is the key with the leasing prefix inserted after the namespace.
+/// Maps between keys and leasing keys. A leasing key is the key with the leasing prefix inserted
+/// after the namespace.
 #[derive(Debug)]
 struct KeyMapper {
     namespace: Bytes,
@@ -93,7 +103,9 @@ struct Shared {
     lease_lost: Notify,
 }
 
-/// A client that serves reads of the keys it owns from a local cache. Clones share the cache. After the last clone is dropped, the keys stay owned until the lease expires. [`Leasing::close`] releases them immediately.
+/// A client that serves reads of the keys it owns from a local cache. Clones share the cache. After
+/// the last clone is dropped, the keys stay owned until the lease expires. [`Leasing::close`]
+/// releases them immediately.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), client::Error> {
@@ -123,17 +135,25 @@ impl Drop for Background {
 }
 
 impl Leasing {
-    /// Creates a leasing client that coordinates with others through keys under `prefix`. Spawns a task on the current runtime.
+    /// Creates a leasing client that coordinates with others through keys under `prefix`. Spawns a
+    /// task on the current runtime.
     ///
-    /// `ttl` is the session TTL in seconds. If the client crashes, its keys cannot be written for up to that long.
+    /// `ttl` is the session TTL in seconds. If the client crashes, its keys cannot be written for
+    /// up to that long.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
-    pub async fn join(client: &Client, prefix: impl Into<Bytes>, ttl: i64, limits: Limits) -> Result<Leasing, Error> {
+    pub async fn join(
+        client: &Client,
+        prefix: impl Into<Bytes>,
+        ttl: i64,
+        limits: Limits,
+    ) -> Result<Leasing, Error> {
         Leasing::join_in(client, Bytes::new(), prefix, ttl, limits).await
     }
 
-    /// Like [`Leasing::join`], for keys that all start with `namespace`. In leasing keys, `prefix` follows the namespace.
+    /// Like [`Leasing::join`], for keys that all start with `namespace`. In leasing keys, `prefix`
+    /// follows the namespace.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -148,8 +168,14 @@ impl Leasing {
         let cache = Mutex::new(Cache::new(limits));
         // The background task must outlive the caller's deadline.
         let background = client.without_deadline();
-        let shared =
-            Arc::new(Shared { client: background, mapper, ttl, cache, session: Mutex::new(None), lease_lost: Notify::new() });
+        let shared = Arc::new(Shared {
+            client: background,
+            mapper,
+            ttl,
+            cache,
+            session: Mutex::new(None),
+            lease_lost: Notify::new(),
+        });
         let first = session::open(&shared).await?;
         *shared.session.lock() = Some(first.0);
         let task = tokio::spawn(session::maintain(shared.clone(), first));
@@ -157,7 +183,9 @@ impl Leasing {
         Ok(Leasing { shared, client: client.clone(), _background: background })
     }
 
-    /// Returns a handle that shares the cache but sends requests through `client`, which may have another deadline or user. Another user's writes invalidate the cache, but that user's reads go to the server, which checks permissions.
+    /// Returns a handle that shares the cache but sends requests through `client`, which may have
+    /// another deadline or user. Another user's writes invalidate the cache, but that user's reads
+    /// go to the server, which checks permissions.
     pub fn with_client(&self, client: Client) -> Leasing {
         Leasing { client, ..self.clone() }
     }
@@ -171,7 +199,11 @@ impl Leasing {
         self.shared.cache.lock().clear();
         let session = self.shared.session.lock().take();
         match session {
-            Some(session) => self.client.lease_revoke(pb::LeaseRevokeRequest { id: session.lease }).await.map(drop),
+            Some(session) => self
+                .client
+                .lease_revoke(pb::LeaseRevokeRequest { id: session.lease })
+                .await
+                .map(drop),
             None => Ok(()),
         }
     }
@@ -197,7 +229,8 @@ impl Leasing {
     }
 
     fn get_cached(&self, key: &Bytes) -> Option<CachedValue> {
-        // Check the lease while holding the cache lock, because an ending session drops its lease first and clears the cache afterward.
+        // Check the lease while holding the cache lock, because an ending session drops its lease
+        // first and clears the cache afterward.
         let mut cache = self.shared.cache.lock();
         self.own_lease()?;
         cache.get(key).cloned()
@@ -218,9 +251,12 @@ impl Leasing {
         session.filter(|session| Instant::now() < session.valid_until).map(|session| session.lease)
     }
 
-    /// Reads a key and takes ownership if it has no owner. Returns `None` if the client may not acquire the key now.
+    /// Reads a key and takes ownership if it has no owner. Returns `None` if the client may not
+    /// acquire the key now.
     async fn acquire(&self, key: &Bytes) -> Result<Option<CachedValue>, Error> {
-        let Some(pending) = self.shared.cache.lock().begin_read(key, Instant::now()) else { return Ok(None) };
+        let Some(pending) = self.shared.cache.lock().begin_read(key, Instant::now()) else {
+            return Ok(None);
+        };
         let reading = ReadGuard { leasing: self, pending: Some(pending) };
         let outcome = match self.lease() {
             Some(lease) => self.send_acquire(key, lease).await,
@@ -235,13 +271,23 @@ impl Leasing {
             }
             Err(e) => (Err(e), false),
         };
-        let cacheable = cached.as_ref().ok().and_then(Clone::clone).filter(|_| is_ours && self.lease().is_some());
+        let cacheable = cached
+            .as_ref()
+            .ok()
+            .and_then(Clone::clone)
+            .filter(|_| is_ours && self.lease().is_some());
         reading.end(cacheable);
         cached
     }
 
-    /// Reads a key and creates its leasing key if there is none. Also returns whether this client owns the key. The transaction is safe to resend, because a retry recognizes the client's own leasing key.
-    async fn send_acquire(&self, key: &Bytes, lease: i64) -> Result<Option<(CachedValue, bool)>, Error> {
+    /// Reads a key and creates its leasing key if there is none. Also returns whether this client
+    /// owns the key. The transaction is safe to resend, because a retry recognizes the client's own
+    /// leasing key.
+    async fn send_acquire(
+        &self,
+        key: &Bytes,
+        lease: i64,
+    ) -> Result<Option<(CachedValue, bool)>, Error> {
         let leasing_key = self.shared.mapper.leasing_key(key);
         let get = |key: Bytes| op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }));
         let put = pb::PutRequest { key: leasing_key.clone(), lease, ..Default::default() };
@@ -253,18 +299,21 @@ impl Leasing {
         let result = self.client.repeatable_txn(request).await?;
         let succeeded = result.succeeded;
         let header = result.header.unwrap_or_default();
-        let mut ranges = result.responses.into_iter().filter_map(|response| match response.response {
-            Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
-            _ => None,
-        });
+        let mut ranges =
+            result.responses.into_iter().filter_map(|response| match response.response {
+                Some(OpResponse::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
+                _ => None,
+            });
         let Some(kv) = ranges.next() else { return Ok(None) };
         // A leasing key marked `REVOKE` no longer counts as owned.
-        let mut is_ours = || ranges.next().flatten().is_some_and(|kv| kv.lease == lease && kv.value.is_empty());
+        let mut is_ours =
+            || ranges.next().flatten().is_some_and(|kv| kv.lease == lease && kv.value.is_empty());
         let is_ours = succeeded || is_ours();
         Ok(Some((CachedValue { header, kv }, is_ours)))
     }
 
-    /// Releases keys in background tasks. If the runtime is gone, lease expiry releases them instead.
+    /// Releases keys in background tasks. If the runtime is gone, lease expiry releases them
+    /// instead.
     fn spawn_releases(&self, releases: Vec<Release>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for release in releases {
@@ -276,7 +325,8 @@ impl Leasing {
     /// Writes a key.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release the key.
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for
+    /// another owner to release the key.
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = request.key.clone();
         let (header, result) = self.write_one(&key, Op::RequestPut(request)).await?;
@@ -289,8 +339,12 @@ impl Leasing {
     /// Deletes keys.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release a key.
-    pub async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for
+    /// another owner to release a key.
+    pub async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         let key = request.key.clone();
         let range = (key.clone(), request.range_end.clone());
         let is_single_key = range.1.is_empty();
@@ -304,7 +358,9 @@ impl Leasing {
             }
         };
         match result {
-            Some(OpResponse::ResponseDeleteRange(delete)) => Ok(pb::DeleteRangeResponse { header, ..delete }),
+            Some(OpResponse::ResponseDeleteRange(delete)) => {
+                Ok(pb::DeleteRangeResponse { header, ..delete })
+            }
             _ => Err(unexpected()),
         }
     }
@@ -313,18 +369,29 @@ impl Leasing {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
-    pub async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
+    pub async fn compact(
+        &self,
+        request: pb::CompactionRequest,
+    ) -> Result<pb::CompactionResponse, Error> {
         self.client.compact(request).await
     }
 
-    /// Writes one key and reads it back in the same transaction, so that the cached value matches the store.
-    async fn write_one(&self, key: &Bytes, request: Op) -> Result<(Option<pb::ResponseHeader>, Option<OpResponse>), Error> {
+    /// Writes one key and reads it back in the same transaction, so that the cached value matches
+    /// the store.
+    async fn write_one(
+        &self,
+        key: &Bytes,
+        request: Op,
+    ) -> Result<(Option<pb::ResponseHeader>, Option<OpResponse>), Error> {
         let written = txn::WriteSet { keys: vec![key.clone()], ranges: Vec::new() };
         let mut requests = vec![op(request)];
         // Skip the read for other users, because they may have only write permission.
         let read_key = Some(key).filter(|_| self.is_session_user());
         if read_key.is_some() {
-            requests.push(op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() })));
+            requests.push(op(Op::RequestRange(pb::RangeRequest {
+                key: key.clone(),
+                ..Default::default()
+            })));
         }
         let (header, mut responses) = self.write(&written, requests, read_key).await?;
         Ok((header, responses.drain(..).next().and_then(|response| response.response)))
@@ -332,7 +399,12 @@ impl Leasing {
 
     /// Marks a leasing key as `REVOKE` and waits until it is deleted.
     async fn revoke(&self, key: &Bytes, created: i64) -> Result<(), Error> {
-        let put = pb::PutRequest { key: key.clone(), value: REVOKE.into(), ignore_lease: true, ..Default::default() };
+        let put = pb::PutRequest {
+            key: key.clone(),
+            value: REVOKE.into(),
+            ignore_lease: true,
+            ..Default::default()
+        };
         let request = pb::TxnRequest {
             compare: vec![created_at(key, created)],
             success: vec![op(Op::RequestPut(put))],
@@ -379,7 +451,8 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
-/// Guard for a pending write. Dropping it releases the keys, because a failed or canceled write may have been applied or may still be applied later.
+/// Guard for a pending write. Dropping it releases the keys, because a failed or canceled write may
+/// have been applied or may still be applied later.
 struct WriteGuard<'a> {
     leasing: &'a Leasing,
     pending: Option<PendingWrite>,
@@ -403,7 +476,10 @@ impl Drop for WriteGuard<'_> {
 }
 
 fn unexpected() -> Error {
-    Error::Rpc { code: tonic::Code::Internal, message: "response type does not match the request".into() }
+    Error::Rpc {
+        code: tonic::Code::Internal,
+        message: "response type does not match the request".into(),
+    }
 }
 
 /// Returns whether a read can be cached, which requires a single key at the current revision.
@@ -413,18 +489,28 @@ fn is_cacheable(request: &pb::RangeRequest) -> bool {
 
 /// Builds the response that the server would return for `request` from a cached value.
 fn cached_response(cached: &CachedValue, request: &pb::RangeRequest) -> pb::RangeResponse {
-    let is_wanted = |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
+    let is_wanted =
+        |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
     let kv = cached.kv.as_ref();
     let found = kv.filter(|kv| {
         !request.count_only
             && is_wanted(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
-            && is_wanted(kv.create_revision, request.min_create_revision, request.max_create_revision)
+            && is_wanted(
+                kv.create_revision,
+                request.min_create_revision,
+                request.max_create_revision,
+            )
     });
     let mut kvs: Vec<_> = found.cloned().into_iter().collect();
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value.clear());
     }
-    pb::RangeResponse { header: Some(cached.header), kvs, more: false, count: i64::from(kv.is_some()) }
+    pb::RangeResponse {
+        header: Some(cached.header),
+        kvs,
+        more: false,
+        count: i64::from(kv.is_some()),
+    }
 }
 
 #[cfg(test)]
@@ -433,8 +519,13 @@ mod tests {
 
     #[test]
     fn leasing_keys_are_in_the_namespace() {
-        let mapper = |namespace: &'static str| KeyMapper { namespace: namespace.into(), prefix: "l/".into() };
-        for (namespace, key, leasing_key) in [("", "a", "l/a"), ("ns/", "ns/a", "ns/l/a"), ("ns/", "ns/", "ns/l/")] {
+        let mapper = |namespace: &'static str| KeyMapper {
+            namespace: namespace.into(),
+            prefix: "l/".into(),
+        };
+        for (namespace, key, leasing_key) in
+            [("", "a", "l/a"), ("ns/", "ns/a", "ns/l/a"), ("ns/", "ns/", "ns/l/")]
+        {
             assert_eq!(mapper(namespace).leasing_key(key.as_bytes()), leasing_key);
             assert_eq!(mapper(namespace).key_of(leasing_key.as_bytes()).unwrap(), key);
         }
@@ -445,7 +536,10 @@ mod tests {
             ("ns/", "ns/a", "ns/b", "ns/l/a", "ns/l/b"),
             ("ns/", "ns/", "ns0", "ns/l/", "ns/l0"),
         ] {
-            assert_eq!(mapper(namespace).range(key.as_bytes(), end.as_bytes()), (first.into(), last.into()));
+            assert_eq!(
+                mapper(namespace).range(key.as_bytes(), end.as_bytes()),
+                (first.into(), last.into())
+            );
         }
     }
 
@@ -458,7 +552,10 @@ mod tests {
             mod_revision: 5,
             ..Default::default()
         };
-        let cached = CachedValue { header: pb::ResponseHeader { revision: 6, ..Default::default() }, kv: Some(kv) };
+        let cached = CachedValue {
+            header: pb::ResponseHeader { revision: 6, ..Default::default() },
+            kv: Some(kv),
+        };
         let get = pb::RangeRequest::default();
         let found = |request: pb::RangeRequest| cached_response(&cached, &request);
         assert_eq!(found(get.clone()).kvs[0].value, "v");

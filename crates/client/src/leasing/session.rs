@@ -1,4 +1,5 @@
-//! A leasing client's session: the lease attached to its leasing keys, and the watch that delivers revocations.
+//! A leasing client's session: the lease attached to its leasing keys, and the watch that delivers
+//! revocations.
 
 use super::Shared;
 use super::cache::Release;
@@ -27,7 +28,8 @@ pub(super) struct Session {
     pub valid_until: Instant,
 }
 
-/// Grants a lease and watches the leasing keys from the next revision, so that no change to this session's keys is missed.
+/// Grants a lease and watches the leasing keys from the next revision, so that no change to this
+/// session's keys is missed.
 pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     let ttl = session_ttl(shared.ttl);
     // This is a safe lower bound, because the server starts the TTL later.
@@ -72,13 +74,16 @@ async fn run_session(shared: &Arc<Shared>, session: Session, watch: Watch) {
 async fn renew(shared: Arc<Shared>, session: Session) {
     let mut renewals = shared.client.keep_alive_from(session.lease, session.valid_until);
     while let Ok(Some(_)) = renewals.next().await {
-        if let (Some(session), Some(valid_until)) = (&mut *shared.session.lock(), renewals.valid_until()) {
+        if let (Some(session), Some(valid_until)) =
+            (&mut *shared.session.lock(), renewals.valid_until())
+        {
             session.valid_until = valid_until;
         }
     }
 }
 
-/// Releases keys as they are revoked. Returns when the watch ends, because revocations may have been missed.
+/// Releases keys as they are revoked. Returns when the watch ends, because revocations may have
+/// been missed.
 async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RELEASES_MAX));
     let mut tasks = JoinSet::new();
@@ -86,7 +91,9 @@ async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
         if response.canceled {
             return;
         }
-        for release in response.events.iter().filter_map(|event| handle_event(&shared, lease, event)) {
+        for release in
+            response.events.iter().filter_map(|event| handle_event(&shared, lease, event))
+        {
             let permit = permits.clone().acquire_owned().await.expect("semaphore is never closed");
             let shared = shared.clone();
             tasks.spawn(async move {
@@ -98,7 +105,8 @@ async fn watch_revocations(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     }
 }
 
-/// Invalidates the cache entry if the event revokes or deletes a leasing key. Returns the key to release, if any.
+/// Invalidates the cache entry if the event revokes or deletes a leasing key. Returns the key to
+/// release, if any.
 fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
     let kv = event.kv.as_ref()?;
     let key = shared.mapper.key_of(&kv.key)?;
@@ -115,11 +123,13 @@ fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
     Some(Release { key, revision: revision - 1 })
 }
 
-/// Deletes a leasing key unless it belongs to a later ownership. It is harmless if the key is already gone.
+/// Deletes a leasing key unless it belongs to a later ownership. It is harmless if the key is
+/// already gone.
 pub(super) async fn release_key(shared: &Shared, release: &Release) {
     let key = shared.mapper.leasing_key(&release.key);
     let compare = vec![created_before(&key, release.revision + 1)];
-    let success = vec![op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))];
+    let success =
+        vec![op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))];
     let request = pb::TxnRequest { compare, success, failure: Vec::new() };
     while shared.client.txn(request.clone()).await.is_err() {
         tokio::time::sleep(RETRY).await;

@@ -1,6 +1,7 @@
-//! Guarded writes and transactions of the leasing client. Transactions that only read cached keys are evaluated locally.
+//! Guarded writes and transactions of the leasing client. Transactions that only read cached keys
+//! are evaluated locally.
 
-use super::cache::{CachedValue, Cache};
+use super::cache::{Cache, CachedValue};
 use super::{Leasing, WriteGuard, cached_response, is_cacheable};
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
@@ -58,7 +59,8 @@ impl Leasing {
     /// Executes a transaction. One that only reads cached keys does not contact the server.
     ///
     /// # Errors
-    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release a key.
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for
+    /// another owner to release a key.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         if let Some(response) = self.evaluate_locally(&request) {
             return Ok(response);
@@ -67,7 +69,8 @@ impl Leasing {
         if written.is_empty() {
             return self.client.txn(request).await;
         }
-        let (header, mut responses) = self.write(&written, vec![op(Op::RequestTxn(request))], None).await?;
+        let (header, mut responses) =
+            self.write(&written, vec![op(Op::RequestTxn(request))], None).await?;
         match responses.drain(..).next().and_then(|response| response.response) {
             Some(OpResponse::ResponseTxn(txn)) => Ok(pb::TxnResponse { header, ..txn }),
             _ => Err(super::unexpected()),
@@ -80,7 +83,8 @@ impl Leasing {
         evaluate(&mut cache, request)
     }
 
-    /// Executes `requests` once no other client owns a key that they write. `read_key` is the key that the second request reads back for the cache.
+    /// Executes `requests` once no other client owns a key that they write. `read_key` is the key
+    /// that the second request reads back for the cache.
     pub(super) async fn write(
         &self,
         written: &WriteSet,
@@ -98,7 +102,9 @@ impl Leasing {
             let failure = written.keys.iter().map(|key| self.owner_of(key)).collect();
             let request = pb::TxnRequest { compare, success: requests.clone(), failure };
             let result = self.client.txn(request).await?;
-            let cached = read_key.filter(|_| result.succeeded).and_then(|key| Some((key, read_back_value(&result)?)));
+            let cached = read_key
+                .filter(|_| result.succeeded)
+                .and_then(|key| Some((key, read_back_value(&result)?)));
             writing.end(cached);
             if result.succeeded {
                 return Ok((result.header, result.responses));
@@ -123,12 +129,15 @@ impl Leasing {
         Ok(())
     }
 
-    /// Revokes every leasing key in `range` that the cache does not record as owned by this client. Returns the highest create revision of the remaining leasing keys.
+    /// Revokes every leasing key in `range` that the cache does not record as owned by this client.
+    /// Returns the highest create revision of the remaining leasing keys.
     async fn revoke_all(&self, range: &pb::RangeResponse) -> Result<i64, Error> {
         let mut newest = 0;
         for kv in &range.kvs {
             let key = self.shared.mapper.key_of(&kv.key).unwrap_or_default();
-            if self.lease() == Some(kv.lease) && self.shared.cache.lock().revision(&key) >= kv.create_revision {
+            if self.lease() == Some(kv.lease)
+                && self.shared.cache.lock().revision(&key) >= kv.create_revision
+            {
                 newest = newest.max(kv.create_revision);
                 continue;
             }
@@ -137,7 +146,8 @@ impl Leasing {
         Ok(newest)
     }
 
-    /// Revokes other clients' ownerships in a range. Returns a comparison that fails if a key in the range gets a new owner.
+    /// Revokes other clients' ownerships in a range. Returns a comparison that fails if a key in
+    /// the range gets a new owner.
     async fn guard_range(&self, key: &Bytes, end: &Bytes) -> Result<pb::Compare, Error> {
         let (first, end) = self.shared.mapper.range(key, end);
         let (key, range_end) = (first.clone(), end.clone());
@@ -149,11 +159,14 @@ impl Leasing {
 
 /// Returns the value read by the second operation of a transaction.
 fn read_back_value(result: &pb::TxnResponse) -> Option<CachedValue> {
-    let Some(OpResponse::ResponseRange(range)) = result.responses.get(1)?.response.as_ref() else { return None };
+    let Some(OpResponse::ResponseRange(range)) = result.responses.get(1)?.response.as_ref() else {
+        return None;
+    };
     Some(CachedValue { header: result.header?, kv: range.kvs.first().cloned() })
 }
 
-/// Evaluates a read-only transaction against the cache. Returns `None` if it must be sent to the server.
+/// Evaluates a read-only transaction against the cache. Returns `None` if it must be sent to the
+/// server.
 fn evaluate(cache: &mut Cache, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
     let mut header = pb::ResponseHeader::default();
     let mut newest = |cached: &CachedValue| {
@@ -187,10 +200,13 @@ fn evaluate(cache: &mut Cache, request: &pb::TxnRequest) -> Option<pb::TxnRespon
     (header.revision > 0).then_some(pb::TxnResponse { header: Some(header), succeeded, responses })
 }
 
-/// Evaluates a comparison as etcd's `applyCompare` does. Returns `None` for an unknown target or operator.
+/// Evaluates a comparison as etcd's `applyCompare` does. Returns `None` for an unknown target or
+/// operator.
 fn apply_compare(cached: &CachedValue, compare: &pb::Compare) -> Option<bool> {
     let kv = cached.kv.as_ref();
-    let number = |field: fn(&api::pb::mvccpb::KeyValue) -> i64, operand: &i64| kv.map_or(0, field).cmp(operand);
+    let number = |field: fn(&api::pb::mvccpb::KeyValue) -> i64, operand: &i64| {
+        kv.map_or(0, field).cmp(operand)
+    };
     let order = match compare.target_union.as_ref()? {
         // A value comparison on a missing key always fails, even against the empty value.
         TargetUnion::Value(value) => match kv {
@@ -220,8 +236,14 @@ mod tests {
 
     fn populated_cache() -> Cache {
         let mut cache = Cache::new(Limits::default());
-        let kv =
-            KeyValue { key: "a".into(), value: "v".into(), create_revision: 3, mod_revision: 5, version: 2, lease: 0 };
+        let kv = KeyValue {
+            key: "a".into(),
+            value: "v".into(),
+            create_revision: 3,
+            mod_revision: 5,
+            version: 2,
+            lease: 0,
+        };
         for (key, revision, kv) in [("a", 6, Some(kv)), ("none", 7, None)] {
             let pending = cache.begin_read(&key.into(), Instant::now()).unwrap();
             let header = pb::ResponseHeader { revision, ..Default::default() };
@@ -246,7 +268,10 @@ mod tests {
         assert_eq!(result.header.unwrap().revision, 7);
         assert_eq!(result.responses.len(), 2);
         let other = pb::TxnRequest { compare: vec![modified_at(&"a".into(), 4)], ..txn.clone() };
-        assert!(evaluate(&mut populated_cache(), &other).is_none(), "the chosen branch reads an uncached key");
+        assert!(
+            evaluate(&mut populated_cache(), &other).is_none(),
+            "the chosen branch reads an uncached key"
+        );
         let put = op(Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() }));
         let writes = pb::TxnRequest { success: vec![get("a"), put], ..txn.clone() };
         assert!(evaluate(&mut populated_cache(), &writes).is_none());
@@ -278,7 +303,9 @@ mod tests {
 
     #[test]
     fn write_set_covers_both_branches_and_nested_txns() {
-        let put = |key: &'static str| op(Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() }));
+        let put = |key: &'static str| {
+            op(Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() }))
+        };
         let delete = |key: &'static str, end: &'static str| {
             op(Op::RequestDeleteRange(pb::DeleteRangeRequest {
                 key: key.into(),
@@ -286,7 +313,8 @@ mod tests {
                 ..Default::default()
             }))
         };
-        let inner = pb::TxnRequest { failure: vec![put("b"), delete("c", "")], ..Default::default() };
+        let inner =
+            pb::TxnRequest { failure: vec![put("b"), delete("c", "")], ..Default::default() };
         let txn = pb::TxnRequest {
             success: vec![put("a"), get("z"), put("b")],
             failure: vec![op(Op::RequestTxn(inner)), delete("d", "e")],

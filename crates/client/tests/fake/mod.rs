@@ -47,7 +47,9 @@ pub struct FakeServer {
 
 impl FakeServer {
     /// Starts the server. `handler` receives each call and the number of calls before it.
-    pub async fn start(handler: impl Fn(&Call, usize) -> Action + Clone + Send + 'static) -> FakeServer {
+    pub async fn start(
+        handler: impl Fn(&Call, usize) -> Action + Clone + Send + 'static,
+    ) -> FakeServer {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
         let address = listener.local_addr().expect("listener is bound").to_string();
         let (calls, called) = (Arc::default(), Arc::new(Notify::new()));
@@ -114,7 +116,9 @@ async fn serve(
         called.notify_waiters();
         match handler(&call, call_index) {
             Action::Respond(messages, code) => send_response(&mut respond, messages, code),
-            Action::SendAndStall(messages) => stalled.extend(start_response(&mut respond, messages)),
+            Action::SendAndStall(messages) => {
+                stalled.extend(start_response(&mut respond, messages))
+            }
             Action::Reject(error) => reject(&mut respond, &error),
             Action::Hang => held.push(respond),
             Action::GoAway => {
@@ -143,8 +147,14 @@ async fn first_message(request: Request<h2::RecvStream>) -> Bytes {
 }
 
 /// Sends the response headers and `messages`. Returns `None` if the client has disconnected.
-fn start_response(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>) -> Option<SendStream<Bytes>> {
-    let response = Response::builder().header("content-type", "application/grpc").body(()).expect("a response");
+fn start_response(
+    respond: &mut SendResponse<Bytes>,
+    messages: Vec<Bytes>,
+) -> Option<SendStream<Bytes>> {
+    let response = Response::builder()
+        .header("content-type", "application/grpc")
+        .body(())
+        .expect("a response");
     let mut body = respond.send_response(response, false).ok()?;
     for message in messages {
         let length = u32::try_from(message.len()).expect("messages here are small").to_be_bytes();

@@ -1,13 +1,16 @@
 //! The `etcd` program.
-#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
+#![cfg_attr(
+    not(test),
+    deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
+)]
 
-use server::arch;
-use proxy::commands;
-use server::config::{self, Invocation, Config, LoadError, LoadedConfig};
-use server::runtime::ExitReason;
-use server::logging::{self, Level, LogRecord, Settings};
-use server::signals;
 use member::member::Verify;
+use proxy::commands;
+use server::arch;
+use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
+use server::logging::{self, Level, LogRecord, Settings};
+use server::runtime::ExitReason;
+use server::signals;
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -18,7 +21,8 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_PANIC: i32 = 2;
 
 fn main() -> ExitCode {
-    let argv: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect() {
+    let argv: Vec<String> = match std::env::args_os().map(std::ffi::OsString::into_string).collect()
+    {
         Ok(argv) => argv,
         Err(arg) => return usage_error(&format!("argument {arg:?} is not UTF-8")),
     };
@@ -27,12 +31,14 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     // Skip variables that are not UTF-8, because they cannot be etcd settings.
-    let mut env: Vec<(String, String)> =
-        std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?))).collect();
+    let mut env: Vec<(String, String)> = std::env::vars_os()
+        .filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)))
+        .collect();
     let arch_record = match check_arch(&mut env) {
         Ok(arch_record) => arch_record,
         Err(error) => {
-            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            logging::init(&Settings::default())
+                .expect("logging to stderr cannot fail to initialize");
             error.log();
             return ExitCode::FAILURE;
         }
@@ -61,7 +67,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it was used, so that it is not reported as unrecognized.
+/// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it
+/// was used, so that it is not reported as unrecognized.
 fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogRecord> {
     let given = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
     let arch_record = arch::check(arch::current(), given.map(|index| env[index].1.as_str()))?;
@@ -71,7 +78,8 @@ fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<LogRecord>, LogR
     Ok(arch_record)
 }
 
-/// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be reported as an unrecognized variable.
+/// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be
+/// reported as an unrecognized variable.
 fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
     let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::ENV_VAR);
     match found.into_iter().find_map(|(index, (_, value))| Some((index, Verify::parse(value)?))) {
@@ -83,7 +91,8 @@ fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
     }
 }
 
-/// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go program.
+/// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go
+/// program.
 fn print(text: &str) -> ExitCode {
     if cli::print(text).is_err() {
         cli::eprint_line("etcd: cannot write to standard output");
@@ -117,7 +126,8 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     match failure {
         Some(LoadError::Usage(text)) => return usage_error(&text),
         // The configured logger is not available, so report the error on stderr.
-        Some(_) => logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize"),
+        Some(_) => logging::init(&Settings::default())
+            .expect("logging to stderr cannot fail to initialize"),
         None => failure = config::validate(&config, &mut logs).err().map(LoadError::Verify),
     }
     std::panic::set_hook(Box::new(panic_hook));
@@ -128,19 +138,26 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     LogRecord::new(Level::Info, "Running: ").with("args", grpc::command_line()).log();
     match server::runtime::run(&config, verify) {
         Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
-        // Exit successfully so that a supervisor does not restart a member that was removed from its cluster.
+        // Exit successfully so that a supervisor does not restart a member that was removed from
+        // its cluster.
         Ok(ExitReason::Removed) => ExitCode::SUCCESS,
         Err(error) => {
-            LogRecord::new(Level::Fatal, "failed to start etcd").with_str("error", &error.to_string()).log();
+            LogRecord::new(Level::Fatal, "failed to start etcd")
+                .with_str("error", &error.to_string())
+                .log();
             ExitCode::FAILURE
         }
     }
 }
 
-/// Logs a panic from any thread and exits, because the server cannot run correctly without that thread.
+/// Logs a panic from any thread and exits, because the server cannot run correctly without that
+/// thread.
 fn panic_hook(panic: &std::panic::PanicHookInfo<'_>) {
     let stack = std::backtrace::Backtrace::force_capture().to_string();
-    let record = LogRecord::new(Level::Panic, "the server panicked and is exiting; please report this bug with the preceding log");
+    let record = LogRecord::new(
+        Level::Panic,
+        "the server panicked and is exiting; please report this bug with the preceding log",
+    );
     record.with_str("error", &panic.to_string()).with_str("stacktrace", &stack).log();
     std::process::exit(EXIT_PANIC);
 }
@@ -151,19 +168,26 @@ fn init_logging(config: &Config) -> Result<(), LoadError> {
 
 fn report_load_error(failure: LoadError) -> ExitCode {
     match failure {
-        LoadError::Verify(text) => LogRecord::new(Level::Warn, "failed to verify flags").with_str("error", &text).log(),
+        LoadError::Verify(text) => {
+            LogRecord::new(Level::Warn, "failed to verify flags").with_str("error", &text).log()
+        }
         LoadError::Conflict { variable } => {
-            LogRecord::new(Level::Fatal, LoadError::CONFLICT).with_str("environment-variable", &variable).log();
+            LogRecord::new(Level::Fatal, LoadError::CONFLICT)
+                .with_str("environment-variable", &variable)
+                .log();
         }
         LoadError::Print(text) | LoadError::Usage(text) => cli::eprint_line(text),
     }
     ExitCode::FAILURE
 }
 
-/// Re-raises the shutdown signal so that a shell or supervisor sees which signal stopped the member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which would otherwise not write its profile.
+/// Re-raises the shutdown signal so that a shell or supervisor sees which signal stopped the
+/// member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which
+/// would otherwise not write its profile.
 fn exit_with_signal(signal: i32) -> ExitCode {
     if std::process::id() != 1
-        // `black_box` keeps the control flow the same in instrumented and optimized builds, so that the PGO profile matches.
+        // `black_box` keeps the control flow the same in instrumented and optimized builds, so that
+        // the PGO profile matches.
         && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
@@ -184,7 +208,8 @@ mod tests {
     #[test]
     fn panic_is_logged_and_exits_process() {
         if std::env::var_os(CHILD_ENV).is_some() {
-            logging::init(&Settings::default()).expect("logging to stderr cannot fail to initialize");
+            logging::init(&Settings::default())
+                .expect("logging to stderr cannot fail to initialize");
             std::panic::set_hook(Box::new(panic_hook));
             // Panic on a background thread.
             let result = std::thread::spawn(|| panic!("injected panic")).join();
@@ -193,10 +218,17 @@ mod tests {
         let test = std::env::current_exe().expect("failed to locate the test binary");
         let name = "tests::panic_is_logged_and_exits_process";
         let mut child = Command::new(test);
-        let output = child.args([name, "--exact", "--nocapture"]).env(CHILD_ENV, "1").output().expect("failed to run the child process");
+        let output = child
+            .args([name, "--exact", "--nocapture"])
+            .env(CHILD_ENV, "1")
+            .output()
+            .expect("failed to run the child process");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(EXIT_PANIC), "{stderr}");
-        let line = stderr.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("no panic record was logged");
+        let line = stderr
+            .lines()
+            .find(|line| line.starts_with("{\"level\":\"panic\""))
+            .expect("no panic record was logged");
         assert!(line.contains("injected panic") && line.contains("\"stacktrace\":"), "{line}");
     }
 }

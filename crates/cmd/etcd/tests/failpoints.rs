@@ -1,4 +1,6 @@
-//! Drives the `etcd` binary through its failpoints, using gofail's HTTP API and environment variables as etcd's robustness tests do. Writes acknowledged before a crash must survive the restart.
+//! Drives the `etcd` binary through its failpoints, using gofail's HTTP API and environment
+//! variables as etcd's robustness tests do. Writes acknowledged before a crash must survive the
+//! restart.
 
 use api::pb::etcdserverpb as pb;
 use failpoint::{Kind, POINTS};
@@ -32,7 +34,8 @@ impl TempDir {
         TempDir::new_in(&std::env::temp_dir(), name)
     }
 
-    /// Creates the directory on tmpfs if possible, because a disk stall longer than the election timeout would change the leader.
+    /// Creates the directory on tmpfs if possible, because a disk stall longer than the election
+    /// timeout would change the leader.
     fn for_cluster(name: &str) -> TempDir {
         let memory = Path::new("/dev/shm");
         if memory.is_dir() { TempDir::new_in(memory, name) } else { TempDir::new(name) }
@@ -69,13 +72,18 @@ impl Member {
         let socket = dir.join("client.sock");
         let listen = format!("unix://{}", socket.display());
         let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD"))
+        {
             command.env_remove(name);
         }
         let mut child = command
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .arg(format!("--listen-client-urls={listen}"))
-            .args(["--advertise-client-urls=http://127.0.0.1:1", "--listen-peer-urls=http://127.0.0.1:0"])
+            .args([
+                "--advertise-client-urls=http://127.0.0.1:1",
+                "--listen-peer-urls=http://127.0.0.1:0",
+            ])
             .args(["--snapshot-count=3", "--compaction-batch-limit=2"])
             .args(flags)
             .env("GOFAIL_HTTP", "127.0.0.1:0")
@@ -87,7 +95,9 @@ impl Member {
             .expect("failed to spawn etcd");
         let stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
         let (out, lines) = channel();
-        std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| out.send(line)));
+        std::thread::spawn(move || {
+            stderr.lines().map_while(Result::ok).try_for_each(|line| out.send(line))
+        });
         Member { child, lines, seen: Vec::new(), socket }
     }
 
@@ -125,28 +135,43 @@ impl Member {
     fn control(&mut self, method: &str, path: &str, body: &str) -> (u16, String) {
         let line = self.wait_for_log("failpoint: listening on ");
         let address = line.rsplit(' ').next().expect("log line ends with the address");
-        let mut stream = TcpStream::connect(address).expect("failed to connect to the failpoint server");
+        let mut stream =
+            TcpStream::connect(address).expect("failed to connect to the failpoint server");
         let length = body.len();
-        write!(stream, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}")
-            .expect("failed to send the request");
+        write!(
+            stream,
+            "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"
+        )
+        .expect("failed to send the request");
         let mut text = String::new();
         stream.read_to_string(&mut text).expect("failed to read the response");
         let (head, body) = text.split_once("\r\n\r\n").expect("response has no header terminator");
-        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("invalid status line");
+        let code =
+            head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("invalid status line");
         (code, body.to_owned())
     }
 
     fn arm(&mut self, name: &str, term: &str) {
-        assert_eq!(self.control("PUT", &format!("/{name}"), term), (204, String::new()), "{name}={term}");
+        assert_eq!(
+            self.control("PUT", &format!("/{name}"), term),
+            (204, String::new()),
+            "{name}={term}"
+        );
     }
 
     /// Waits for the process to exit and returns its status and last log line.
     fn wait_for_exit(&mut self, context: &str) -> (ExitStatus, String) {
         let deadline = Instant::now() + TIMEOUT;
-        while let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        while let Ok(line) =
+            self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
             self.seen.push(line);
         }
-        assert!(Instant::now() < deadline, "{context}: the member did not exit:\n{}", self.seen.join("\n"));
+        assert!(
+            Instant::now() < deadline,
+            "{context}: the member did not exit:\n{}",
+            self.seen.join("\n")
+        );
         let status = self.child.wait().expect("failed to wait for the child process");
         (status, self.seen.last().cloned().unwrap_or_default())
     }
@@ -155,12 +180,15 @@ impl Member {
         let (status, last) = self.wait_for_exit(name);
         let panic = format!("panic: failpoint panic: {package}/{name}");
         // Other threads may log after the panic message, so it need not be the last line.
-        assert!(status.code() == Some(PANIC_CODE) && self.seen.contains(&panic), "{name}: {status}, last log line: {last}");
+        assert!(
+            status.code() == Some(PANIC_CODE) && self.seen.contains(&panic),
+            "{name}: {status}, last log line: {last}"
+        );
     }
 
     async fn channel(&self) -> Channel {
-        let endpoint =
-            Endpoint::from_shared(format!("unix://{}", self.socket.display())).expect("invalid socket URL");
+        let endpoint = Endpoint::from_shared(format!("unix://{}", self.socket.display()))
+            .expect("invalid socket URL");
         endpoint.connect().await.expect("failed to connect to the member")
     }
 }
@@ -174,10 +202,12 @@ impl Drop for Member {
 }
 
 /// The runtime that drives the gRPC channels of all tests.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("failed to start the runtime"));
+static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Runtime::new().expect("failed to start the runtime"));
 
 fn wait<T>(work: impl Future<Output = T>) -> T {
-    RUNTIME.block_on(async { tokio::time::timeout(TIMEOUT, work).await.expect("operation timed out") })
+    RUNTIME
+        .block_on(async { tokio::time::timeout(TIMEOUT, work).await.expect("operation timed out") })
 }
 
 async fn ready(channel: &Channel) -> Result<Grpc<Channel>, Status> {
@@ -221,7 +251,8 @@ async fn defragment(channel: &Channel) -> Result<pb::DefragmentResponse, Status>
 }
 
 async fn put(channel: &Channel, key: &str) -> Result<i64, Status> {
-    let request = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
+    let request =
+        pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
     let response: pb::PutResponse = call(channel, "KV/Put", request).await?;
     Ok(response.header.expect("response has no header").revision)
 }
@@ -236,9 +267,18 @@ async fn local_keys(channel: &Channel) -> Vec<String> {
 }
 
 async fn list(channel: &Channel, serializable: bool) -> Vec<String> {
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable, ..Default::default() };
+    let all = pb::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        serializable,
+        ..Default::default()
+    };
     let response: pb::RangeResponse = call(channel, "KV/Range", all).await.expect("range failed");
-    response.kvs.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).expect("test keys are UTF-8")).collect()
+    response
+        .kvs
+        .into_iter()
+        .map(|kv| String::from_utf8(kv.key.to_vec()).expect("test keys are UTF-8"))
+        .collect()
 }
 
 /// Runs a workload that reaches the single-member failpoints, stopping at the first error.
@@ -257,7 +297,8 @@ async fn run_workload(channel: &Channel) -> Result<(), Status> {
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
     let lease = call::<_, pb::LeaseGrantResponse>(channel, "Lease/LeaseGrant", grant).await?.id;
     let keep_alive = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
-    let mut renewals: Streaming<pb::LeaseKeepAliveResponse> = open(channel, "Lease/LeaseKeepAlive", keep_alive).await?;
+    let mut renewals: Streaming<pb::LeaseKeepAliveResponse> =
+        open(channel, "Lease/LeaseKeepAlive", keep_alive).await?;
     renewals.message().await?;
     drop(renewals);
     let ttl_request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
@@ -269,7 +310,8 @@ async fn run_workload(channel: &Channel) -> Result<(), Status> {
     call::<_, pb::CompactionResponse>(channel, "KV/Compact", compact).await?;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let all = tokio_stream::once(all);
-    let mut chunks: Streaming<pb::RangeStreamResponse> = open(channel, "KV/RangeStream", all).await?;
+    let mut chunks: Streaming<pb::RangeStreamResponse> =
+        open(channel, "KV/RangeStream", all).await?;
     while chunks.message().await?.is_some() {}
     defragment(channel).await?;
     Ok(())
@@ -296,7 +338,9 @@ fn acknowledged_writes_survive_panic_at_every_failpoint() {
     let dir = TempDir::new("all");
     let mut acknowledged = vec!["work".to_owned()];
     let at_start = ["beforePublishing", "beforeApplyOneConfChange"];
-    let elsewhere = |name: &str| at_start.contains(&name) || [&JOINING[..], &FORWARDED].concat().contains(&name);
+    let elsewhere = |name: &str| {
+        at_start.contains(&name) || [&JOINING[..], &FORWARDED].concat().contains(&name)
+    };
     for point in POINTS.iter().filter(|p| p.kind == Kind::Unit && !elsewhere(p.name)) {
         let mut member = Member::start(&dir.0);
         wait(async {
@@ -330,11 +374,17 @@ const JOINING: [&str; 10] = [
     "raftAfterApplySnap",
 ];
 /// Failpoints reached by the leader when a follower forwards a lease request.
-const FORWARDED: [&str; 2] = ["beforeServeHTTPLeaseRenew", "beforeLookupWhenForwardLeaseTimeToLive"];
+const FORWARDED: [&str; 2] =
+    ["beforeServeHTTPLeaseRenew", "beforeLookupWhenForwardLeaseTimeToLive"];
 
-/// Returns the flags for one member of a two-member cluster. The member named `first` bootstraps it, and the other joins.
+/// Returns the flags for one member of a two-member cluster. The member named `first` bootstraps
+/// it, and the other joins.
 fn member_flags(name: &str, own_url: &str, first: &str) -> Vec<String> {
-    let cluster = if name == "first" { format!("first={first}") } else { format!("first={first},{name}={own_url}") };
+    let cluster = if name == "first" {
+        format!("first={first}")
+    } else {
+        format!("first={first},{name}={own_url}")
+    };
     let state = if name == "first" { "new" } else { "existing" };
     vec![
         format!("--name={name}"),
@@ -367,20 +417,26 @@ impl TwoMemberCluster {
         for name in ["first", "second"] {
             std::fs::create_dir(dir.0.join(name)).expect("failed to create the member directory");
         }
-        let first = Member::start_with(&dir.0.join("first"), &member_flags("first", &urls[0], &urls[0]));
+        let first =
+            Member::start_with(&dir.0.join("first"), &member_flags("first", &urls[0], &urls[0]));
         TwoMemberCluster { dir, first, urls }
     }
 
     fn add(&self, is_learner: bool) {
         let add = pb::MemberAddRequest { peer_ur_ls: vec![self.urls[1].clone()], is_learner };
         let added = wait(async {
-            call::<_, pb::MemberAddResponse>(&self.first.channel().await, "Cluster/MemberAdd", add).await
+            call::<_, pb::MemberAddResponse>(&self.first.channel().await, "Cluster/MemberAdd", add)
+                .await
         });
         added.expect("member add failed");
     }
 
     fn second(&self, failpoints: &str) -> Member {
-        Member::spawn_with(&self.dir.0.join("second"), failpoints, &member_flags("second", &self.urls[1], &self.urls[0]))
+        Member::spawn_with(
+            &self.dir.0.join("second"),
+            failpoints,
+            &member_flags("second", &self.urls[1], &self.urls[0]),
+        )
     }
 
     fn start_second(&self) -> Member {
@@ -402,13 +458,18 @@ fn join_with_panic_at(point: &str) {
     let mut second = cluster.second(&format!("{point}=panic"));
     second.assert_panicked(point, package(point));
     let second = cluster.start_second();
-    assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)), "{point}");
+    assert_eq!(
+        wait(async { local_keys(&second.channel().await).await }),
+        wait(keys(&channel)),
+        "{point}"
+    );
 }
 
 #[test]
 fn joining_member_recovers_from_panic_at_every_failpoint() {
     std::thread::scope(|scope| {
-        let joining: Vec<_> = JOINING.iter().map(|point| scope.spawn(|| join_with_panic_at(point))).collect();
+        let joining: Vec<_> =
+            JOINING.iter().map(|point| scope.spawn(|| join_with_panic_at(point))).collect();
         joining.into_iter().for_each(|thread| thread.join().expect("member failed to join"));
     });
 }
@@ -422,7 +483,11 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
     }
     cluster.add(true);
     let mut second = cluster.second("snapDBDirSyncError=1*return(\"injected failure\")");
-    assert!(second.wait_for_log("failed to save incoming database snapshot").contains("injected failure"));
+    assert!(
+        second
+            .wait_for_log("failed to save incoming database snapshot")
+            .contains("injected failure")
+    );
     second.wait_for_log("ready to serve client requests");
     assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)));
 }
@@ -430,17 +495,27 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
 #[test]
 fn a_keepalive_times_out_while_the_core_is_blocked() {
     let dir = TempDir::new("blocked");
-    let mut member =
-        Member::start_with(&dir.0, &["--heartbeat-interval=10".into(), "--election-timeout=100".into()]);
+    let mut member = Member::start_with(
+        &dir.0,
+        &["--heartbeat-interval=10".into(), "--election-timeout=100".into()],
+    );
     let channel = wait(member.channel());
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
-    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
+    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant))
+        .expect("lease grant failed")
+        .id;
     member.arm("raftBeforeSave", "sleep(\"1h\")");
     let result = wait(async {
         let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-        open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request).await?.message().await
+        open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request)
+            .await?
+            .message()
+            .await
     });
-    assert_eq!(result.expect_err("the core cannot renew").message(), "etcdserver: request timed out");
+    assert_eq!(
+        result.expect_err("the core cannot renew").message(),
+        "etcdserver: request timed out"
+    );
 }
 
 #[test]
@@ -449,29 +524,50 @@ fn leader_recovers_from_panic_in_forwarded_lease_request() {
         let mut cluster = TwoMemberCluster::bootstrap(point);
         let channel = wait(cluster.first.channel());
         let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
-        let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
+        let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant))
+            .expect("lease grant failed")
+            .id;
         cluster.add(false);
         let second = cluster.start_second();
         cluster.first.arm(point, "panic");
         let to_second = wait(second.channel());
-        // These requests block once the leader crashes, so run them in the background and ignore their results.
+        // These requests block once the leader crashes, so run them in the background and ignore
+        // their results.
         let requests = RUNTIME.spawn(async move {
             let ttl_request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
-            let _result = call::<_, pb::LeaseTimeToLiveResponse>(&to_second, "Lease/LeaseTimeToLive", ttl_request).await;
+            let _result = call::<_, pb::LeaseTimeToLiveResponse>(
+                &to_second,
+                "Lease/LeaseTimeToLive",
+                ttl_request,
+            )
+            .await;
             let keep_alive = tokio_stream::once(pb::LeaseKeepAliveRequest { id: lease });
-            let renewals = open::<_, pb::LeaseKeepAliveResponse>(&to_second, "Lease/LeaseKeepAlive", keep_alive).await;
+            let renewals = open::<_, pb::LeaseKeepAliveResponse>(
+                &to_second,
+                "Lease/LeaseKeepAlive",
+                keep_alive,
+            )
+            .await;
             if let Ok(mut renewals) = renewals {
                 let _result = renewals.message().await;
             }
         });
         cluster.first.assert_panicked(point, package(point));
         requests.abort();
-        let first = Member::start_with(&cluster.dir.0.join("first"), &member_flags("first", &cluster.urls[0], &cluster.urls[0]));
+        let first = Member::start_with(
+            &cluster.dir.0.join("first"),
+            &member_flags("first", &cluster.urls[0], &cluster.urls[0]),
+        );
         let leases = wait(async {
             let list = pb::LeaseLeasesRequest {};
-            call::<_, pb::LeaseLeasesResponse>(&first.channel().await, "Lease/LeaseLeases", list).await
+            call::<_, pb::LeaseLeasesResponse>(&first.channel().await, "Lease/LeaseLeases", list)
+                .await
         });
-        assert_eq!(leases.expect("lease list failed").leases, [pb::LeaseStatus { id: lease }], "{point}");
+        assert_eq!(
+            leases.expect("lease list failed").leases,
+            [pb::LeaseStatus { id: lease }],
+            "{point}"
+        );
     }
 }
 
@@ -494,18 +590,24 @@ fn start_three_members() -> (TempDir, Vec<Member>) {
         Member::spawn_with(&member_dir, "", &flags(n))
     };
     let mut members: Vec<Member> = (0..3).map(spawn).collect();
-    members.iter_mut().for_each(|member| drop(member.wait_for_log("ready to serve client requests")));
+    members
+        .iter_mut()
+        .for_each(|member| drop(member.wait_for_log("ready to serve client requests")));
     (dir, members)
 }
 
 async fn status(member: &Member) -> pb::StatusResponse {
-    call(&member.channel().await, "Maintenance/Status", pb::StatusRequest {}).await.expect("status failed")
+    call(&member.channel().await, "Maintenance/Status", pb::StatusRequest {})
+        .await
+        .expect("status failed")
 }
 
 /// Returns the leader's index and the term, as seen by the member at `index`.
 fn leader_of(members: &[Member], index: usize) -> Option<(usize, u64)> {
     let seen = wait(status(&members[index]));
-    let is_leader = |member: &Member| wait(status(member)).header.is_some_and(|header| header.member_id == seen.leader);
+    let is_leader = |member: &Member| {
+        wait(status(member)).header.is_some_and(|header| header.member_id == seen.leader)
+    };
     Some((members.iter().position(is_leader)?, seen.raft_term))
 }
 
@@ -521,7 +623,11 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
         wait(put(&channel, "beside")).expect("a majority is healthy");
         puts += 1;
     }
-    assert_eq!(leader_of(&members, leader), Some((leader, term)), "leader and term must not change");
+    assert_eq!(
+        leader_of(&members, leader),
+        Some((leader, term)),
+        "leader and term must not change"
+    );
     // Only two puts would complete if each waited for the slow disk.
     assert!(puts > 10, "only {puts} puts in four seconds");
 
@@ -535,15 +641,21 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
     let next = loop {
         match leader_of(&members, follower) {
             Some((next, _)) if next != leader => break next,
-            _ => assert!(stalled.elapsed() < TIMEOUT, "the stalled leader did not transfer leadership"),
+            _ => assert!(
+                stalled.elapsed() < TIMEOUT,
+                "the stalled leader did not transfer leadership"
+            ),
         }
     };
     let transfer_time = stalled.elapsed();
-    members[leader].wait_for_log("no WAL write has completed for an election timeout; transferring leadership to");
+    members[leader].wait_for_log(
+        "no WAL write has completed for an election timeout; transferring leadership to",
+    );
     let channel = wait(members[next].channel());
     wait(put(&channel, "after")).expect("the new leader has a healthy majority");
     println!(
-        "slow follower: {puts} puts in four seconds; slow leader: next leader after {transfer_time:.1?}, next put after {:.1?}",
+        "slow follower: {puts} puts in four seconds; slow leader: next leader after \
+         {transfer_time:.1?}, next put after {:.1?}",
         stalled.elapsed()
     );
     // The followers have the entry, so it commits regardless of the response that its client gets.
@@ -551,7 +663,8 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
     assert_eq!(wait(keys(&channel)), ["after", "beside", "stuck"]);
 }
 
-/// The writers all wait for the same backend flush, and they outnumber the limit on committed but unapplied entries.
+/// The writers all wait for the same backend flush, and they outnumber the limit on committed but
+/// unapplied entries.
 #[test]
 fn writers_stalled_by_backend_flush_are_not_rejected() {
     const CONNECTIONS: usize = 16;
@@ -560,7 +673,8 @@ fn writers_stalled_by_backend_flush_are_not_rejected() {
     let dir = TempDir::new("crowd");
     let mut member = Member::start(&dir.0);
     member.arm("beforeCommit", "sleep(\"1500ms\")");
-    let request = pb::PutRequest { key: "key".into(), value: vec![b'v'; 4000].into(), ..Default::default() };
+    let request =
+        pb::PutRequest { key: "key".into(), value: vec![b'v'; 4000].into(), ..Default::default() };
     let errors = wait(async {
         let mut writers = tokio::task::JoinSet::new();
         for _ in 0..CONNECTIONS {
@@ -584,7 +698,8 @@ fn failpoints_from_env_apply_at_startup() {
     for name in ["beforeApplyOneConfChange", "beforePublishing"] {
         let dir = TempDir::new(name);
         let failpoints = format!("raftBeforeSave=off;{name}=panic;unknownName=panic");
-        Member::spawn(&dir.0, &failpoints).assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
+        Member::spawn(&dir.0, &failpoints)
+            .assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
         let member = Member::start(&dir.0);
         assert!(wait(async { keys(&member.channel().await).await }).is_empty());
     }
@@ -593,7 +708,8 @@ fn failpoints_from_env_apply_at_startup() {
 #[test]
 fn malformed_failpoint_env_prevents_startup() {
     let dir = TempDir::new("bad");
-    let (status, _) = Member::spawn(&dir.0, "beforeCommit").wait_for_exit("a setting without a term");
+    let (status, _) =
+        Member::spawn(&dir.0, "beforeCommit").wait_for_exit("a setting without a term");
     assert_eq!(status.code(), Some(1));
 }
 
@@ -611,7 +727,10 @@ fn http_api_lists_counts_and_disables_failpoints() {
     }
     assert_eq!(member.control("GET", "/raftAfterSave/count", ""), (200, "2".into()));
     let (_, count) = member.control("GET", "/beforeApplyOneEntryNormal/count", "");
-    assert!(count.parse().is_ok_and(|n: u32| n >= 3), "expected at least 3 applied entries, got {count}");
+    assert!(
+        count.parse().is_ok_and(|n: u32| n >= 3),
+        "expected at least 3 applied entries, got {count}"
+    );
     assert_eq!(member.control("DELETE", "/raftAfterSave", ""), (204, String::new()));
     assert_eq!(member.control("GET", "/raftAfterSave", "").0, 404);
 }
@@ -622,16 +741,23 @@ fn failed_defrag_returns_error_and_member_keeps_serving() {
     let mut member = Member::start(&dir.0);
     let channel = wait(member.channel());
     wait(put(&channel, "a")).expect("put failed");
-    for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")] {
+    for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")]
+    {
         member.arm(name, &format!("return({text:?})"));
         let error = wait(defragment(&channel)).expect_err("the failpoint makes it fail");
-        let expected = format!("{text} (file {})", dir.0.join("data/member/snap/db.tmp.defrag").display());
+        let expected =
+            format!("{text} (file {})", dir.0.join("data/member/snap/db.tmp.defrag").display());
         assert_eq!((error.code(), error.message()), (tonic::Code::Unknown, expected.as_str()));
         assert_eq!(member.control("DELETE", &format!("/{name}"), ""), (204, String::new()));
         wait(put(&channel, name)).expect("put failed");
     }
     wait(defragment(&channel)).expect("defrag must succeed once the failpoints are disabled");
     assert_eq!(wait(keys(&channel)), ["a", "defragOpenFileError", "defragdbFail"]);
-    let entries: Vec<_> = std::fs::read_dir(dir.0.join("data/member/snap")).expect("failed to read the snap directory").collect();
-    assert!(entries.iter().flatten().all(|e| !e.file_name().to_string_lossy().contains("defrag")), "{entries:?}");
+    let entries: Vec<_> = std::fs::read_dir(dir.0.join("data/member/snap"))
+        .expect("failed to read the snap directory")
+        .collect();
+    assert!(
+        entries.iter().flatten().all(|e| !e.file_name().to_string_lossy().contains("defrag")),
+        "{entries:?}"
+    );
 }

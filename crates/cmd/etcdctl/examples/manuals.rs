@@ -1,4 +1,5 @@
-//! Generates the etcdctl and etcdutl man pages for `xtask docs`. With `--check`, only reports stale pages.
+//! Generates the etcdctl and etcdutl man pages for `xtask docs`. With `--check`, only reports stale
+//! pages.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -6,8 +7,10 @@ use std::process::ExitCode;
 /// A man page's path in the repository and the function that generates it.
 type Page = (&'static str, fn() -> String);
 
-const PAGES: [Page; 2] =
-    [("docs/man/etcdctl.1", etcdctl::documents::page), ("docs/man/etcdutl.1", etcdutl::documents::page)];
+const PAGES: [Page; 2] = [
+    ("docs/man/etcdctl.1", etcdctl::documents::page),
+    ("docs/man/etcdutl.1", etcdutl::documents::page),
+];
 
 fn main() -> ExitCode {
     let check = std::env::args().nth(1).as_deref() == Some("--check");

@@ -1,6 +1,7 @@
 //! The `auth`, `user` and `role` commands.
 //!
-//! In Go's etcdctl only the `auth` commands have a timeout. Here, `--command-timeout` applies to all of them.
+//! In Go's etcdctl only the `auth` commands have a timeout. Here, `--command-timeout` applies to
+//! all of them.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
@@ -8,8 +9,8 @@ use crate::output::Output;
 use api::pb::authpb::{Permission, UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use client::prefix_end;
 use cli::{Call, Exit, Flag, Kind, Parsed, print_line};
+use client::prefix_end;
 use etcdutl::prompt;
 
 /// Flags of `user add`.
@@ -20,11 +21,17 @@ pub static USER_ADD_FLAGS: &[Flag] = &[
         "true",
         "Prompt for the password on the terminal; if false, read it from stdin",
     ),
-    Flag::new("new-user-password", Kind::Text, "", "Supply password from the command line flag (visible in the process list)"),
+    Flag::new(
+        "new-user-password",
+        Kind::Text,
+        "",
+        "Supply password from the command line flag (visible in the process list)",
+    ),
     Flag::switch("no-password", "Create a user without password (CN based auth only)"),
 ];
 /// Flags of `user get`.
-pub static USER_GET_FLAGS: &[Flag] = &[Flag::switch("detail", "Show permissions of roles granted to the user")];
+pub static USER_GET_FLAGS: &[Flag] =
+    &[Flag::switch("detail", "Show permissions of roles granted to the user")];
 /// Flags of `user passwd`.
 pub static USER_PASSWD_FLAGS: &[Flag] = &[Flag::new(
     "interactive",
@@ -35,7 +42,10 @@ pub static USER_PASSWD_FLAGS: &[Flag] = &[Flag::new(
 /// Flags of `role grant-permission` and `role revoke-permission`.
 pub static PERMISSION_FLAGS: &[Flag] = &[
     Flag::switch("prefix", "grant or revoke a prefix permission"),
-    Flag::switch("from-key", "include keys that are greater than or equal to the given key using byte compare"),
+    Flag::switch(
+        "from-key",
+        "include keys that are greater than or equal to the given key using byte compare",
+    ),
 ];
 
 /// Name of the superuser and of the role that has all permissions.
@@ -69,7 +79,9 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
             Err(e) if !e.is(&api::Error::RoleAlreadyExist) => return Err(e),
             _ => {}
         }
-        client.user_grant_role(pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() }).await?;
+        client
+            .user_grant_role(pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })
+            .await?;
         client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)
     });
     enabled.map_err(rpc_error)?;
@@ -88,7 +100,8 @@ pub fn disable(call: &mut Call) -> Result<(), Exit> {
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "auth status command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().auth_status(pb::AuthStatusRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().auth_status(pb::AuthStatusRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::AuthStatus(&response))
 }
 
@@ -143,14 +156,18 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     let detail = call.parsed.is_true("detail");
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
-    let user = ctl.block_on(client.user_get(pb::AuthUserGetRequest { name: name.clone() })).map_err(rpc_error)?;
+    let user = ctl
+        .block_on(client.user_get(pb::AuthUserGetRequest { name: name.clone() }))
+        .map_err(rpc_error)?;
     if !detail {
         return ctl.display.print(Output::User(&name, &user));
     }
     print_line(format!("User: {name}"))?;
     for role in &user.roles {
         print_line("")?;
-        let response = ctl.block_on(client.role_get(pb::AuthRoleGetRequest { role: role.clone() })).map_err(rpc_error)?;
+        let response = ctl
+            .block_on(client.role_get(pb::AuthRoleGetRequest { role: role.clone() }))
+            .map_err(rpc_error)?;
         ctl.display.print(Output::Role(role, &response))?;
     }
     Ok(())
@@ -160,7 +177,8 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
 pub fn user_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "user list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().user_list(pb::AuthUserListRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().user_list(pb::AuthUserListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Users(&response))
 }
 
@@ -176,7 +194,8 @@ pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `user grant-role NAME ROLE`.
 pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
-    let [user, role] = exact_args(call, "user grant command requires user name and role name as its argument")?;
+    let [user, role] =
+        exact_args(call, "user grant command requires user name and role name as its argument")?;
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is granted to user {user}");
     let request = pb::AuthUserGrantRoleRequest { user, role };
@@ -186,7 +205,8 @@ pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `user revoke-role NAME ROLE`.
 pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
-    let [name, role] = exact_args(call, "user revoke-role requires user name and role name as its argument")?;
+    let [name, role] =
+        exact_args(call, "user revoke-role requires user name and role name as its argument")?;
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is revoked from user {name}");
     let request = pb::AuthUserRevokeRoleRequest { name, role };
@@ -225,26 +245,35 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
 pub fn role_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "role list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().role_list(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().role_list(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Roles(&response))
 }
 
 fn permission_type(arg: &str) -> Result<Type, Exit> {
-    Type::from_str_name(&arg.to_uppercase()).ok_or_else(|| Exit::arguments(format!("invalid permission type: {arg}")))
+    Type::from_str_name(&arg.to_uppercase())
+        .ok_or_else(|| Exit::arguments(format!("invalid permission type: {arg}")))
 }
 
-/// Returns the key and range end of a permission from the arguments starting at index `at`. An empty key means the smallest key.
+/// Returns the key and range end of a permission from the arguments starting at index `at`. An
+/// empty key means the smallest key.
 fn permission_range(flags: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
     let (prefix, from_key) = (flags.is_true("prefix"), flags.is_true("from-key"));
     let arg = |at: usize| flags.args.get(at).map(|arg| Bytes::copy_from_slice(arg));
     let (key, end) = (arg(at).unwrap_or_default(), arg(at + 1));
     let open = Bytes::from_static(OPEN_END);
     match end {
-        _ if prefix && from_key => Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive")),
+        _ if prefix && from_key => {
+            Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive"))
+        }
         // As in Go, the end key is ignored if the key is empty.
-        _ if key.is_empty() => Ok((open.clone(), if prefix || from_key { open } else { Bytes::new() })),
+        _ if key.is_empty() => {
+            Ok((open.clone(), if prefix || from_key { open } else { Bytes::new() }))
+        }
         Some(_) if prefix => Err(Exit::arguments("unexpected endkey argument with --prefix flag")),
-        Some(_) if from_key => Err(Exit::arguments("unexpected endkey argument with --from-key flag")),
+        Some(_) if from_key => {
+            Err(Exit::arguments("unexpected endkey argument with --from-key flag"))
+        }
         Some(end) => Ok((key, end)),
         None if prefix => Ok((key.clone(), prefix_end(&key))),
         None => Ok((key, if from_key { open } else { Bytes::new() })),
@@ -254,7 +283,8 @@ fn permission_range(flags: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
 /// Runs `role grant-permission ROLE TYPE KEY [END]`.
 pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() < 3 {
-        let text = "role grant command requires role name, permission type, and key [endkey] as its argument";
+        let text = "role grant command requires role name, permission type, and key [endkey] as \
+                    its argument";
         return Err(Exit::arguments(text));
     }
     let perm_type = permission_type(&call.arg(1))?;
@@ -270,7 +300,8 @@ pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
 /// Runs `role revoke-permission ROLE KEY [END]`.
 pub fn role_revoke_permission(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() < 2 {
-        let text = "role revoke-permission command requires role name and key [endkey] as its argument";
+        let text =
+            "role revoke-permission command requires role name and key [endkey] as its argument";
         return Err(Exit::arguments(text));
     }
     let (key, range_end) = permission_range(&call.parsed, 1)?;

@@ -8,8 +8,8 @@ use crate::progress::Progress;
 use crate::web;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind, eprint_line, print_line};
 use client::{Client, Error, prefix_end};
-use cli::{Call, Exit, Flag, Kind, print_line, eprint_line};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,21 +18,32 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 const LOAD_NAMES: &[&str] = &["small", "medium", "large", "xLarge"];
-const LOAD_HELP: &str = "The check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge)";
+const LOAD_HELP: &str =
+    "The check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge)";
 const COMPACT_HELP: &str = "Compact storage with last revision after test is finished.";
 const DEFRAG_HELP: &str = "Defragment storage after test is finished.";
 
 /// Flags of `check perf`.
 pub static PERF_FLAGS: &[Flag] = &[
     Flag::new("load", Kind::Text, "s", LOAD_HELP).completions(LOAD_NAMES),
-    Flag::new("prefix", Kind::Text, "/etcdctl-check-perf/", "The prefix for writing the performance check's keys."),
+    Flag::new(
+        "prefix",
+        Kind::Text,
+        "/etcdctl-check-perf/",
+        "The prefix for writing the performance check's keys.",
+    ),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
 /// Flags of `check datascale`.
 pub static DATASCALE_FLAGS: &[Flag] = &[
     Flag::new("load", Kind::Text, "s", LOAD_HELP).completions(LOAD_NAMES),
-    Flag::new("prefix", Kind::Text, "/etcdctl-check-datascale/", "The prefix for writing the datascale check's keys."),
+    Flag::new(
+        "prefix",
+        Kind::Text,
+        "/etcdctl-check-datascale/",
+        "The prefix for writing the datascale check's keys.",
+    ),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
@@ -43,7 +54,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const INTERRUPTED: u8 = 130;
 const PERF_SECONDS: u64 = 60;
 
-/// A workload: total requests, requests per second, number of clients, and key and value sizes in bytes.
+/// A workload: total requests, requests per second, number of clients, and key and value sizes in
+/// bytes.
 #[derive(Clone, Copy)]
 struct Load {
     requests: u64,
@@ -81,7 +93,13 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     let prefix = call.parsed.text("prefix").to_owned();
     let ctl = Ctl::open(call)?;
     ensure_empty(&ctl, &prefix, "'")?;
-    let load = Load { requests: rate * PERF_SECONDS, rate: Some(rate), clients, key_bytes: 256, value_bytes: 1024 };
+    let load = Load {
+        requests: rate * PERF_SECONDS,
+        rate: Some(rate),
+        clients,
+        key_bytes: 256,
+        value_bytes: 1024,
+    };
     let outcome = ctl.block_on(run(&ctl.client, &prefix, load))?;
     if outcome.interrupted {
         return Err(interrupted(call, &ctl, &prefix));
@@ -118,7 +136,8 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
 
 /// Runs `check datascale`.
 pub fn datascale(call: &mut Call) -> Result<(), Exit> {
-    const LOADS: [(u64, usize); 4] = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
+    const LOADS: [(u64, usize); 4] =
+        [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
     let (pairs, clients) = LOADS[load_index(call)?];
     let prefix = call.parsed.text("prefix").to_owned();
     let ctl = Ctl::open(call)?;
@@ -128,13 +147,15 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
         if let Some(bytes) = resident_bytes(&ctl, &endpoint) {
             return Ok(bytes);
         }
-        print_line(format!("FAIL: Could not read process_resident_memory_bytes {when} the put operations."))?;
+        print_line(format!(
+            "FAIL: Could not read process_resident_memory_bytes {when} the put operations."
+        ))?;
         Err(Exit::code(1))
     };
     let before = memory("before")?;
     print_line(format!(
-        "Start data scale check for work load [{pairs} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
-         clients]."
+        "Start data scale check for work load [{pairs} key-value pairs, 1024 bytes per key-value, \
+         {clients} concurrent clients]."
     ))?;
     let load = Load { requests: pairs, rate: None, clients, key_bytes: 512, value_bytes: 512 };
     let outcome = ctl.block_on(run(&ctl.client, &prefix, load))?;
@@ -142,7 +163,9 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
         return Err(interrupted(call, &ctl, &prefix));
     }
     let after = memory("after")?;
-    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix)).map_err(rpc_error)?;
+    let deleted = ctl
+        .block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), &prefix))
+        .map_err(rpc_error)?;
     clean_up(call, &ctl, &deleted)?;
     if !show_errors(&outcome.errors)? {
         return Err(Exit::code(1));
@@ -151,7 +174,8 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     print_line(format!("PASS: Approximate system memory used : {used:.2} MB."))
 }
 
-/// Fails if any key exists under `prefix`. `quote` surrounds the suggested command, because Go quotes it differently in each check.
+/// Fails if any key exists under `prefix`. `quote` surrounds the suggested command, because Go
+/// quotes it differently in each check.
 fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     let range = pb::RangeRequest {
         key: Bytes::from(prefix.to_owned()),
@@ -169,7 +193,8 @@ fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     }
 }
 
-/// Runs the workload. The first signal stops it early. A later signal exits the process, even during cleanup.
+/// Runs the workload. The first signal stops it early. A later signal exits the process, even
+/// during cleanup.
 async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit> {
     let mut signals = Signals::listen()?;
     let issued = Arc::new(AtomicU64::new(0));
@@ -181,7 +206,9 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
             while let Some((took, result)) = done.recv().await {
                 record(&mut outcome, took, result);
                 let done = outcome.latencies.len() as u64;
-                progress.update(|| format!("{done} / {} {:3}%", load.requests, done * 100 / load.requests.max(1)));
+                progress.update(|| {
+                    format!("{done} / {} {:3}%", load.requests, done * 100 / load.requests.max(1))
+                });
             }
         });
         let interrupted = tokio::select! {
@@ -211,7 +238,8 @@ fn spawn_writers(
     let (results, done) = mpsc::channel(load.clients);
     for _ in 0..load.clients {
         let client = client.with_new_connections();
-        let (issued, results, prefix, limiter) = (issued.clone(), results.clone(), prefix.to_owned(), limiter.clone());
+        let (issued, results, prefix, limiter) =
+            (issued.clone(), results.clone(), prefix.to_owned(), limiter.clone());
         tokio::spawn(async move {
             loop {
                 let n = issued.fetch_add(1, Ordering::Relaxed);
@@ -235,16 +263,20 @@ fn spawn_writers(
     done
 }
 
-/// Exits the process on the next signal. This is needed because tokio never restores the default signal handler.
+/// Exits the process on the next signal. This is needed because tokio never restores the default
+/// signal handler.
 async fn exit_on_signal(mut signals: Signals, prefix: String) {
     signals.recv().await;
-    eprint_line(format!("test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"));
+    eprint_line(format!(
+        "test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"
+    ));
     std::process::exit(INTERRUPTED.into());
 }
 
 /// Cleans up after an interrupted workload and returns the exit status.
 fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
-    let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), prefix)).map_err(rpc_error);
+    let deleted =
+        ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIMEOUT), prefix)).map_err(rpc_error);
     match deleted.and_then(|deleted| clean_up(call, ctl, &deleted)) {
         Ok(()) => Exit::code(INTERRUPTED),
         Err(exit) => Exit { code: INTERRUPTED, ..exit },
@@ -259,7 +291,10 @@ struct RateLimiter {
 
 impl RateLimiter {
     fn new(start: tokio::time::Instant, rate: u64) -> RateLimiter {
-        RateLimiter { next: Mutex::new(start), interval: Duration::from_secs_f64(1.0 / rate as f64) }
+        RateLimiter {
+            next: Mutex::new(start),
+            interval: Duration::from_secs_f64(1.0 / rate as f64),
+        }
     }
 
     fn next(&self) -> tokio::time::Instant {
@@ -277,12 +312,17 @@ fn record(outcome: &mut Outcome, took: Duration, result: Result<(), Error>) {
     }
 }
 
-/// Builds put number `n`. The key is the prefix, a hash of `n` and zero padding. The hash keeps keys from arriving in order.
+/// Builds put number `n`. The key is the prefix, a hash of `n` and zero padding. The hash keeps
+/// keys from arriving in order.
 fn request(prefix: &str, n: u64, load: Load) -> pb::PutRequest {
     let mut key = vec![0; load.key_bytes];
     key[..8].copy_from_slice(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
     let key = [prefix.as_bytes(), &key].concat();
-    pb::PutRequest { key: key.into(), value: vec![0; load.value_bytes].into(), ..Default::default() }
+    pb::PutRequest {
+        key: key.into(),
+        value: vec![0; load.value_bytes].into(),
+        ..Default::default()
+    }
 }
 
 async fn delete(client: &Client, prefix: &str) -> Result<pb::DeleteRangeResponse, Error> {
@@ -300,7 +340,8 @@ fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result
         let revision = deleted.header.as_ref().map_or(0, |header| header.revision);
         print_line(format!("Compacting with revision {revision}"))?;
         let request = pb::CompactionRequest { revision, physical: true };
-        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).compact(request)).map_err(rpc_error)?;
+        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).compact(request))
+            .map_err(rpc_error)?;
         print_line(format!("Compacted with revision {revision}"))?;
     }
     if call.parsed.is_true("auto-defrag") {
@@ -334,6 +375,8 @@ fn max_and_stddev(latencies: &[f64]) -> (f64, f64) {
 /// Fetches the `process_resident_memory_bytes` metric from `endpoint`.
 fn resident_bytes(ctl: &Ctl, endpoint: &str) -> Option<f64> {
     let tls_settings = web::tls_for_endpoint(&ctl.context.config, endpoint);
-    let page = async { tokio::time::timeout(CLEANUP_TIMEOUT, web::fetch(endpoint, tls_settings, "/metrics")).await };
+    let page = async {
+        tokio::time::timeout(CLEANUP_TIMEOUT, web::fetch(endpoint, tls_settings, "/metrics")).await
+    };
     Metrics::parse(&ctl.block_on(page).ok()?.ok()?.body).sum("process_resident_memory_bytes")
 }

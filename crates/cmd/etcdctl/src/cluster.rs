@@ -1,19 +1,21 @@
-//! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and `downgrade`.
+//! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and
+//! `downgrade`.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::log;
-use crate::output::{Output, Format, Health};
+use crate::output::{Format, Health, Output};
 use crate::progress::Progress;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind, eprint_line, print, print_line};
 use client::{Cause, Client, Error};
-use cli::{Call, Exit, Flag, Kind, print, print_line, eprint_line};
 
 use std::time::{Duration, Instant};
 
 /// The `--cluster` flag of `endpoint` and `defrag`.
-pub static CLUSTER_FLAG: &[Flag] = &[Flag::switch("cluster", "use all endpoints from the cluster member list")];
+pub static CLUSTER_FLAG: &[Flag] =
+    &[Flag::switch("cluster", "use all endpoints from the cluster member list")];
 /// Flags of `endpoint hashkv`.
 pub static HASHKV_FLAGS: &[Flag] =
     &[Flag::new("rev", Kind::Int, "0", "maximum revision to hash (default: latest revision)")];
@@ -30,7 +32,8 @@ pub static MEMBER_LIST_FLAGS: &[Flag] =
     &[Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
         .completions(&["l", "s"])];
 
-/// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured ones.
+/// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured
+/// ones.
 fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
     if !call.parsed.is_true("cluster") {
         // Keep the user's spelling of the endpoints, unless they come from DNS discovery.
@@ -41,7 +44,9 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
     }
     let response = ctl
         .block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable: true }))
-        .map_err(|e| Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}")))?;
+        .map_err(|e| {
+            Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}"))
+        })?;
     Ok(response.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
@@ -50,7 +55,8 @@ pub fn health(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_lenient(call)?;
     let list = endpoints(call, &ctl)?;
     let client = ctl.client.with_observer(log::attempt_observer("client"));
-    let clients: Vec<_> = list.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
+    let clients: Vec<_> =
+        list.into_iter().map(|endpoint| (client.with_endpoint(&endpoint), endpoint)).collect();
     let timeout = ctl.timeout();
     let healths = ctl.block_on(async {
         let (results, mut done) = tokio::sync::mpsc::channel(clients.len().max(1));
@@ -84,19 +90,27 @@ fn show_healths(healths: &[Health]) -> Result<(), Exit> {
         let took = gocompat::format_duration(health.took);
         let endpoint = &health.endpoint;
         if health.error.is_empty() {
-            print_line(format!("{endpoint} is healthy: successfully committed proposal: took = {took}"))?;
+            print_line(format!(
+                "{endpoint} is healthy: successfully committed proposal: took = {took}"
+            ))?;
         } else {
-            eprint_line(format!("{endpoint} is unhealthy: failed to commit proposal: {}", health.error));
+            eprint_line(format!(
+                "{endpoint} is unhealthy: failed to commit proposal: {}",
+                health.error
+            ));
         }
     }
     Ok(())
 }
 
-/// Checks an endpoint's health. A linearizable read proves that the member has a leader, and any active alarm makes it unhealthy.
+/// Checks an endpoint's health. A linearizable read proves that the member has a leader, and any
+/// active alarm makes it unhealthy.
 async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Health {
     let start = Instant::now();
     let client = client.with_timeout(timeout);
-    let read = client.range(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() }).await;
+    let read = client
+        .range(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() })
+        .await;
     let took = start.elapsed();
     let error = match read {
         Err(e) if !e.is(&api::Error::PermissionDenied) => e.to_string(),
@@ -175,9 +189,13 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
         progress.clear();
         let took = gocompat::format_duration(start.elapsed());
         match outcome {
-            Ok(_) => print_line(format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?,
+            Ok(_) => {
+                print_line(format!("Finished defragmenting etcd member[{endpoint}]. took {took}"))?
+            }
             Err(e) => {
-                eprint_line(format!("Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"));
+                eprint_line(format!(
+                    "Failed to defragment etcd member[{endpoint}]. took {took}. ({e})"
+                ));
                 failures = true;
             }
         }
@@ -196,7 +214,8 @@ fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
 pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm list")?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(rpc_error)?;
     ctl.display.print(Output::Alarm(&response))
 }
 
@@ -221,7 +240,8 @@ pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
 }
 
 fn member_id(arg: &str) -> Result<u64, Exit> {
-    gocompat::parse_uint(arg, 16, 64).map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
+    gocompat::parse_uint(arg, 16, 64)
+        .map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
 }
 
 fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
@@ -236,10 +256,17 @@ pub fn member_list(call: &mut Call) -> Result<(), Exit> {
     let linearizable = match call.parsed.text("consistency") {
         "l" => true,
         "s" => false,
-        other => return Err(Exit::feature(format!("unknown consistency flag {}", gocompat::quote(other)))),
+        other => {
+            return Err(Exit::feature(format!(
+                "unknown consistency flag {}",
+                gocompat::quote(other)
+            )));
+        }
     };
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable })).map_err(rpc_error)?;
+    let response = ctl
+        .block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable }))
+        .map_err(rpc_error)?;
     ctl.display.print(Output::Members(&response))
 }
 
@@ -249,8 +276,11 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
         0 => return Err(Exit::arguments("member name not provided")),
         1 => {}
         count => {
-            let urls = (0..count).map(|at| call.arg(at)).filter(|arg| arg.to_lowercase().starts_with("http"));
-            let hints: String = urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
+            let urls = (0..count)
+                .map(|at| call.arg(at))
+                .filter(|arg| arg.to_lowercase().starts_with("http"));
+            let hints: String =
+                urls.map(|url| format!(", did you mean --peer-urls={url}")).collect();
             return Err(Exit::arguments(format!("too many arguments{hints}")));
         }
     }
@@ -281,7 +311,8 @@ fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> S
         .collect();
     let quoted = |text: &str| gocompat::quote(text);
     format!(
-        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
+        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\\
+         nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
         quoted(name),
         quoted(&cluster.join(",")),
         quoted(urls)
@@ -295,7 +326,9 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id })).map_err(rpc_error)?;
+    let response = ctl
+        .block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id }))
+        .map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
 }
 
@@ -320,7 +353,9 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id })).map_err(rpc_error)?;
+    let response = ctl
+        .block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id }))
+        .map_err(rpc_error)?;
     ctl.display.print(Output::MemberPromote(id, &response))
 }
 
@@ -338,7 +373,9 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
         let status = ctl.block_on(client.status(pb::StatusRequest {})).map_err(rpc_error)?;
         let member = status.header.map_or(0, |header| header.member_id);
         if member == status.leader {
-            let response = ctl.block_on(client.move_leader(pb::MoveLeaderRequest { target_id })).map_err(rpc_error)?;
+            let response = ctl
+                .block_on(client.move_leader(pb::MoveLeaderRequest { target_id }))
+                .map_err(rpc_error)?;
             return ctl.display.print(Output::MoveLeader(status.leader, target_id, &response));
         }
     }

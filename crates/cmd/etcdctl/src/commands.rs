@@ -1,6 +1,9 @@
 //! The etcdctl command tree and its help texts.
 
-use crate::{auth, check, cluster, concurrency, doctor, globals, kv, lease, mirror, snapshot, top, txn, watch};
+use crate::{
+    auth, check, cluster, concurrency, doctor, globals, kv, lease, mirror, snapshot, top, txn,
+    watch,
+};
 use cli::{Call, Command, Exit, Program, completion, flag_usages, help_command, print, print_line};
 
 const KEYS: &str = "Key-value commands";
@@ -19,12 +22,14 @@ pub static PROGRAM: Program = Program {
         ..Command::EMPTY
     },
     groups: &[KEYS, CLUSTER, CONCURRENCY, AUTHENTICATION, UTILITY],
-    help_footer: "Use \"etcdctl options\" for a list of global command-line options (applies to all commands).",
+    help_footer: "Use \"etcdctl options\" for a list of global command-line options (applies to \
+                  all commands).",
     repeats_errors: cli::RepeatError::Never,
     removed: REMOVED,
 };
 
-/// Removed commands and flags, each with its replacement. They belong to the v2 API or were otherwise dropped in etcd 3.6.
+/// Removed commands and flags, each with its replacement. They belong to the v2 API or were
+/// otherwise dropped in etcd 3.6.
 const REMOVED: &[(&str, &str)] = &[
     ("ls", "etcdctl get --prefix --keys-only KEY"),
     ("set", "etcdctl put KEY VALUE"),
@@ -82,7 +87,11 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "put [options] <key> <value> (<value> can also be given from stdin)",
         short: "Puts the given key into the store",
-        long: "Puts the given key into the store.\n\nWhen <value> begins with '-', <value> is interpreted as a flag.\nInsert '--' for workaround:\n\n  etcdctl put <key> -- <value>\n  etcdctl put -- <key> <value>\n\nIf <value> isn't given as a command line argument and '--ignore-value' is not specified,\nthis command tries to read the value from standard input:\n\n  etcdctl put <key> < file",
+        long: "Puts the given key into the store.\n\nWhen <value> begins with '-', <value> is \
+               interpreted as a flag.\nInsert '--' for workaround:\n\n  etcdctl put <key> -- \
+               <value>\n  etcdctl put -- <key> <value>\n\nIf <value> isn't given as a command \
+               line argument and '--ignore-value' is not specified,\nthis command tries to read \
+               the value from standard input:\n\n  etcdctl put <key> < file",
         group: KEYS,
         flags: kv::PUT_FLAGS,
         run: Some(kv::put),
@@ -99,7 +108,14 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "txn [options]",
         short: "Txn processes all the requests in one transaction",
-        long: "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.\n\nA transaction consists of three components:\n1) a list of conditions,\n2) a list of requests to apply if all the conditions are true,\n3) a list of requests to apply if any condition is false.\n\nEach list ends with an empty line:\n\n  mod(\"key1\") > \"0\"\n\n  put key1 \"overwrote-key1\"\n\n  put key1 \"created-key1\"\n  put key2 \"some extra key\"\n\nA condition has the form TARGET(\"KEY\") OPERATOR \"VALUE\". The targets are ver, c (create revision), m (mod revision), val and lease. The operators are =, !=, > and <.",
+        long: "Txn reads multiple etcd requests from standard input and applies them as a single \
+               atomic transaction.\n\nA transaction consists of three components:\n1) a list of \
+               conditions,\n2) a list of requests to apply if all the conditions are true,\n3) a \
+               list of requests to apply if any condition is false.\n\nEach list ends with an \
+               empty line:\n\n  mod(\"key1\") > \"0\"\n\n  put key1 \"overwrote-key1\"\n\n  put \
+               key1 \"created-key1\"\n  put key2 \"some extra key\"\n\nA condition has the form \
+               TARGET(\"KEY\") OPERATOR \"VALUE\". The targets are ver, c (create revision), m \
+               (mod revision), val and lease. The operators are =, !=, > and <.",
         group: KEYS,
         flags: txn::FLAGS,
         run: Some(txn::txn),
@@ -179,7 +195,11 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "top [options]",
         short: "Shows a live overview of the cluster members",
-        long: "Shows a live overview of the cluster members: role, database size, request rates, and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer round trips. The first screen shows latencies since each member started. Press q or Ctrl-C to quit.",
+        long: "Shows a live overview of the cluster members: role, database size, request rates, \
+               and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since \
+               the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer \
+               round trips. The first screen shows latencies since each member started. Press q \
+               or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
         is_extension: true,
@@ -214,8 +234,8 @@ const COMMANDS: &[Command] = &[
 const SNAPSHOT: Command = Command {
     usage: "snapshot",
     short: "Manages etcd node snapshots",
-    example: "  # Save a snapshot of the member at this endpoint\n  etcdctl --endpoints=127.0.0.1:2379 snapshot save \
-              /backup/etcd-snapshot.db",
+    example: "  # Save a snapshot of the member at this endpoint\n  etcdctl \
+              --endpoints=127.0.0.1:2379 snapshot save /backup/etcd-snapshot.db",
     group: CLUSTER,
     commands: &[
         Command {
@@ -246,13 +266,17 @@ const SNAPSHOT: Command = Command {
 
 const CHECK: Command = Command {
     usage: "check",
-    short: "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands",
+    short: "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to \
+            see subcommands",
     group: UTILITY,
     commands: &[
         Command {
             usage: "datascale [options]",
-            short: "Check the memory usage of holding data for different workloads on a given server endpoint.",
-            long: "Check the memory usage of holding data for different workloads on a given server endpoint.\n\nIf no endpoint is provided, localhost will be used. If multiple endpoints are provided, first endpoint will be used.",
+            short: "Check the memory usage of holding data for different workloads on a given \
+                    server endpoint.",
+            long: "Check the memory usage of holding data for different workloads on a given \
+                   server endpoint.\n\nIf no endpoint is provided, localhost will be used. If \
+                   multiple endpoints are provided, first endpoint will be used.",
             flags: check::DATASCALE_FLAGS,
             run: Some(check::datascale),
             ..Command::EMPTY
@@ -260,7 +284,15 @@ const CHECK: Command = Command {
         Command {
             usage: "doctor [options]",
             short: "Diagnose current and upcoming problems of all members and suggest fixes",
-            long: "Diagnose current and upcoming problems of all members and suggest fixes.\n\nQueries the listed members and the given endpoints. Compares their versions, clocks (from HTTP Date headers, to the second), data (HashKV at one revision), revisions, raft indexes, database sizes and quotas. Also checks alarms, certificates, learners, the number of voters, uncompacted history, and the disk and network latencies in /metrics.\n\nUnless --command-timeout is set, the timeout for hashing grows with the database size.\n\nEach finding is critical, a warning or a note. The exit code is 1 if any finding is critical. The supported output formats are simple and json.",
+            long: "Diagnose current and upcoming problems of all members and suggest \
+                   fixes.\n\nQueries the listed members and the given endpoints. Compares their \
+                   versions, clocks (from HTTP Date headers, to the second), data (HashKV at one \
+                   revision), revisions, raft indexes, database sizes and quotas. Also checks \
+                   alarms, certificates, learners, the number of voters, uncompacted history, and \
+                   the disk and network latencies in /metrics.\n\nUnless --command-timeout is \
+                   set, the timeout for hashing grows with the database size.\n\nEach finding is \
+                   critical, a warning or a note. The exit code is 1 if any finding is critical. \
+                   The supported output formats are simple and json.",
             is_extension: true,
             run: Some(doctor::run),
             ..Command::EMPTY
@@ -281,8 +313,18 @@ const ALARM: Command = Command {
     short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
     group: CLUSTER,
     commands: &[
-        Command { usage: "disarm", short: "Disarms all alarms", run: Some(cluster::alarm_disarm), ..Command::EMPTY },
-        Command { usage: "list", short: "Lists all alarms", run: Some(cluster::alarm_list), ..Command::EMPTY },
+        Command {
+            usage: "disarm",
+            short: "Disarms all alarms",
+            run: Some(cluster::alarm_disarm),
+            ..Command::EMPTY
+        },
+        Command {
+            usage: "list",
+            short: "Lists all alarms",
+            run: Some(cluster::alarm_list),
+            ..Command::EMPTY
+        },
     ],
     ..Command::EMPTY
 };
@@ -327,7 +369,12 @@ const LEASE: Command = Command {
             run: Some(lease::grant),
             ..Command::EMPTY
         },
-        Command { usage: "revoke <leaseID>", short: "Revokes leases", run: Some(lease::revoke), ..Command::EMPTY },
+        Command {
+            usage: "revoke <leaseID>",
+            short: "Revokes leases",
+            run: Some(lease::revoke),
+            ..Command::EMPTY
+        },
         Command {
             usage: "timetolive <leaseID> [options]",
             short: "Get lease information",
@@ -335,7 +382,12 @@ const LEASE: Command = Command {
             run: Some(lease::time_to_live),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "List all active leases", run: Some(lease::list), ..Command::EMPTY },
+        Command {
+            usage: "list",
+            short: "List all active leases",
+            run: Some(lease::list),
+            ..Command::EMPTY
+        },
         Command {
             usage: "keep-alive [options] <leaseID>",
             short: "Keeps leases alive (renew)",
@@ -375,7 +427,9 @@ const MEMBER: Command = Command {
         Command {
             usage: "list",
             short: "Lists all members in the cluster",
-            long: "When --write-out is set to simple, this command prints out comma-separated member lists for each endpoint.\nThe items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.",
+            long: "When --write-out is set to simple, this command prints out comma-separated \
+                   member lists for each endpoint.\nThe items in the lists are ID, Status, Name, \
+                   Peer Addrs, Client Addrs, Is Learner.",
             flags: cluster::MEMBER_LIST_FLAGS,
             run: Some(cluster::member_list),
             ..Command::EMPTY
@@ -434,7 +488,12 @@ const AUTH: Command = Command {
             run: Some(auth::enable),
             ..Command::EMPTY
         },
-        Command { usage: "status", short: "Returns authentication status", run: Some(auth::status), ..Command::EMPTY },
+        Command {
+            usage: "status",
+            short: "Returns authentication status",
+            run: Some(auth::status),
+            ..Command::EMPTY
+        },
     ],
     ..Command::EMPTY
 };
@@ -464,7 +523,12 @@ const USER: Command = Command {
             run: Some(auth::user_get),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "Lists all users", run: Some(auth::user_list), ..Command::EMPTY },
+        Command {
+            usage: "list",
+            short: "Lists all users",
+            run: Some(auth::user_list),
+            ..Command::EMPTY
+        },
         Command {
             usage: "passwd <user name> [options]",
             short: "Changes password of user",
@@ -493,7 +557,12 @@ const ROLE: Command = Command {
     short: "Role related commands. Use `etcdctl role --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
-        Command { usage: "add <role name>", short: "Adds a new role", run: Some(auth::role_add), ..Command::EMPTY },
+        Command {
+            usage: "add <role name>",
+            short: "Adds a new role",
+            run: Some(auth::role_add),
+            ..Command::EMPTY
+        },
         Command {
             usage: "delete <role name>",
             short: "Deletes a role",
@@ -506,7 +575,12 @@ const ROLE: Command = Command {
             run: Some(auth::role_get),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "Lists all roles", run: Some(auth::role_list), ..Command::EMPTY },
+        Command {
+            usage: "list",
+            short: "Lists all roles",
+            run: Some(auth::role_list),
+            ..Command::EMPTY
+        },
         Command {
             usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
             short: "Grants a key to a role",
@@ -531,5 +605,8 @@ fn version(_: &mut Call) -> Result<(), Exit> {
 }
 
 fn options(_: &mut Call) -> Result<(), Exit> {
-    print(format!("The following options can be passed to any command:\n\n{}", flag_usages(globals::FLAGS)))
+    print(format!(
+        "The following options can be passed to any command:\n\n{}",
+        flag_usages(globals::FLAGS)
+    ))
 }

@@ -1,4 +1,5 @@
-//! The `lock` and `elect` commands. The lock or leadership is held until a signal arrives, the child command exits or the lease is lost.
+//! The `lock` and `elect` commands. The lock or leadership is held until a signal arrives, the
+//! child command exits or the lease is lost.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
@@ -6,8 +7,8 @@ use crate::log;
 use crate::output::Output;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use client::{Election, Mutex, Session};
 use cli::{Call, Exit, Flag, Kind, eprint_line};
+use client::{Election, Mutex, Session};
 
 use std::ffi::OsStr;
 use std::io;
@@ -22,7 +23,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Int, "10", "timeout for session")];
 /// Flags of `elect`.
 pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").short('l')];
-/// Session TTL of `elect`, in seconds: how long a crashed leader's key remains (clientv3's `defaultSessionTTL`).
+/// Session TTL of `elect`, in seconds: how long a crashed leader's key remains (clientv3's
+/// `defaultSessionTTL`).
 const ELECTION_TTL: i64 = 60;
 
 const EXPIRED: &str = "session expired";
@@ -34,13 +36,18 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Installs the signal handlers. From then on, the signals wake `recv` instead of terminating the process.
+    /// Installs the signal handlers. From then on, the signals wake `recv` instead of terminating
+    /// the process.
     ///
     /// # Errors
     /// Fails if a handler cannot be installed.
     pub fn listen() -> Result<Signals, Exit> {
-        let listen = |kind| signal(kind).map_err(|e| Exit::error(format!("cannot wait for signals: {e}")));
-        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+        let listen =
+            |kind| signal(kind).map_err(|e| Exit::error(format!("cannot wait for signals: {e}")));
+        Ok(Signals {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+        })
     }
 
     /// Waits for SIGINT or SIGTERM.
@@ -55,7 +62,9 @@ impl Signals {
 /// Runs `lock NAME [command …]`.
 pub fn lock(call: &mut Call) -> Result<(), Exit> {
     if call.args().is_empty() {
-        return Err(Exit::arguments("lock takes a lock name argument and an optional command to execute"));
+        return Err(Exit::arguments(
+            "lock takes a lock name argument and an optional command to execute",
+        ));
     }
     let ttl = call.parsed.int("ttl");
     let name = call.arg(0);
@@ -107,7 +116,12 @@ async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(),
     mutex.unlock().await.map_err(rpc_error)
 }
 
-fn locked_command(mutex: &Mutex<'_>, revision: i64, program: &[u8], arguments: &[Vec<u8>]) -> Command {
+fn locked_command(
+    mutex: &Mutex<'_>,
+    revision: i64,
+    program: &[u8],
+    arguments: &[Vec<u8>],
+) -> Command {
     let mut command = Command::new(OsStr::from_bytes(program));
     command
         .args(arguments.iter().map(|arg| OsStr::from_bytes(arg)))
@@ -117,7 +131,8 @@ fn locked_command(mutex: &Mutex<'_>, revision: i64, program: &[u8], arguments: &
     command
 }
 
-/// Runs the child command to completion even if the lock is lost, because killing it could leave its work half done. The command's failure takes precedence over an unlock failure.
+/// Runs the child command to completion even if the lock is lost, because killing it could leave
+/// its work half done. The command's failure takes precedence over an unlock failure.
 async fn run_locked(
     ctl: &Ctl,
     session: &Session,
@@ -158,7 +173,11 @@ pub fn exec_error(program: &[u8], status: &io::Result<ExitStatus>) -> Option<Str
         Err(e) if e.kind() == io::ErrorKind::NotFound && !program.contains(&b'/') => {
             Some(format!("exec: {}: executable file not found in $PATH", gocompat::quote(program)))
         }
-        Err(e) => Some(format!("fork/exec {}: {}", String::from_utf8_lossy(program), gocompat::format_os_error(e))),
+        Err(e) => Some(format!(
+            "fork/exec {}: {}",
+            String::from_utf8_lossy(program),
+            gocompat::format_os_error(e)
+        )),
     }
 }
 
@@ -180,7 +199,9 @@ fn signal_name(signal: i32) -> String {
 pub fn elect(call: &mut Call) -> Result<(), Exit> {
     let count = call.args().len();
     if count != 1 && count != 2 {
-        return Err(Exit::arguments("elect takes one election name argument and an optional proposal argument"));
+        return Err(Exit::arguments(
+            "elect takes one election name argument and an optional proposal argument",
+        ));
     }
     let listens = call.parsed.is_true("listen");
     let name = call.arg(0);
@@ -230,7 +251,12 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
     })
 }
 
-async fn lead(ctl: &Ctl, election: &Election<'_>, proposal: Bytes, signals: &mut Signals) -> Result<(), Exit> {
+async fn lead(
+    ctl: &Ctl,
+    election: &Election<'_>,
+    proposal: Bytes,
+    signals: &mut Signals,
+) -> Result<(), Exit> {
     tokio::select! {
         outcome = election.campaign(proposal) => outcome.map_err(rpc_error)?,
         () = signals.recv() => return Err(Exit::error("context canceled")),

@@ -1,13 +1,16 @@
 //! Global flags, their environment variables, and client setup.
 //!
-//! Setting a variable is equivalent to passing its flag. Two rules are more lenient than in Go's etcdctl 3.7.5, because tutorials and control planes rely on them. If both a flag and its variable are set, the flag wins with a warning, whereas Go exits with code 1. The obsolete `ETCDCTL_API=3` is accepted silently.
+//! Setting a variable is equivalent to passing its flag. Two rules are more lenient than in Go's
+//! etcdctl 3.7.5, because tutorials and control planes rely on them. If both a flag and its
+//! variable are set, the flag wins with a warning, whereas Go exits with code 1. The obsolete
+//! `ETCDCTL_API=3` is accepted silently.
 
 use crate::hints::{self, HintContext};
 use crate::log;
 use crate::output::Printer;
+use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line};
 use client::dns::Resolver;
 use client::{Client, Config, Error};
-use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line};
 use etcdutl::prompt;
 use gocompat::log_string;
 use std::future::Future;
@@ -20,41 +23,130 @@ const LOGGER: &str = "etcd-client";
 /// Default maximum response size, as in Go's client (`math.MaxInt32`).
 const RECV_BYTES_DEFAULT: i64 = i32::MAX as i64;
 const SEND_BYTES_DEFAULT: i64 = 2 << 20;
-/// Delay after `--command-timeout` before a command without a timeout prints hints about failing endpoints.
+/// Delay after `--command-timeout` before a command without a timeout prints hints about failing
+/// endpoints.
 const HINT_DELAY: Duration = Duration::from_secs(1);
-/// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow. Go's `txn`, `user`
-/// and `role` commands never time out, so there must be a way to turn the limit off.
+/// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow.
+/// Go's `txn`, `user` and `role` commands never time out, so there must be a way to turn the limit
+/// off.
 const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The global flags. Hidden from help texts; `etcdctl options` shows them.
 pub static FLAGS: &[Flag] = &[
     Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "gRPC endpoints").hidden(),
     Flag::switch("debug", "enable client-side debug logging").hidden(),
-    Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
-        .short('w')
-        .completions(&["fields", "json", "protobuf", "simple", "table"])
-        .hidden(),
+    Flag::new(
+        "write-out",
+        Kind::Text,
+        "simple",
+        "set the output format (fields, json, protobuf, simple, table)",
+    )
+    .short('w')
+    .completions(&["fields", "json", "protobuf", "simple", "table"])
+    .hidden(),
     Flag::switch("hex", "print byte strings as hex encoded strings").hidden(),
     Flag::new("dial-timeout", Kind::Duration, "2s", "dial timeout for client connections").hidden(),
-    Flag::new("command-timeout", Kind::Duration, "5s", "timeout for short running command (excluding dial timeout); 0 disables it").hidden(),
-    Flag::new("keepalive-time", Kind::Duration, "2s", "keepalive time for client connections").hidden(),
-    Flag::new("keepalive-timeout", Kind::Duration, "6s", "keepalive timeout for client connections").hidden(),
-    Flag::new("max-request-bytes", Kind::Int, "0", "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)").hidden(),
-    Flag::new("max-recv-bytes", Kind::Int, "0", "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")").hidden(),
-    Flag::new("insecure-transport", Kind::Bool, "true", "disable transport security for client connections").hidden(),
-    Flag::new("insecure-discovery", Kind::Bool, "true", "accept insecure SRV records describing cluster endpoints").hidden(),
-    Flag::switch("insecure-skip-tls-verify", "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)").hidden(),
-    Flag::new("cert", Kind::Text, "", "identify secure client using this TLS certificate file").hidden(),
+    Flag::new(
+        "command-timeout",
+        Kind::Duration,
+        "5s",
+        "timeout for short running command (excluding dial timeout); 0 disables it",
+    )
+    .hidden(),
+    Flag::new("keepalive-time", Kind::Duration, "2s", "keepalive time for client connections")
+        .hidden(),
+    Flag::new(
+        "keepalive-timeout",
+        Kind::Duration,
+        "6s",
+        "keepalive timeout for client connections",
+    )
+    .hidden(),
+    Flag::new(
+        "max-request-bytes",
+        Kind::Int,
+        "0",
+        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
+    )
+    .hidden(),
+    Flag::new(
+        "max-recv-bytes",
+        Kind::Int,
+        "0",
+        "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")",
+    )
+    .hidden(),
+    Flag::new(
+        "insecure-transport",
+        Kind::Bool,
+        "true",
+        "disable transport security for client connections",
+    )
+    .hidden(),
+    Flag::new(
+        "insecure-discovery",
+        Kind::Bool,
+        "true",
+        "accept insecure SRV records describing cluster endpoints",
+    )
+    .hidden(),
+    Flag::switch(
+        "insecure-skip-tls-verify",
+        "skip server certificate verification (CAUTION: this option should be enabled only for \
+         testing purposes)",
+    )
+    .hidden(),
+    Flag::new("cert", Kind::Text, "", "identify secure client using this TLS certificate file")
+        .hidden(),
     Flag::new("key", Kind::Text, "", "identify secure client using this TLS key file").hidden(),
-    Flag::new("cacert", Kind::Text, "", "verify certificates of TLS-enabled secure servers using this CA bundle").hidden(),
+    Flag::new(
+        "cacert",
+        Kind::Text,
+        "",
+        "verify certificates of TLS-enabled secure servers using this CA bundle",
+    )
+    .hidden(),
     Flag::new("cert-file", Kind::Text, "", "deprecated alias of --cert").hidden(),
     Flag::new("key-file", Kind::Text, "", "deprecated alias of --key").hidden(),
     Flag::new("ca-file", Kind::Text, "", "deprecated alias of --cacert").hidden(),
-    Flag::new("auth-jwt-token", Kind::Text, "", "JWT token used for authentication (if this option is used, --user and --password should not be set)").hidden(),
-    Flag::new("user", Kind::Text, "", "username[:password] for authentication (prompt if password is not supplied)").hidden(),
-    Flag::new("password", Kind::Text, "", "password for authentication (if this option is used, --user option shouldn't include password)").hidden(),
-    Flag::new("discovery-srv", Kind::Text, "", "domain name to query for SRV records describing cluster endpoints").short('d').hidden(),
-    Flag::new("discovery-srv-name", Kind::Text, "", "service name to query when using DNS discovery").hidden(),
+    Flag::new(
+        "auth-jwt-token",
+        Kind::Text,
+        "",
+        "JWT token used for authentication (if this option is used, --user and --password should \
+         not be set)",
+    )
+    .hidden(),
+    Flag::new(
+        "user",
+        Kind::Text,
+        "",
+        "username[:password] for authentication (prompt if password is not supplied)",
+    )
+    .hidden(),
+    Flag::new(
+        "password",
+        Kind::Text,
+        "",
+        "password for authentication (if this option is used, --user option shouldn't include \
+         password)",
+    )
+    .hidden(),
+    Flag::new(
+        "discovery-srv",
+        Kind::Text,
+        "",
+        "domain name to query for SRV records describing cluster endpoints",
+    )
+    .short('d')
+    .hidden(),
+    Flag::new(
+        "discovery-srv-name",
+        Kind::Text,
+        "",
+        "service name to query when using DNS discovery",
+    )
+    .hidden(),
 ];
 
 /// Execution context of a command: the async runtime, the client and the output settings.
@@ -77,7 +169,9 @@ impl Ctl {
         Ctl::open_logging_as(call, LOGGER)
     }
 
-    /// Like `open`, for commands that inspect individual members and must work without a leader. Login needs a leader, so a login that cannot complete is deferred until a request is rejected.
+    /// Like `open`, for commands that inspect individual members and must work without a leader.
+    /// Login needs a leader, so a login that cannot complete is deferred until a request is
+    /// rejected.
     ///
     /// # Errors
     /// Fails like [`Ctl::open`], except when the login times out or there is no leader.
@@ -85,7 +179,8 @@ impl Ctl {
         Ctl::set_up_lenient(call, Some(LOGGER))
     }
 
-    /// Like `open_lenient`, but does not log failed attempts. For commands that report unreachable members themselves.
+    /// Like `open_lenient`, but does not log failed attempts. For commands that report unreachable
+    /// members themselves.
     ///
     /// # Errors
     /// Fails like `open_lenient`.
@@ -96,7 +191,9 @@ impl Ctl {
     fn set_up_lenient(call: &mut Call, logger: Option<&'static str>) -> Result<Ctl, Exit> {
         Ctl::set_up(call, logger, |config| async move {
             match Client::connect(config.clone()).await {
-                Err(e) if e == Error::DeadlineExceeded || e.is(&api::Error::NoLeader) => Client::new(&config),
+                Err(e) if e == Error::DeadlineExceeded || e.is(&api::Error::NoLeader) => {
+                    Client::new(&config)
+                }
                 outcome => outcome,
             }
         })
@@ -116,7 +213,8 @@ impl Ctl {
         connect: impl FnOnce(Config) -> F,
     ) -> Result<Ctl, Exit> {
         let mut old_names = DEPRECATED_ALIASES.to_vec();
-        // Command line flags override environment variables, even when given under a deprecated alias.
+        // Command line flags override environment variables, even when given under a deprecated
+        // alias.
         apply_aliases(call, &mut old_names, |flag| format!("--{flag}"));
         let connection_flags = hints::format_connection_flags(&call.parsed, "");
         apply_environment(call);
@@ -130,8 +228,10 @@ impl Ctl {
         let display = Printer::from_flags(parsed)?;
         cli::advice::set_output_format(parsed.text("write-out"));
         let user = user(parsed)?;
-        let token = Some(parsed.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
-        let config = Config { user, token, tls: tls(parsed, ""), ..base_config(parsed, endpoints, logger)? };
+        let token =
+            Some(parsed.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
+        let config =
+            Config { user, token, tls: tls(parsed, ""), ..base_config(parsed, endpoints, logger)? };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -140,16 +240,26 @@ impl Ctl {
             Duration::ZERO => NO_TIMEOUT,
             timeout => timeout,
         };
-        let lacks_password = config.user.is_none() && config.token.is_none() && !parsed.text("user").is_empty();
+        let lacks_password =
+            config.user.is_none() && config.token.is_none() && !parsed.text("user").is_empty();
         let (command, key) = hints::command(call);
-        let context = HintContext { config: config.clone(), command, key, connection_flags, timeout, lacks_password, ..HintContext::default() };
+        let context = HintContext {
+            config: config.clone(),
+            command,
+            key,
+            connection_flags,
+            timeout,
+            lacks_password,
+            ..HintContext::default()
+        };
         hints::register(context.clone());
         let client = runtime.block_on(connect(config)).map_err(connection_error)?;
         let timeout_given = parsed.is_set("command-timeout");
         Ok(Ctl { runtime, client, display, context, timeout, timeout_given })
     }
 
-    /// Connects to a second cluster. TLS settings come from the flags that start with `prefix`, and all others from the global flags.
+    /// Connects to a second cluster. TLS settings come from the flags that start with `prefix`, and
+    /// all others from the global flags.
     ///
     /// # Errors
     /// Fails like [`Ctl::open`].
@@ -161,13 +271,25 @@ impl Ctl {
         user: Option<(String, String)>,
     ) -> Result<Client, Exit> {
         check_tls_files(parsed, prefix)?;
-        let connection_flags = format!(" --endpoints={endpoint}{}", hints::format_connection_flags(parsed, prefix));
-        let config = Config { user, tls: tls(parsed, prefix), ..base_config(parsed, vec![endpoint], Some(LOGGER))? };
-        hints::register(HintContext { prefix, config: config.clone(), connection_flags, timeout: self.timeout, ..HintContext::default() });
+        let connection_flags =
+            format!(" --endpoints={endpoint}{}", hints::format_connection_flags(parsed, prefix));
+        let config = Config {
+            user,
+            tls: tls(parsed, prefix),
+            ..base_config(parsed, vec![endpoint], Some(LOGGER))?
+        };
+        hints::register(HintContext {
+            prefix,
+            config: config.clone(),
+            connection_flags,
+            timeout: self.timeout,
+            ..HintContext::default()
+        });
         self.block_on(Client::connect(config)).map_err(connection_error)
     }
 
-    /// Runs `future` to completion. Prints hints about failing endpoints if it runs longer than the command timeout.
+    /// Runs `future` to completion. Prints hints about failing endpoints if it runs longer than the
+    /// command timeout.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let print_hints = async {
             loop {
@@ -206,7 +328,10 @@ impl Ctl {
     }
 
     /// Runs `future`, failing with `DeadlineExceeded` after the command timeout.
-    pub async fn with_timeout<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub async fn with_timeout<T>(
+        &self,
+        future: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         tokio::time::timeout(self.timeout, future).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
@@ -221,7 +346,8 @@ fn env_var_name(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables shadowed by a flag.
+/// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables
+/// shadowed by a flag.
 fn apply_environment(call: &mut Call) {
     let mut inherited: Vec<&'static Flag> = Vec::new();
     if let Some((_, parents)) = call.path.split_last() {
@@ -236,7 +362,8 @@ fn apply_environment(call: &mut Call) {
         if name == "ETCDCTL_API" {
             if !["", "3"].contains(&value.as_str()) {
                 eprint_line(format!(
-                    "Warning: ETCDCTL_API={value}: the v2 API has been removed and its keys are not accessible; using v3"
+                    "Warning: ETCDCTL_API={value}: the v2 API has been removed and its keys are \
+                     not accessible; using v3"
                 ));
             }
             continue;
@@ -254,8 +381,8 @@ fn apply_environment(call: &mut Call) {
             Some(flag) if call.parsed.is_set(flag.name) => log::warn(
                 "",
                 "flags/flag.go:86",
-                "conflicting environment variable is shadowed by corresponding command-line flag; the flag is used \
-                 (unset the environment variable to silence this)",
+                "conflicting environment variable is shadowed by corresponding command-line flag; \
+                 the flag is used (unset the environment variable to silence this)",
                 &[("environment-variable", log_string(&name))],
             ),
             Some(flag) => match Value::parse(flag.kind, &value) {
@@ -266,7 +393,9 @@ fn apply_environment(call: &mut Call) {
     }
 }
 
-/// Warns about an environment variable with an invalid value and falls back to the flag's default. Go silently uses zero instead, so a timeout of `5` without a unit becomes 0. That would matter more here, because all commands use the timeout.
+/// Warns about an environment variable with an invalid value and falls back to the flag's default.
+/// Go silently uses zero instead, so a timeout of `5` without a unit becomes 0. That would matter
+/// more here, because all commands use the timeout.
 fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, reason: &str) {
     let fallback = match flag.kind {
         // As in Go, use `false`, which is the safe value of every boolean flag.
@@ -276,21 +405,35 @@ fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, 
         }
         _ => flag.default,
     };
-    eprint_line(format!("Warning: {variable} is invalid ({reason}); --{} is {fallback}", flag.name));
+    eprint_line(format!(
+        "Warning: {variable} is invalid ({reason}); --{} is {fallback}",
+        flag.name
+    ));
 }
 
 /// Deprecated flag names that old tutorials still use, each with its current name.
-const DEPRECATED_ALIASES: [(&str, &str); 3] = [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
+const DEPRECATED_ALIASES: [(&str, &str); 3] =
+    [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
 
-/// Copies the value of each deprecated alias to its current flag, unless that is set, and removes the alias from `names`. `display_name` formats a flag name for the warning.
-fn apply_aliases(call: &mut Call, names: &mut Vec<(&str, &str)>, display_name: impl Fn(&str) -> String) {
+/// Copies the value of each deprecated alias to its current flag, unless that is set, and removes
+/// the alias from `names`. `display_name` formats a flag name for the warning.
+fn apply_aliases(
+    call: &mut Call,
+    names: &mut Vec<(&str, &str)>,
+    display_name: impl Fn(&str) -> String,
+) {
     names.retain(|(old, new)| {
         let text = call.parsed.text(old).to_owned();
         if text.is_empty() {
             return true;
         }
-        eprint_line(format!("Warning: {} is a deprecated alias of {}", display_name(old), display_name(new)));
-        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.parsed.is_set(new)) {
+        eprint_line(format!(
+            "Warning: {} is a deprecated alias of {}",
+            display_name(old),
+            display_name(new)
+        ));
+        if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.parsed.is_set(new))
+        {
             call.parsed.set(flag, Value::Text(text));
         }
         false
@@ -322,7 +465,11 @@ fn debug_dump(call: &Call) {
 }
 
 /// Builds a client configuration with the size limits, timeouts and logging from the flags.
-fn base_config(parsed: &Parsed, endpoints: Vec<String>, logger: Option<&'static str>) -> Result<Config, Exit> {
+fn base_config(
+    parsed: &Parsed,
+    endpoints: Vec<String>,
+    logger: Option<&'static str>,
+) -> Result<Config, Exit> {
     let (send_bytes_max, recv_bytes_max) = limits(parsed)?;
     Ok(Config {
         endpoints,
@@ -356,13 +503,18 @@ fn endpoints(parsed: &Parsed) -> Result<Vec<String>, Exit> {
         found.retain(|endpoint: &String| {
             let is_secure = !endpoint.starts_with("http://");
             if !is_secure {
-                eprint_line(format!("ignoring discovered insecure endpoint {}", gocompat::quote(endpoint)));
+                eprint_line(format!(
+                    "ignoring discovered insecure endpoint {}",
+                    gocompat::quote(endpoint)
+                ));
             }
             is_secure
         });
     }
     match found.is_empty() {
-        true => Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect()),
+        true => {
+            Ok(parsed.list("endpoints").iter().map(|endpoint| endpoint.trim().to_owned()).collect())
+        }
         false => Ok(found),
     }
 }
@@ -376,9 +528,11 @@ fn validate_tls_flags(parsed: &Parsed) -> Result<(), Exit> {
     check_tls_files(parsed, "")
 }
 
-/// Validates the files given by `--cert`, `--key` and `--cacert`. `prefix` is prepended to the flag names.
+/// Validates the files given by `--cert`, `--key` and `--cacert`. `prefix` is prepended to the flag
+/// names.
 fn check_tls_files(parsed: &Parsed, prefix: &str) -> Result<(), Exit> {
-    let [cert, key, cacert] = ["cert", "key", "cacert"].map(|name| parsed.text(&format!("{prefix}{name}")));
+    let [cert, key, cacert] =
+        ["cert", "key", "cacert"].map(|name| parsed.text(&format!("{prefix}{name}")));
     if cert.is_empty() != key.is_empty() {
         let text = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
         return Err(Exit::arguments(text));
@@ -386,13 +540,16 @@ fn check_tls_files(parsed: &Parsed, prefix: &str) -> Result<(), Exit> {
     for file in [cacert, cert, key].into_iter().filter(|file| !file.is_empty()) {
         tls::read_file(file).map_err(Exit::arguments)?;
     }
-    match tls(parsed, prefix).filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty()) {
+    match tls(parsed, prefix)
+        .filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty())
+    {
         Some(settings) => tls::CertStore::open(settings).map(drop).map_err(Exit::arguments),
         None => Ok(()),
     }
 }
 
-/// Returns the TLS settings from the flags that start with `prefix`. Returns `None` if none is set, which leaves the choice to the endpoint's scheme.
+/// Returns the TLS settings from the flags that start with `prefix`. Returns `None` if none is set,
+/// which leaves the choice to the endpoint's scheme.
 fn tls(parsed: &Parsed, prefix: &str) -> Option<tls::Settings> {
     let text = |name: &str| parsed.text(&format!("{prefix}{name}")).to_owned();
     // There is no such flag for a mirror's destination.
@@ -402,9 +559,11 @@ fn tls(parsed: &Parsed, prefix: &str) -> Option<tls::Settings> {
         key: text("key"),
         trusted_ca: text("cacert"),
         skip_verify,
-        // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery domain.
-        server_name: Some(parsed.text("discovery-srv").to_owned())
-            .filter(|domain| prefix.is_empty() && !domain.is_empty() && !parsed.is_true("insecure-discovery")),
+        // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery
+        // domain.
+        server_name: Some(parsed.text("discovery-srv").to_owned()).filter(|domain| {
+            prefix.is_empty() && !domain.is_empty() && !parsed.is_true("insecure-discovery")
+        }),
         ..tls::Settings::default()
     };
     let insecure = parsed.is_true(&format!("{prefix}insecure-transport"));
@@ -424,16 +583,21 @@ fn user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
     match user.split_once(':') {
         Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
         // As in Go, an empty password means no authentication.
-        None => Ok(Some((user.to_owned(), prompt::password("Password: ")?)).filter(|(_, entered)| !entered.is_empty())),
+        None => Ok(Some((user.to_owned(), prompt::password("Password: ")?))
+            .filter(|(_, entered)| !entered.is_empty())),
     }
 }
 
 fn limits(parsed: &Parsed) -> Result<(usize, usize), Exit> {
     let (send, recv) = (parsed.int("max-request-bytes"), parsed.int("max-recv-bytes"));
     if send > 0 && recv > 0 && send > recv {
-        let text = format!("gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)");
+        let text = format!(
+            "gRPC message recv limit ({recv} bytes) must be greater than send limit ({send} bytes)"
+        );
         return Err(Exit::with(2, text));
     }
-    let or = |n: i64, default: i64| usize::try_from(if n > 0 { n } else { default }).unwrap_or(usize::MAX);
+    let or = |n: i64, default: i64| {
+        usize::try_from(if n > 0 { n } else { default }).unwrap_or(usize::MAX)
+    };
     Ok((or(send, SEND_BYTES_DEFAULT), or(recv, RECV_BYTES_DEFAULT)))
 }

@@ -1,11 +1,11 @@
 //! The `get`, `put`, `del` and `compaction` commands. `txn` reuses their argument parsers.
 
 use crate::globals::Ctl;
-use crate::output::{Output, Format};
+use crate::output::{Format, Output};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind, Parsed, eprint_line, print_line};
 use client::{Client, Error, prefix_end};
-use cli::{Call, Exit, Flag, Kind, Parsed, print_line, eprint_line};
 
 use pb::range_request::{SortOrder, SortTarget};
 use std::io::Read as _;
@@ -26,7 +26,10 @@ pub static GET_FLAGS: &[Flag] = &[
         .completions(&["CREATE", "KEY", "MODIFY", "VALUE", "VERSION"]),
     Flag::new("limit", Kind::Int, "0", "Maximum number of results"),
     Flag::switch("prefix", "Get keys with matching prefix"),
-    Flag::switch("from-key", "Get keys that are greater than or equal to the given key using byte compare"),
+    Flag::switch(
+        "from-key",
+        "Get keys that are greater than or equal to the given key using byte compare",
+    ),
     Flag::new("rev", Kind::Int, "0", "Specify the kv revision"),
     Flag::switch("keys-only", "Get only the keys"),
     Flag::switch("count-only", "Get only the count"),
@@ -48,15 +51,21 @@ pub static PUT_FLAGS: &[Flag] = &[
 pub static DEL_FLAGS: &[Flag] = &[
     Flag::switch("prefix", "delete keys with matching prefix"),
     Flag::switch("prev-kv", "return deleted key-value pairs"),
-    Flag::switch("from-key", "delete keys that are greater than or equal to the given key using byte compare"),
+    Flag::switch(
+        "from-key",
+        "delete keys that are greater than or equal to the given key using byte compare",
+    ),
     Flag::switch("range", "delete range of keys"),
 ];
 /// Flags of `compaction`.
-pub static COMPACTION_FLAGS: &[Flag] =
-    &[Flag::switch("physical", "'true' to wait for compaction to physically remove all old revisions")];
+pub static COMPACTION_FLAGS: &[Flag] = &[Flag::switch(
+    "physical",
+    "'true' to wait for compaction to physically remove all old revisions",
+)];
 
 const BOTH_RANGES: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
-const RANGE_AND_END: &str = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
+const RANGE_AND_END: &str =
+    "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
 /// Converts a request error to an exit with code 1.
 pub fn rpc_error(e: Error) -> Exit {
@@ -65,7 +74,8 @@ pub fn rpc_error(e: Error) -> Exit {
 
 /// Returns the key and range end from the arguments, applying `--prefix` and `--from-key`.
 fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
-    let arg = |at: usize| parsed.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
+    let arg =
+        |at: usize| parsed.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
     let (prefix, from_key) = (parsed.is_true("prefix"), parsed.is_true("from-key"));
     if (prefix || from_key) && parsed.args.len() > 1 {
         return Err(Exit::arguments(RANGE_AND_END));
@@ -85,18 +95,27 @@ fn key_range(parsed: &Parsed) -> Result<(Bytes, Bytes), Exit> {
 /// Exits with code 128 for invalid arguments and 4 for an unsupported flag value.
 pub fn range_request(parsed: &Parsed) -> Result<pb::RangeRequest, Exit> {
     if parsed.args.is_empty() {
-        return Err(Exit::arguments("get command needs one argument as key and an optional argument as range_end"));
+        return Err(Exit::arguments(
+            "get command needs one argument as key and an optional argument as range_end",
+        ));
     }
     if parsed.is_true("prefix") && parsed.is_true("from-key") {
         return Err(Exit::arguments(BOTH_RANGES));
     }
     if parsed.is_true("keys-only") && parsed.is_true("count-only") {
-        return Err(Exit::arguments("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
+        return Err(Exit::arguments(
+            "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
+        ));
     }
     let serializable = match parsed.text("consistency") {
         "s" => true,
         "l" => false,
-        other => return Err(Exit::feature(format!("unknown consistency flag {}", gocompat::quote(other)))),
+        other => {
+            return Err(Exit::feature(format!(
+                "unknown consistency flag {}",
+                gocompat::quote(other)
+            )));
+        }
     };
     let (key, range_end) = key_range(parsed)?;
     let (order, target) = sort(parsed)?;
@@ -142,10 +161,14 @@ fn sort(parsed: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
 }
 
 fn revision_bounds(parsed: &Parsed) -> Result<(), Exit> {
-    for (kind, min, max) in [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")] {
+    for (kind, min, max) in
+        [("Create", "min-create-rev", "max-create-rev"), ("Mod", "min-mod-rev", "max-mod-rev")]
+    {
         let (min, max) = (parsed.int(min), parsed.int(max));
         if max > 0 && min > max {
-            return Err(Exit::feature(format!("getMin{kind}Rev(={min}) > getMax{kind}Rev(={max})")));
+            return Err(Exit::feature(format!(
+                "getMin{kind}Rev(={min}) > getMax{kind}Rev(={max})"
+            )));
         }
     }
     Ok(())
@@ -174,8 +197,12 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
     display.print(Output::Get(&response))
 }
 
-/// Reads a range with the RangeStream RPC and merges the chunks. The last chunk carries `header`, `count` and `more`.
-async fn collect_range_stream(client: &Client, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+/// Reads a range with the RangeStream RPC and merges the chunks. The last chunk carries `header`,
+/// `count` and `more`.
+async fn collect_range_stream(
+    client: &Client,
+    request: pb::RangeRequest,
+) -> Result<pb::RangeResponse, Error> {
     let mut stream = client.range_stream(request).await?;
     let mut merged = pb::RangeResponse::default();
     while let Some(chunk) = stream.next().await? {
@@ -188,24 +215,32 @@ async fn collect_range_stream(client: &Client, request: pb::RangeRequest) -> Res
     Ok(merged)
 }
 
-/// Builds a put request from the arguments of `put`. Calls `stdin` for the value if the arguments have none.
+/// Builds a put request from the arguments of `put`. Calls `stdin` for the value if the arguments
+/// have none.
 ///
 /// # Errors
 /// Exits with code 128 for invalid arguments.
-pub fn put_request(parsed: &Parsed, stdin: impl FnOnce() -> Option<Vec<u8>>) -> Result<pb::PutRequest, Exit> {
+pub fn put_request(
+    parsed: &Parsed,
+    stdin: impl FnOnce() -> Option<Vec<u8>>,
+) -> Result<pb::PutRequest, Exit> {
     let Some(key) = parsed.args.first() else {
-        return Err(Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments"));
+        return Err(Exit::arguments(
+            "put command needs 1 argument and input from stdin or 2 arguments",
+        ));
     };
     let ignore_value = parsed.is_true("ignore-value");
     if ignore_value && parsed.args.len() > 1 {
-        return Err(Exit::arguments("put command needs only 1 argument when 'ignore-value' is set"));
+        return Err(Exit::arguments(
+            "put command needs only 1 argument when 'ignore-value' is set",
+        ));
     }
     let value = match parsed.args.get(1) {
         _ if ignore_value => Vec::new(),
         Some(value) => value.clone(),
-        None => stdin()
-            .filter(|value| !value.is_empty())
-            .ok_or_else(|| Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments"))?,
+        None => stdin().filter(|value| !value.is_empty()).ok_or_else(|| {
+            Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments")
+        })?,
     };
     let lease = gocompat::parse_int(parsed.text("lease"), 16)
         .map_err(|e| Exit::arguments(format!("bad lease ID ({e}), expecting ID in Hex")))?;
@@ -233,13 +268,16 @@ pub fn put(call: &mut Call) -> Result<(), Exit> {
     ctl.display.print(Output::Put(&response))
 }
 
-/// Builds a delete request from the arguments of `del`. Given two keys without `--range`, warns and sleeps for `delay`.
+/// Builds a delete request from the arguments of `del`. Given two keys without `--range`, warns and
+/// sleeps for `delay`.
 ///
 /// # Errors
 /// Exits with code 128 for invalid arguments.
 pub fn delete_request(parsed: &Parsed, delay: Duration) -> Result<pb::DeleteRangeRequest, Exit> {
     if parsed.args.is_empty() || parsed.args.len() > 2 {
-        return Err(Exit::arguments("del command needs one argument as key and an optional argument as range_end"));
+        return Err(Exit::arguments(
+            "del command needs one argument as key and an optional argument as range_end",
+        ));
     }
     if parsed.is_true("prefix") && parsed.is_true("from-key") {
         return Err(Exit::arguments(BOTH_RANGES));
@@ -248,7 +286,8 @@ pub fn delete_request(parsed: &Parsed, delay: Duration) -> Result<pb::DeleteRang
     if parsed.args.len() == 2 && !parsed.is_true("range") {
         let (from, to) = (gocompat::quote(&key), gocompat::quote(&range_end));
         eprint_line(format!(
-            "Warning: Keys between {from} and {to} will be deleted. Please interrupt the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
+            "Warning: Keys between {from} and {to} will be deleted. Please interrupt the command \
+             within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
         ));
         std::thread::sleep(delay);
     }
@@ -271,6 +310,7 @@ pub fn compaction(call: &mut Call) -> Result<(), Exit> {
     let revision = gocompat::parse_int(&call.arg(0), 10).map_err(Exit::error)?;
     let physical = call.parsed.is_true("physical");
     let ctl = Ctl::open(call)?;
-    ctl.block_on(ctl.timed().compact(pb::CompactionRequest { revision, physical })).map_err(rpc_error)?;
+    ctl.block_on(ctl.timed().compact(pb::CompactionRequest { revision, physical }))
+        .map_err(rpc_error)?;
     print_line(format!("compacted revision {revision}"))
 }

@@ -1,18 +1,22 @@
 //! The `lease` subcommands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
 use crate::globals::Ctl;
-use crate::output::{Output, Format};
+use crate::output::{Format, Output};
 use api::pb::etcdserverpb as pb;
-use client::Error;
 use cli::{Call, Exit, Flag, print_line};
+use client::Error;
 
 /// Flags of `lease timetolive`.
 pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "Get keys attached to this lease")];
 /// Flags of `lease keep-alive`.
-pub static KEEP_ALIVE_FLAGS: &[Flag] = &[Flag::switch("once", "Resets the keep-alive time to its original value and exits immediately")];
+pub static KEEP_ALIVE_FLAGS: &[Flag] = &[Flag::switch(
+    "once",
+    "Resets the keep-alive time to its original value and exits immediately",
+)];
 
 fn lease_id(arg: &str) -> Result<i64, Exit> {
-    gocompat::parse_int(arg, 16).map_err(|e| Exit::arguments(format!("bad lease ID arg ({e}), expecting ID in Hex")))
+    gocompat::parse_int(arg, 16)
+        .map_err(|e| Exit::arguments(format!("bad lease ID arg ({e}), expecting ID in Hex")))
 }
 
 /// Converts a request error to an exit with code 2, which these lease commands use instead of 1.
@@ -25,7 +29,8 @@ pub fn grant(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease grant command needs TTL argument"));
     }
-    let ttl = gocompat::parse_int(&call.arg(0), 10).map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
+    let ttl = gocompat::parse_int(&call.arg(0), 10)
+        .map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
     let ctl = Ctl::open(call)?;
     let response = ctl
         .block_on(ctl.timed().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }))
@@ -62,7 +67,8 @@ pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
 /// Runs `lease list`.
 pub fn list(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().lease_leases(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().lease_leases(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Leases(&response))
 }
 

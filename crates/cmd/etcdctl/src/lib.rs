@@ -1,13 +1,20 @@
 //! `etcdctl`, the command line client for the v3 API, compatible with Go's etcdctl 3.7.5.
 //!
 //! * `commands` is the command table. Each command's `run` function is in the module for its topic.
-//! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both use `web` and `metrics` to read HTTP endpoints.
+//! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both
+//!   use `web` and `metrics` to read HTTP endpoints.
 //! * `progress` draws the progress line of long-running commands on a terminal.
 //! * `hints` explains a failure per endpoint and suggests a fix.
-//! * `globals` builds the client from flags and environment variables. `output` prints responses in five formats.
+//! * `globals` builds the client from flags and environment variables. `output` prints responses in
+//!   five formats.
 //!
-//! Invariant: everything a script can observe (standard output, exit code, the start of an error message) matches Go's etcdctl, except where `docs/COMPAT.md` says otherwise.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe; print through cobra")]
+//! Invariant: everything a script can observe (standard output, exit code, the start of an error
+//! message) matches Go's etcdctl, except where `docs/COMPAT.md` says otherwise.
+#![deny(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "they panic on a closed pipe; print through cobra"
+)]
 
 mod auth;
 mod check;
@@ -33,7 +40,8 @@ mod web;
 
 pub use commands::PROGRAM;
 
-/// Runs a command line, given without the program name, and returns the exit code. Prints the error and hints if the command fails.
+/// Runs a command line, given without the program name, and returns the exit code. Prints the error
+/// and hints if the command fails.
 pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
     // Hints come first so that the last line is Go's `Error:` line, which scripts read.
     cli::run_with(&PROGRAM, args, hints::print)

@@ -1,7 +1,8 @@
-//! Logs to standard error in zap's format, one JSON object per line, as users and scripts expect from Go's etcdctl.
+//! Logs to standard error in zap's format, one JSON object per line, as users and scripts expect
+//! from Go's etcdctl.
 
-use client::Observer;
 use cli::eprint_line;
+use client::Observer;
 use gocompat::log_string;
 use std::sync::Arc;
 
@@ -46,12 +47,16 @@ fn client_level() -> usize {
     }
     LEVELS.iter().position(|level| level.eq_ignore_ascii_case(&value)).unwrap_or_else(|| {
         let now = jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S").to_string();
-        eprint_line(format!("{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default level: 'info'"));
+        eprint_line(format!(
+            "{now} Invalid value for environment variable 'ETCD_CLIENT_DEBUG'. Using default \
+             level: 'info'"
+        ));
         INFO
     })
 }
 
-/// Returns an observer that logs each failed attempt and, at level `debug`, the start of each attempt.
+/// Returns an observer that logs each failed attempt and, at level `debug`, the start of each
+/// attempt.
 pub fn attempt_observer(logger: &'static str) -> Observer {
     let level = client_level();
     Arc::new(move |attempt| match &attempt.error {
@@ -81,7 +86,9 @@ fn log_attempt_start(logger: &str, attempt: &client::Attempt) {
 
 fn log_attempt_failure(logger: &str, attempt: &client::Attempt, error: &str) {
     let peer = match &attempt.peer {
-        Some((peer, local)) => format!("Peer{{Addr: '{peer}', LocalAddr: '{local}', AuthInfo: 'insecure'}}"),
+        Some((peer, local)) => {
+            format!("Peer{{Addr: '{peer}', LocalAddr: '{local}', AuthInfo: 'insecure'}}")
+        }
         None => "Peer{Addr: <nil>, LocalAddr: <nil>, AuthInfo: <nil>}".to_owned(),
     };
     warn(

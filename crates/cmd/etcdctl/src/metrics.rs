@@ -1,4 +1,5 @@
-//! A minimal parser for the Prometheus text format, with single values, sums over labels and histogram quantiles.
+//! A minimal parser for the Prometheus text format, with single values, sums over labels and
+//! histogram quantiles.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,10 @@ impl Metrics {
             let Some((head, value)) = line.rsplit_once(' ') else { continue };
             let Ok(value) = value.parse::<f64>() else { continue };
             let (name, labels) = head.split_once('{').unwrap_or((head, ""));
-            series.entry(name.to_owned()).or_default().push((labels.trim_end_matches('}').to_owned(), value));
+            series
+                .entry(name.to_owned())
+                .or_default()
+                .push((labels.trim_end_matches('}').to_owned(), value));
         }
         Metrics { series }
     }
@@ -74,12 +78,16 @@ impl Histogram {
 
     /// Returns the observations added since the earlier scrape `before`.
     pub fn since(&self, before: &Histogram) -> Histogram {
-        let earlier = |bound: f64| before.buckets.iter().find(|(other, _)| *other == bound).map_or(0.0, |(_, n)| *n);
-        let buckets = self.buckets.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0)));
+        let earlier = |bound: f64| {
+            before.buckets.iter().find(|(other, _)| *other == bound).map_or(0.0, |(_, n)| *n)
+        };
+        let buckets =
+            self.buckets.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0)));
         Histogram { buckets: buckets.collect() }
     }
 
-    /// Returns the upper bound of the bucket that contains the quantile `q`, or `None` if the histogram is empty.
+    /// Returns the upper bound of the bucket that contains the quantile `q`, or `None` if the
+    /// histogram is empty.
     pub fn quantile(&self, q: f64) -> Option<f64> {
         let wanted = self.count() * q;
         let found = self.buckets.iter().find(|(_, count)| *count >= wanted);
@@ -91,8 +99,10 @@ impl Histogram {
 mod tests {
     use super::Metrics;
 
-    const PAGE: &str = "# TYPE a histogram\na_bucket{to=\"x\",le=\"0.1\"} 90\na_bucket{to=\"x\",le=\"+Inf\"} 100\n\
-                        a_bucket{to=\"y\",le=\"0.1\"} 9\na_bucket{to=\"y\",le=\"+Inf\"} 10\nb 2e+09\nc{k=\"1\"} 1\nc{k=\"2\"} 2\n";
+    const PAGE: &str = "# TYPE a histogram\na_bucket{to=\"x\",le=\"0.1\"} \
+                        90\na_bucket{to=\"x\",le=\"+Inf\"} 100\na_bucket{to=\"y\",le=\"0.1\"} \
+                        9\na_bucket{to=\"y\",le=\"+Inf\"} 10\nb 2e+09\nc{k=\"1\"} 1\nc{k=\"2\"} \
+                        2\n";
 
     #[test]
     fn values_sums_and_quantiles_are_read() {
@@ -102,9 +112,15 @@ mod tests {
         assert_eq!(metrics.label("c", "k").as_deref(), Some("1"));
         assert_eq!(metrics.sum("d"), None);
         let a = metrics.histogram("a");
-        assert_eq!((a.count(), a.quantile(0.5), a.quantile(0.99)), (110.0, Some(0.1), Some(f64::INFINITY)));
+        assert_eq!(
+            (a.count(), a.quantile(0.5), a.quantile(0.99)),
+            (110.0, Some(0.1), Some(f64::INFINITY))
+        );
         assert_eq!(a.since(&a).quantile(0.5), None);
         assert_eq!(metrics.histogram("none").quantile(0.5), None);
-        assert_eq!(Metrics::parse("x\n\u{0} y\n{} 1\nq_bucket{le=\"NaN\"} 1").histogram("q").count(), 0.0);
+        assert_eq!(
+            Metrics::parse("x\n\u{0} y\n{} 1\nq_bucket{le=\"NaN\"} 1").histogram("q").count(),
+            0.0
+        );
     }
 }

@@ -1,15 +1,17 @@
 //! The `make-mirror` command, which copies keys and their subsequent changes to another cluster.
 //!
-//! It first copies the keys at one revision, with one put each. It then watches from the next revision and applies each source revision as a transaction, split if it exceeds `--max-txn-ops`. Leases are not copied. The command runs until it fails.
+//! It first copies the keys at one revision, with one put each. It then watches from the next
+//! revision and applies each source revision as a transaction, split if it exceeds `--max-txn-ops`.
+//! Leases are not copied. The command runs until it fails.
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
-use crate::progress::{REDRAW_INTERVAL, Progress};
+use crate::progress::{Progress, REDRAW_INTERVAL};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
-use client::{Client, Error, Watch};
 use cli::{Call, Exit, Flag, Kind, Parsed, print_line};
+use client::{Client, Error, Watch};
 use etcdutl::prompt;
 use pb::request_op::Request;
 use std::cell::Cell;
@@ -19,15 +21,51 @@ use std::time::{Duration, Instant};
 pub static FLAGS: &[Flag] = &[
     Flag::new("prefix", Kind::Text, "", "Key-value prefix to mirror"),
     Flag::new("rev", Kind::Int, "0", "Specify the kv revision to start to mirror"),
-    Flag::new("max-txn-ops", Kind::Uint, "128", "Maximum number of operations permitted in a transaction during syncing updates."),
-    Flag::new("dest-prefix", Kind::Text, "", "destination prefix to mirror a prefix to a different prefix in the destination cluster"),
+    Flag::new(
+        "max-txn-ops",
+        Kind::Uint,
+        "128",
+        "Maximum number of operations permitted in a transaction during syncing updates.",
+    ),
+    Flag::new(
+        "dest-prefix",
+        Kind::Text,
+        "",
+        "destination prefix to mirror a prefix to a different prefix in the destination cluster",
+    ),
     Flag::switch("no-dest-prefix", "mirror key-values to the root of the destination cluster"),
-    Flag::new("dest-cert", Kind::Text, "", "Identify secure client using this TLS certificate file for the destination cluster"),
+    Flag::new(
+        "dest-cert",
+        Kind::Text,
+        "",
+        "Identify secure client using this TLS certificate file for the destination cluster",
+    ),
     Flag::new("dest-key", Kind::Text, "", "Identify secure client using this TLS key file"),
-    Flag::new("dest-cacert", Kind::Text, "", "Verify certificates of TLS enabled secure servers using this CA bundle"),
-    Flag::new("dest-insecure-transport", Kind::Bool, "true", "Disable transport security for client connections"),
-    Flag::new("dest-user", Kind::Text, "", "Destination username[:password] for authentication (prompt if password is not supplied)"),
-    Flag::new("dest-password", Kind::Text, "", "Destination password for authentication (if this option is used, --user option shouldn't include password)"),
+    Flag::new(
+        "dest-cacert",
+        Kind::Text,
+        "",
+        "Verify certificates of TLS enabled secure servers using this CA bundle",
+    ),
+    Flag::new(
+        "dest-insecure-transport",
+        Kind::Bool,
+        "true",
+        "Disable transport security for client connections",
+    ),
+    Flag::new(
+        "dest-user",
+        Kind::Text,
+        "",
+        "Destination username[:password] for authentication (prompt if password is not supplied)",
+    ),
+    Flag::new(
+        "dest-password",
+        Kind::Text,
+        "",
+        "Destination password for authentication (if this option is used, --user option shouldn't \
+         include password)",
+    ),
 ];
 
 /// How often the number of copied changes is printed.
@@ -48,7 +86,13 @@ pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
         n => usize::try_from(n).unwrap_or(usize::MAX),
     };
     let copied = Cell::new(0);
-    let mirror = Mirror { source: &ctl.client, destination: &destination, prefixes, ops_max, copied: &copied };
+    let mirror = Mirror {
+        source: &ctl.client,
+        destination: &destination,
+        prefixes,
+        ops_max,
+        copied: &copied,
+    };
     ctl.block_on(async {
         tokio::select! {
             outcome = mirror.run(start) => outcome,
@@ -71,7 +115,8 @@ fn destination_user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
     Ok(Some((name.to_owned(), password)).filter(|(_, password)| !password.is_empty()))
 }
 
-/// Prints the number of copied changes every `REPORT_INTERVAL`, and shows a live count on a terminal.
+/// Prints the number of copied changes every `REPORT_INTERVAL`, and shows a live count on a
+/// terminal.
 async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
     let (mut progress, mut next) = (Progress::new(), Instant::now() + REPORT_INTERVAL);
     loop {
@@ -97,12 +142,17 @@ impl PrefixMap {
         let (prefix, dest_prefix) = (text("prefix"), text("dest-prefix"));
         let strips_prefix = parsed.is_true("no-dest-prefix");
         if strips_prefix && !dest_prefix.is_empty() {
-            let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
+            let text =
+                "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::arguments(text));
         }
-        // The destination prefix defaults to the source prefix. With `--rev`, Go's etcdctl misses this and strips the prefix (docs/COMPAT.md).
+        // The destination prefix defaults to the source prefix. With `--rev`, Go's etcdctl misses
+        // this and strips the prefix (docs/COMPAT.md).
         let keeps_prefix = dest_prefix.is_empty() && !strips_prefix;
-        Ok(PrefixMap { dest_prefix: if keeps_prefix { prefix.clone() } else { dest_prefix }, prefix })
+        Ok(PrefixMap {
+            dest_prefix: if keeps_prefix { prefix.clone() } else { dest_prefix },
+            prefix,
+        })
     }
 
     fn rename(&self, key: &[u8]) -> Bytes {
@@ -115,16 +165,23 @@ impl PrefixMap {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.rename(&kv.key);
         let request = match event.r#type() {
-            EventType::Put => Request::RequestPut(pb::PutRequest { key, value: kv.value, ..Default::default() }),
-            EventType::Delete => Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }),
+            EventType::Put => {
+                Request::RequestPut(pb::PutRequest { key, value: kv.value, ..Default::default() })
+            }
+            EventType::Delete => {
+                Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
+            }
         };
         pb::RequestOp { request: Some(request) }
     }
 
-    /// Groups events into one transaction per revision, split into at most `ops_max` operations each.
+    /// Groups events into one transaction per revision, split into at most `ops_max` operations
+    /// each.
     fn transactions(&self, events: &[Event], ops_max: usize) -> Vec<pb::TxnRequest> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let parts = events.chunk_by(|a, b| revision(a) == revision(b)).flat_map(|group| group.chunks(ops_max));
+        let parts = events
+            .chunk_by(|a, b| revision(a) == revision(b))
+            .flat_map(|group| group.chunks(ops_max));
         let transaction = |part: &[Event]| pb::TxnRequest {
             success: part.iter().map(|event| self.change(event)).collect(),
             ..Default::default()
@@ -144,7 +201,8 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    /// Mirrors the changes after revision `start` until an error occurs. If `start` is 0, copies the existing keys first.
+    /// Mirrors the changes after revision `start` until an error occurs. If `start` is 0, copies
+    /// the existing keys first.
     async fn run(&self, start: i64) -> Result<(), Exit> {
         let prefix = self.prefixes.prefix.clone();
         let changes = match start {
@@ -159,7 +217,9 @@ impl Mirror<'_> {
         while let Some(page) = all.next_page().await? {
             for kv in page.kvs {
                 let key = self.prefixes.rename(&kv.key);
-                self.destination.put(pb::PutRequest { key, value: kv.value, ..Default::default() }).await?;
+                self.destination
+                    .put(pb::PutRequest { key, value: kv.value, ..Default::default() })
+                    .await?;
                 self.copied.update(|n| n + 1);
             }
         }
@@ -197,9 +257,12 @@ mod tests {
 
     #[test]
     fn only_leading_prefix_is_replaced() {
-        for (prefix, dest_prefix, key, expected) in
-            [("a/", "b/", "a/a/1", "b/a/1"), ("a/", "", "a/1", "1"), ("", "b/", "1", "b/1"), ("a/", "a/", "a/1", "a/1")]
-        {
+        for (prefix, dest_prefix, key, expected) in [
+            ("a/", "b/", "a/a/1", "b/a/1"),
+            ("a/", "", "a/1", "1"),
+            ("", "b/", "1", "b/1"),
+            ("a/", "a/", "a/1", "a/1"),
+        ] {
             assert_eq!(prefix_map(prefix, dest_prefix).rename(key.as_bytes()), expected);
         }
     }
@@ -212,7 +275,11 @@ mod tests {
         };
         let events = [event("a", 2), event("b", 3), event("c", 3), event("d", 3), event("e", 4)];
         let sizes = |ops_max| -> Vec<usize> {
-            prefix_map("", "").transactions(&events, ops_max).iter().map(|txn| txn.success.len()).collect()
+            prefix_map("", "")
+                .transactions(&events, ops_max)
+                .iter()
+                .map(|txn| txn.success.len())
+                .collect()
         };
         assert_eq!(sizes(2), [1, 2, 1, 1]);
         assert_eq!(sizes(usize::MAX), [1, 3, 1]);

@@ -1,4 +1,5 @@
-//! Progress display for long-running commands: one line on standard error that is redrawn in place. Nothing is written unless standard error is a terminal, because scripts may parse it.
+//! Progress display for long-running commands: one line on standard error that is redrawn in place.
+//! Nothing is written unless standard error is a terminal, because scripts may parse it.
 
 use std::io::{IsTerminal as _, Stderr, Write};
 use std::time::{Duration, Instant};
@@ -20,7 +21,10 @@ impl Progress {
     /// Creates a progress line on standard error.
     pub fn new() -> Progress {
         let out = std::io::stderr();
-        Progress { out: Some(out).filter(|out| out.is_terminal() && cli::advice::is_enabled()), last_drawn: None }
+        Progress {
+            out: Some(out).filter(|out| out.is_terminal() && cli::advice::is_enabled()),
+            last_drawn: None,
+        }
     }
 }
 

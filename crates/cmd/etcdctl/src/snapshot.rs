@@ -1,11 +1,12 @@
-//! The `snapshot save` command, and the deprecated `snapshot status` and `snapshot restore`, which delegate to etcdutl.
+//! The `snapshot save` command, and the deprecated `snapshot status` and `snapshot restore`, which
+//! delegate to etcdutl.
 
 use crate::globals::Ctl;
 use crate::log;
 use crate::progress::{Progress, format_progress};
+use cli::{Call, Exit, eprint_line, print};
 use client::SaveError;
 use client::snapshot::{self, SavedSnapshot};
-use cli::{Call, Exit, print, eprint_line};
 use gocompat::log_string;
 use std::path::Path;
 use std::time::Instant;
@@ -26,8 +27,12 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
     let part = format!("{path}.part");
     let start = Instant::now();
     let outcome = fetch(&ctl, Path::new(&part), endpoint, start).and_then(|saved| {
-        let failed =
-            |e: std::io::Error| Exit::with(5, format!("could not rename {part} to {path} ({})", gocompat::format_os_error(&e)));
+        let failed = |e: std::io::Error| {
+            Exit::with(
+                5,
+                format!("could not rename {part} to {path} ({})", gocompat::format_os_error(&e)),
+            )
+        };
         std::fs::rename(&part, &path).map(|()| saved).map_err(failed)
     });
     if outcome.is_err() {
@@ -35,8 +40,9 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         let _ = std::fs::remove_file(&part);
     }
     let saved = outcome?;
-    snapshot::sync_directory_of(Path::new(&path))
-        .map_err(|e| Exit::with(5, format!("sync the directory of {path}: {}", gocompat::format_os_error(&e))))?;
+    snapshot::sync_directory_of(Path::new(&path)).map_err(|e| {
+        Exit::with(5, format!("sync the directory of {path}: {}", gocompat::format_os_error(&e)))
+    })?;
     log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
     let mut text = format!("Snapshot saved at {path}\n");
     if !saved.version.is_empty() {
@@ -47,8 +53,15 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
 
 fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<SavedSnapshot, Exit> {
     let part_name = part.display();
-    let mut file = snapshot::create(part)
-        .map_err(|e| Exit::with(5, format!("could not open {part_name} (open {part_name}: {})", gocompat::format_os_error(&e))))?;
+    let mut file = snapshot::create(part).map_err(|e| {
+        Exit::with(
+            5,
+            format!(
+                "could not open {part_name} (open {part_name}: {})",
+                gocompat::format_os_error(&e)
+            ),
+        )
+    })?;
     log::info(
         "",
         "snapshot/v3_snapshot.go:83",
@@ -68,21 +81,39 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             );
             Exit::with(5, e.to_string())
         })?;
-        log::info("client", "v3@v3.7.5/maintenance.go:236", "opened snapshot stream; downloading", &[]);
-        log::info("", "snapshot/v3_snapshot.go:96", "fetching snapshot", &[("endpoint", log_string(endpoint))]);
+        log::info(
+            "client",
+            "v3@v3.7.5/maintenance.go:236",
+            "opened snapshot stream; downloading",
+            &[],
+        );
+        log::info(
+            "",
+            "snapshot/v3_snapshot.go:96",
+            "fetching snapshot",
+            &[("endpoint", log_string(endpoint))],
+        );
         let mut progress = Progress::new();
-        let on_progress = |saved, left| progress.update(|| format!("saved {}", format_progress(saved, left)));
+        let on_progress =
+            |saved, left| progress.update(|| format!("saved {}", format_progress(saved, left)));
         let outcome = snapshot::receive(stream, &mut file, on_progress).await;
         progress.clear();
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
-            log::info("client", "v3@v3.7.5/maintenance.go:302", "completed snapshot read; closing", &[]);
+            log::info(
+                "client",
+                "v3@v3.7.5/maintenance.go:302",
+                "completed snapshot read; closing",
+                &[],
+            );
         }
         outcome.map_err(|e| match e {
             SaveError::Io(_) => Exit::with(5, format!("write {part_name}: {e}")),
             _ => Exit::with(5, e.to_string()),
         })
     })?;
-    file.sync_all().map_err(|e| Exit::with(5, format!("sync {part_name}: {}", gocompat::format_os_error(&e))))?;
+    file.sync_all().map_err(|e| {
+        Exit::with(5, format!("sync {part_name}: {}", gocompat::format_os_error(&e)))
+    })?;
     log::info(
         "",
         "snapshot/v3_snapshot.go:111",

@@ -1,6 +1,10 @@
-//! The `top` command: a live overview of each member's role, database size, request rates and latencies.
+//! The `top` command: a live overview of each member's role, database size, request rates and
+//! latencies.
 //!
-//! Each frame is a pure function of the current sample and the previous one, which is the baseline for rates and latencies. On a terminal, frames are drawn on the alternate screen until `q` or a signal, and the terminal is then restored. Otherwise, or with `--once`, a single frame is printed.
+//! Each frame is a pure function of the current sample and the previous one, which is the baseline
+//! for rates and latencies. On a terminal, frames are drawn on the alternate screen until `q` or a
+//! signal, and the terminal is then restored. Otherwise, or with `--once`, a single frame is
+//! printed.
 
 use crate::concurrency::Signals;
 use crate::doctor::{Member, State, members};
@@ -18,7 +22,10 @@ use tokio::sync::mpsc;
 /// Flags of `top`.
 pub static FLAGS: &[Flag] = &[
     Flag::new("interval", Kind::Duration, "2s", "refresh interval"),
-    Flag::switch("once", "print the overview once and exit (default if standard output is not a terminal)"),
+    Flag::switch(
+        "once",
+        "print the overview once and exit (default if standard output is not a terminal)",
+    ),
 ];
 
 /// Minimum refresh interval.
@@ -64,7 +71,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 async fn take_sample(ctl: &Ctl) -> Sample {
     let at = Instant::now();
     let leases = ctl.client.with_timeout(ctl.timeout() / 2);
-    let (members, leases) = tokio::join!(members(ctl), leases.lease_leases(pb::LeaseLeasesRequest {}));
+    let (members, leases) =
+        tokio::join!(members(ctl), leases.lease_leases(pb::LeaseLeasesRequest {}));
     Sample { at, members, leases: leases.ok().map(|response| response.leases.len()) }
 }
 
@@ -122,7 +130,10 @@ struct Screen {
 impl Screen {
     fn open() -> Result<Screen, Exit> {
         let modes = Modes::set(&["-icanon", "-echo", "min", "1"]);
-        let screen = Screen { _modes: modes.map_err(|e| Exit::error(format!("stty: {}", gocompat::format_os_error(&e))))? };
+        let screen = Screen {
+            _modes: modes
+                .map_err(|e| Exit::error(format!("stty: {}", gocompat::format_os_error(&e))))?,
+        };
         print(ENTER_ALT_SCREEN)?;
         Ok(screen)
     }
@@ -136,8 +147,8 @@ impl Drop for Screen {
 }
 
 const COLUMNS: [&str; 14] = [
-    "MEMBER", "ROLE", "VERSION", "REVISION", "INDEX", "SIZE", "IN USE", "QUOTA", "WATCHERS", "REQ/S", "PUT/S",
-    "READ/S", "FSYNC", "PEERS",
+    "MEMBER", "ROLE", "VERSION", "REVISION", "INDEX", "SIZE", "IN USE", "QUOTA", "WATCHERS",
+    "REQ/S", "PUT/S", "READ/S", "FSYNC", "PEERS",
 ];
 
 /// Renders a cluster summary line and a table with one row per member.
@@ -145,7 +156,8 @@ fn frame(now: &Sample, before: Option<&Sample>) -> String {
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
     for member in &now.members {
         let earlier = before.and_then(|before| {
-            let is_same = |other: &&Member| (other.id, &other.endpoint) == (member.id, &member.endpoint);
+            let is_same =
+                |other: &&Member| (other.id, &other.endpoint) == (member.id, &member.endpoint);
             let same = before.members.iter().find(is_same)?;
             Some((metrics(same)?, (now.at - before.at).as_secs_f64()))
         });
@@ -155,14 +167,20 @@ fn frame(now: &Sample, before: Option<&Sample>) -> String {
 }
 
 fn summary_line(now: &Sample) -> String {
-    let states: Vec<(&Member, &State)> =
-        now.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
+    let states: Vec<(&Member, &State)> = now
+        .members
+        .iter()
+        .filter_map(|member| Some((member, member.state.as_ref().ok()?)))
+        .collect();
     let leader = states.iter().find(|(member, state)| member.id != 0 && state.leader == member.id);
     let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.display_name());
     let term = states.iter().map(|(_, state)| state.term).max().unwrap_or(0);
     let leases = now.leases.map_or("?".to_owned(), |leases| leases.to_string());
     let count = now.members.len();
-    format!("{count} members, {} reachable; leader: {leader}, term {term}; leases: {leases}\n", states.len())
+    format!(
+        "{count} members, {} reachable; leader: {leader}, term {term}; leases: {leases}\n",
+        states.len()
+    )
 }
 
 fn metrics(member: &Member) -> Option<&Metrics> {
@@ -180,19 +198,23 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
         (_, true) => "learner",
         _ => "follower",
     };
-    let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
+    let size =
+        |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
     let percent = if state.quota > 0 { state.size.saturating_mul(100) / state.quota } else { 0 };
     let now = metrics(member);
     let rate = |labels: &str| {
         let (now, (earlier, seconds)) = (now?, earlier?);
-        let sum = |page: &Metrics| page.sum_where("grpc_server_handled_total", labels).unwrap_or(0.0);
+        let sum =
+            |page: &Metrics| page.sum_where("grpc_server_handled_total", labels).unwrap_or(0.0);
         // Clamp to zero, because counters reset when a member restarts.
         let per_second = (sum(now) - sum(earlier)).max(0.0) / seconds.max(f64::MIN_POSITIVE);
         Some(format!("{per_second:.0}"))
     };
     let p99 = |name: &str| {
         let (now, none) = (now?.histogram(name), Metrics::default());
-        let took = now.since(&earlier.map_or(&none, |(earlier, _)| earlier).histogram(name)).quantile(0.99)?;
+        let took = now
+            .since(&earlier.map_or(&none, |(earlier, _)| earlier).histogram(name))
+            .quantile(0.99)?;
         Some(if took.is_finite() { format!("{:.0}ms", took * 1000.0) } else { ">8s".into() })
     };
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
@@ -205,7 +227,10 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
         size(state.size),
         size(state.size_in_use),
         format!("{percent}%"),
-        or_dash(now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total")).map(|n| format!("{n:.0}"))),
+        or_dash(
+            now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total"))
+                .map(|n| format!("{n:.0}")),
+        ),
         or_dash(rate("")),
         or_dash(rate("grpc_method=\"Put\"")),
         or_dash(rate("grpc_method=\"Range\"")),
@@ -219,7 +244,8 @@ fn aligned(rows: &[Vec<String>]) -> String {
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..COLUMNS.len()).map(width).collect();
     let line = |row: &Vec<String>| {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
         cells.join("  ").trim_end().to_owned() + "\n"
     };
     rows.iter().map(line).collect()
@@ -232,11 +258,11 @@ mod tests {
 
     fn page(puts: u32, quick: u32, slow: u32) -> Scrape {
         let text = format!(
-            "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} {puts}\n\
-             grpc_server_handled_total{{grpc_method=\"Range\",grpc_code=\"OK\"}} 5\n\
-             etcd_debugging_mvcc_watcher_total 3\n\
-             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} {quick}\n\
-             etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
+            "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} \
+             {puts}\ngrpc_server_handled_total{{grpc_method=\"Range\",grpc_code=\"OK\"}} \
+             5\netcd_debugging_mvcc_watcher_total \
+             3\netcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.002\"}} \
+             {quick}\netcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {}\n",
             quick + slow
         );
         Scrape { metrics: Metrics::parse(&text), ..Scrape::default() }
@@ -259,21 +285,40 @@ mod tests {
             scrape: Ok(scrape),
             ..Member::default()
         };
-        let follower = Member { id: 2, name: "m2".into(), endpoint: "b".into(), state: Ok(state), ..Member::default() };
+        let follower = Member {
+            id: 2,
+            name: "m2".into(),
+            endpoint: "b".into(),
+            state: Ok(state),
+            ..Member::default()
+        };
         let down = Member { id: 3, name: "m3".into(), endpoint: "c".into(), ..Member::default() };
         Sample { at, members: vec![leader, follower, down], leases: Some(4) }
     }
 
     fn cells(frame: &str, line: usize) -> Vec<&str> {
-        frame.lines().nth(line).unwrap_or_default().split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect()
+        frame
+            .lines()
+            .nth(line)
+            .unwrap_or_default()
+            .split("  ")
+            .map(str::trim)
+            .filter(|cell| !cell.is_empty())
+            .collect()
     }
 
     #[test]
     fn a_first_frame_has_no_rates() {
         let frame = frame(&sample(Instant::now(), page(100, 99, 1)), None);
-        assert_eq!(frame.lines().next(), Some("3 members, 2 reachable; leader: m1, term 2; leases: 4"));
+        assert_eq!(
+            frame.lines().next(),
+            Some("3 members, 2 reachable; leader: m1, term 2; leases: 4")
+        );
         assert_eq!(cells(&frame, 1), COLUMNS);
-        let all = ["m1", "leader", "3.7.5", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms", "-"];
+        let all = [
+            "m1", "leader", "3.7.5", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms",
+            "-",
+        ];
         assert_eq!(cells(&frame, 2), all);
         assert_eq!(cells(&frame, 3)[..3], ["m2", "follower", "3.7.5"]);
         assert_eq!(cells(&frame, 4)[..3], ["m3", "unreachable", "-"]);

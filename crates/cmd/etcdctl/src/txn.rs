@@ -1,10 +1,11 @@
-//! The `txn` command. Reads comparisons, success requests and failure requests from standard input. Each list ends with an empty line.
+//! The `txn` command. Reads comparisons, success requests and failure requests from standard input.
+//! Each list ends with an empty line.
 
 use crate::globals::Ctl;
 use crate::kv::{self, rpc_error};
 use crate::output::Output;
 use api::pb::etcdserverpb as pb;
-use cli::{Call, Command, Exit, Flag, Program, parse, print_line, eprint_line, usage};
+use cli::{Call, Command, Exit, Flag, Program, eprint_line, parse, print_line, usage};
 
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
@@ -14,7 +15,8 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 /// Flags of `txn`.
-pub static FLAGS: &[Flag] = &[Flag::switch("interactive", "Input transaction in interactive mode").short('i')];
+pub static FLAGS: &[Flag] =
+    &[Flag::switch("interactive", "Input transaction in interactive mode").short('i')];
 
 /// Runs `txn`.
 pub fn txn(call: &mut Call) -> Result<(), Exit> {
@@ -34,7 +36,8 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
     ctl.display.print(Output::Txn(&response))
 }
 
-/// Parses a transaction from `input`. A range delete without `--range` warns and sleeps for `delete_delay`.
+/// Parses a transaction from `input`. A range delete without `--range` warns and sleeps for
+/// `delete_delay`.
 ///
 /// # Errors
 /// Exits with code 3 and Go's message at the first invalid line.
@@ -54,7 +57,10 @@ pub fn read(
 }
 
 /// Parses each line with `item`, up to the next blank line.
-fn read_list<T>(input: &mut impl BufRead, item: impl Fn(&[u8]) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
+fn read_list<T>(
+    input: &mut impl BufRead,
+    item: impl Fn(&[u8]) -> Result<T, Exit>,
+) -> Result<Vec<T>, Exit> {
     let mut items = Vec::new();
     loop {
         let mut line = Vec::new();
@@ -85,7 +91,8 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
     };
     let number = |base: u32| {
         let digits = String::from_utf8_lossy(value).into_owned();
-        gocompat::parse_int(&digits, base).map_err(|_| Exit::input(format!("invalid txn compare request: {text}")))
+        gocompat::parse_int(&digits, base)
+            .map_err(|_| Exit::input(format!("invalid txn compare request: {text}")))
     };
     let (target, union) = match target.as_str() {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
@@ -112,7 +119,8 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
     })
 }
 
-/// Parses the key, operator and value after the opening parenthesis, like `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
+/// Parses the key, operator and value after the opening parenthesis, like
+/// `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
 fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
     let none = (None, String::new(), None);
     let Some((key, rest)) = quoted(rest.trim_ascii_start()) else { return none };
@@ -122,7 +130,11 @@ fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
     let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
     let op = String::from_utf8_lossy(&rest[..end]).into_owned();
     let after = &rest[end..];
-    let value = if after.is_empty() { None } else { quoted(after.trim_ascii_start()).map(|(value, _)| value) };
+    let value = if after.is_empty() {
+        None
+    } else {
+        quoted(after.trim_ascii_start()).map(|(value, _)| value)
+    };
     found(op, value)
 }
 
@@ -137,7 +149,11 @@ fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 }
 
 /// Parses a request line: `get`, `put` or `del` with that command's flags.
-fn request(program: &'static Program, line: &[u8], delete_delay: Duration) -> Result<pb::RequestOp, Exit> {
+fn request(
+    program: &'static Program,
+    line: &[u8],
+    delete_delay: Duration,
+) -> Result<pb::RequestOp, Exit> {
     let words = words(line);
     let text = String::from_utf8_lossy(line).into_owned();
     let (name, rest) = match words.split_first() {
@@ -147,7 +163,8 @@ fn request(program: &'static Program, line: &[u8], delete_delay: Duration) -> Re
     let name = String::from_utf8_lossy(name).into_owned();
     let invalid = || Exit::input(format!("invalid txn request: {text}"));
     let known = ["get", "put", "del"].contains(&name.as_str());
-    let command = program.root.commands.iter().find(|c| known && c.name() == name).ok_or_else(invalid)?;
+    let command =
+        program.root.commands.iter().find(|c| known && c.name() == name).ok_or_else(invalid)?;
     let rest: Vec<OsString> = rest.iter().cloned().map(OsString::from_vec).collect();
     let flags: Vec<&'static Flag> = command.flags.iter().collect();
     let parsed = parse(&flags, &rest).map_err(|_| {
@@ -166,7 +183,8 @@ fn local_usage(program: &'static Program, command: &'static Command) -> String {
     usage(program, &[&program.root, command])
 }
 
-/// Splits a line into words at whitespace, like a shell. Double quotes support Go's escapes, and single quotes are literal.
+/// Splits a line into words at whitespace, like a shell. Double quotes support Go's escapes, and
+/// single quotes are literal.
 pub fn words(line: &[u8]) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -201,7 +219,10 @@ mod tests {
     #[test]
     fn comparison_parsing_matches_go() {
         let c = compare(br#"mod("k\x01") > "7" trailing"#).unwrap();
-        assert_eq!((c.key.as_ref(), c.target_union), (&b"k\x01"[..], Some(TargetUnion::ModRevision(7))));
+        assert_eq!(
+            (c.key.as_ref(), c.target_union),
+            (&b"k\x01"[..], Some(TargetUnion::ModRevision(7)))
+        );
         for (line, text) in [
             ("foo", "malformed comparison: foo"),
             ("bar(\"a\") = \"0\"", "malformed comparison: bar(\"a\") = \"0\" (unknown target bar)"),

@@ -1,4 +1,5 @@
-//! The `watch` command. Prints events and optionally runs a command for each. Takes one watch from the arguments, or several from standard input.
+//! The `watch` command. Prints events and optionally runs a command for each. Takes one watch from
+//! the arguments, or several from standard input.
 
 use crate::globals::Ctl;
 use crate::output::{Output, Printer, event_type};
@@ -6,8 +7,8 @@ use crate::txn;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::Event;
 use bytes::Bytes;
+use cli::{Call, Exit, Flag, Kind, Parsed, eprint_line, parse, print_line};
 use client::{Client, Watch, prefix_end};
-use cli::{Call, Exit, Flag, Kind, Parsed, parse, print_line, eprint_line};
 
 use std::ffi::{OsStr, OsString};
 use std::io::BufRead as _;
@@ -62,14 +63,18 @@ fn parse_args(parsed: &Parsed) -> Result<WatchArgs, String> {
     if parsed.before_dash.is_some() && command.is_empty() {
         return Err(format!("{BAD_COUNT} (found separator --, but no commands)"));
     }
-    let variable = |name: &str| std::env::var_os(name).map(|v| v.as_bytes().to_vec()).unwrap_or_default();
+    let variable =
+        |name: &str| std::env::var_os(name).map(|v| v.as_bytes().to_vec()).unwrap_or_default();
     let (env_key, env_end) = (variable("ETCDCTL_WATCH_KEY"), variable("ETCDCTL_WATCH_RANGE_END"));
     if env_key.is_empty() && !env_end.is_empty() {
-        return Err("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END=".to_owned() + &gocompat::quote(&env_end));
+        return Err("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END=".to_owned()
+            + &gocompat::quote(&env_end));
     }
     match (args.first(), env_key.is_empty()) {
         (None, true) => Err(BAD_COUNT.to_owned()),
-        (None, false) => Ok(WatchArgs { key: env_key, range_end: env_end, command: command.to_vec() }),
+        (None, false) => {
+            Ok(WatchArgs { key: env_key, range_end: env_end, command: command.to_vec() })
+        }
         (Some(key), true) => Ok(WatchArgs {
             key: key.clone(),
             // As in Go, only the key is used if there are more than two arguments.
@@ -175,7 +180,10 @@ fn reason(response: &pb::WatchResponse) -> String {
     }
     match (response.compact_revision, response.cancel_reason.as_str()) {
         (0, "") => "etcdserver: mvcc: required revision is a future revision".to_owned(),
-        (0, reason) => client::Error::Rpc { code: client::Code::Unknown, message: reason.to_owned() }.to_string(),
+        (0, reason) => {
+            client::Error::Rpc { code: client::Code::Unknown, message: reason.to_owned() }
+                .to_string()
+        }
         (_, _) => "etcdserver: mvcc: required revision has been compacted".to_owned(),
     }
 }
@@ -203,7 +211,8 @@ fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
     }
 }
 
-/// Runs `watch -i`. Each input line starts a watch, or is `progress` to request the progress of all watches.
+/// Runs `watch -i`. Each input line starts a watch, or is `progress` to request the progress of all
+/// watches.
 fn interactive(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let display = ctl.display;
@@ -220,9 +229,12 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
             let line = match line {
                 Some(Ok(line)) => line,
                 None => return Err(Exit::input("error reading watch request line: EOF")),
-                Some(Err(e)) => return Err(Exit::input(format!("error reading watch request line: {e}"))),
+                Some(Err(e)) => {
+                    return Err(Exit::input(format!("error reading watch request line: {e}")));
+                }
             };
-            let args: Vec<OsString> = txn::words(&line).into_iter().map(OsString::from_vec).collect();
+            let args: Vec<OsString> =
+                txn::words(&line).into_iter().map(OsString::from_vec).collect();
             match args.split_first() {
                 None => {
                     let line = String::from_utf8_lossy(&line);
@@ -234,14 +246,18 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
                 }
                 Some((first, [])) if first == "progress" => drop(progress.send(())),
                 Some((first, _)) => {
-                    eprint_line(format!("Invalid command {} (only support watch)", first.to_string_lossy()));
+                    eprint_line(format!(
+                        "Invalid command {} (only support watch)",
+                        first.to_string_lossy()
+                    ));
                 }
             }
         }
     })
 }
 
-/// Reads lines from standard input on a detached thread, so that a blocked read does not delay the exit.
+/// Reads lines from standard input on a detached thread, so that a blocked read does not delay the
+/// exit.
 fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -263,7 +279,8 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     receiver
 }
 
-/// Parses the arguments of an interactive `watch` line. Returns `None` after reporting a non-fatal error.
+/// Parses the arguments of an interactive `watch` line. Returns `None` after reporting a non-fatal
+/// error.
 fn parse_watch_line(args: &[OsString]) -> Result<Option<WatchSpec>, Exit> {
     let flags: Vec<&'static Flag> = FLAGS.iter().collect();
     let parsed = parse(&flags, args).map_err(Exit::arguments)?;

@@ -1,4 +1,5 @@
-//! A minimal HTTP/1.0 client with optional TLS, used to get a member's `/metrics`, clock and certificate.
+//! A minimal HTTP/1.0 client with optional TLS, used to get a member's `/metrics`, clock and
+//! certificate.
 
 use client::{Address, Config, TlsMode};
 use std::time::SystemTime;
@@ -21,7 +22,8 @@ pub struct HttpResponse {
     pub cert: Option<tls::CertSummary>,
 }
 
-/// Returns the TLS settings for `endpoint`, or `None` for plaintext. The scheme decides. Without a scheme, TLS is used if it is configured.
+/// Returns the TLS settings for `endpoint`, or `None` for plaintext. The scheme decides. Without a
+/// scheme, TLS is used if it is configured.
 pub fn tls_for_endpoint(config: &Config, endpoint: &str) -> Option<tls::Settings> {
     match (TlsMode::of(endpoint), &config.tls) {
         (TlsMode::Plain, _) | (TlsMode::Either, None) => None,
@@ -33,21 +35,32 @@ pub fn tls_for_endpoint(config: &Config, endpoint: &str) -> Option<tls::Settings
 ///
 /// # Errors
 /// Fails if the connection fails or the response is invalid.
-pub async fn fetch(endpoint: &str, tls_config: Option<tls::Settings>, path: &str) -> Result<HttpResponse, String> {
+pub async fn fetch(
+    endpoint: &str,
+    tls_config: Option<tls::Settings>,
+    path: &str,
+) -> Result<HttpResponse, String> {
     let address = Address::parse(endpoint);
     match &address {
         Address::Tcp(host) => {
-            let stream = client::connect_tcp(host).await.map_err(|e| gocompat::format_os_error(&e))?;
+            let stream =
+                client::connect_tcp(host).await.map_err(|e| gocompat::format_os_error(&e))?;
             fetch_over(stream, &address, tls_config, path).await
         }
         Address::Unix(file) => {
-            let stream = UnixStream::connect(file).await.map_err(|e| gocompat::format_os_error(&e))?;
+            let stream =
+                UnixStream::connect(file).await.map_err(|e| gocompat::format_os_error(&e))?;
             fetch_over(stream, &address, tls_config, path).await
         }
     }
 }
 
-async fn fetch_over<S>(stream: S, address: &Address, tls_config: Option<tls::Settings>, path: &str) -> Result<HttpResponse, String>
+async fn fetch_over<S>(
+    stream: S,
+    address: &Address,
+    tls_config: Option<tls::Settings>,
+    path: &str,
+) -> Result<HttpResponse, String>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin,
 {
@@ -65,7 +78,8 @@ where
     let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", address.authority());
     stream.write_all(request.as_bytes()).await.map_err(|e| tls::format_error(&e))?;
     let mut raw = Vec::new();
-    // Tolerate a read error such as a missing TLS `close_notify`, because the headers show whether the response is complete.
+    // Tolerate a read error such as a missing TLS `close_notify`, because the headers show whether
+    // the response is complete.
     let read = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut raw).await;
     match (parse(&raw), read) {
         (Some(response), _) => Ok(response),
@@ -109,7 +123,10 @@ mod tests {
         let raw = b"HTTP/1.1 200 OK\r\nDate: Sun, 22 Nov 2026 22:14:17 GMT\r\ncontent-length: 2\r\n\r\nok";
         let response = parse(raw).unwrap();
         assert_eq!((response.status, response.body.as_str()), (200, "ok"));
-        assert_eq!(response.date, Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_385_657)));
+        assert_eq!(
+            response.date,
+            Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_385_657))
+        );
         for cut in 0..raw.len() {
             assert_eq!(parse(&raw[..cut]), None, "{cut}");
         }

@@ -1,10 +1,16 @@
-//! The `auth reset-root` command, which recovers from a lost root password by editing a stopped member's database.
+//! The `auth reset-root` command, which recovers from a lost root password by editing a stopped
+//! member's database.
 //!
-//! All members must have identical data, so the command is run on each with the same password. The salt is derived from the cluster ID and the auth revision, which makes the results byte-identical.
+//! All members must have identical data, so the command is run on each with the same password. The
+//! salt is derived from the cluster ID and the auth revision, which makes the results
+//! byte-identical.
 //!
-//! Setting a password does not change the auth revision. A member that stopped first later receives the last entries from its peers. Those entries carry the auth revision that authorized them, and only that member would reject them if its revision had advanced.
+//! Setting a password does not change the auth revision. A member that stopped first later receives
+//! the last entries from its peers. Those entries carry the auth revision that authorized them, and
+//! only that member would reject them if its revision had advanced.
 //!
-//! The command fails if the WAL has committed entries that the database lacks, because they could change users again. A graceful shutdown leaves no such entries.
+//! The command fails if the WAL has committed entries that the database lacks, because they could
+//! change users again. A graceful shutdown leaves no such entries.
 
 use crate::member_state::MemberState;
 use crate::{file, prompt, verify};
@@ -32,17 +38,43 @@ pub const COMMAND: Command = Command {
     commands: &[Command {
         usage: "reset-root",
         short: "Resets the root password, or disables authentication",
-        long: "Sets a new password for the root user and grants it the root role, in the database of a stopped member. With --disable, disables authentication instead. Other users, roles and keys are unchanged.\n\nThe password is read from the first line of --password-file or standard input, or prompted for on a terminal. Stop all members gracefully (SIGTERM), run the command on each with the same password, and only then start them. Members with different auth data diverge. Existing JWTs stay valid until they expire or the users change.\n\nWith --disable, the command prints the term and index of the last change. They must be equal on all members before any is started, because a member that is behind would apply requests that the others rejected. Resetting the password and then running `etcdctl auth disable` has no such requirement.",
+        long: "Sets a new password for the root user and grants it the root role, in the database \
+               of a stopped member. With --disable, disables authentication instead. Other users, \
+               roles and keys are unchanged.\n\nThe password is read from the first line of \
+               --password-file or standard input, or prompted for on a terminal. Stop all members \
+               gracefully (SIGTERM), run the command on each with the same password, and only \
+               then start them. Members with different auth data diverge. Existing JWTs stay \
+               valid until they expire or the users change.\n\nWith --disable, the command prints \
+               the term and index of the last change. They must be equal on all members before \
+               any is started, because a member that is behind would apply requests that the \
+               others rejected. Resetting the password and then running `etcdctl auth disable` \
+               has no such requirement.",
         flags: &[
-            Flag::new("data-dir", Kind::Text, "", "Required. Path to a data directory not in use by etcd.").required(),
-            Flag::new("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)"),
+            Flag::new(
+                "data-dir",
+                Kind::Text,
+                "",
+                "Required. Path to a data directory not in use by etcd.",
+            )
+            .required(),
+            Flag::new(
+                "wal-dir",
+                Kind::Text,
+                "",
+                "Path to the WAL directory (use --data-dir if none given)",
+            ),
             Flag::new(
                 "password-file",
                 Kind::Text,
                 "",
                 "File whose first line is the new password (default: standard input)",
             ),
-            Flag::new("bcrypt-cost", Kind::Uint, "10", "bcrypt cost of the password hash, 4 to 31; must be the same on all members"),
+            Flag::new(
+                "bcrypt-cost",
+                Kind::Uint,
+                "10",
+                "bcrypt cost of the password hash, 4 to 31; must be the same on all members",
+            ),
             Flag::switch("disable", "Disable authentication instead of changing the root password"),
         ],
         exact_args: Some(0),
@@ -59,7 +91,9 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::arguments("--disable and --password-file are mutually exclusive"));
     }
     if !COSTS.contains(&cost) {
-        return Err(Exit::arguments(format!("--bcrypt-cost={cost}: the cost must be from 4 to 31")));
+        return Err(Exit::arguments(format!(
+            "--bcrypt-cost={cost}: the cost must be from 4 to 31"
+        )));
     }
     let dir = Path::new(flags.text("data-dir")).to_owned();
     let wal_dir = Some(flags.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
@@ -75,14 +109,17 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
     if others == 0 { Ok(()) } else { print_cluster_steps(disable, others, last) }
 }
 
-/// Fails if committed entries are still unapplied, because they could change users or be authorized differently after the edit.
+/// Fails if committed entries are still unapplied, because they could change users or be authorized
+/// differently after the edit.
 fn ensure_fully_applied(member: &MemberState) -> Result<(), Exit> {
     let (applied, commit) = (member.applied, member.hard_state.commit);
     if applied >= commit {
         return Ok(());
     }
     Err(Exit::error(format!(
-        "{}: the WAL is committed up to index {commit}, but the database has only applied up to {applied}: the member was not stopped gracefully. Start it, stop it with SIGTERM, and run this command again",
+        "{}: the WAL is committed up to index {commit}, but the database has only applied up to \
+         {applied}: the member was not stopped gracefully. Start it, stop it with SIGTERM, and \
+         run this command again",
         member.dir.display()
     )))
 }
@@ -106,7 +143,11 @@ fn revision(view: &View) -> Result<u64, Exit> {
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
-fn plan_change(member: &MemberState, disable: bool, hash: impl FnOnce() -> Result<Bytes, Exit>) -> Result<Change, Exit> {
+fn plan_change(
+    member: &MemberState,
+    disable: bool,
+    hash: impl FnOnce() -> Result<Bytes, Exit>,
+) -> Result<Change, Exit> {
     let view = member.db.view();
     let was_enabled = get(&view, "auth", "authEnabled")?.is_some_and(|flag| *flag == [1]);
     let revision = revision(&view)?;
@@ -150,7 +191,10 @@ fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
     };
     line.map_err(|e| {
         let from = if name.is_empty() { "standard input" } else { name };
-        Exit::error(format!("failed to read the password from {from}: {}", gocompat::format_os_error(&e)))
+        Exit::error(format!(
+            "failed to read the password from {from}: {}",
+            gocompat::format_os_error(&e)
+        ))
     })
 }
 
@@ -187,7 +231,8 @@ fn write(path: &Path, lock_timeout: std::time::Duration, change: &Change) -> Res
     let mut tx = db.begin().map_err(file::db_error_at(path))?;
     for (bucket, key, value) in &change.records {
         tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
-        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half).map_err(file::db_error_at(path))?;
+        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half)
+            .map_err(file::db_error_at(path))?;
     }
     tx.commit().map_err(file::db_error_at(path))
 }
@@ -202,19 +247,28 @@ fn print_result(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> 
     print_line(format!("{}: {summary}\nauth revision: {}", dir.display(), change.revision))
 }
 
-/// Prints the steps that keep the other members consistent. `term` and `index` identify this member's last change.
-fn print_cluster_steps(disable: bool, others: usize, (term, index): (u64, u64)) -> Result<(), Exit> {
+/// Prints the steps that keep the other members consistent. `term` and `index` identify this
+/// member's last change.
+fn print_cluster_steps(
+    disable: bool,
+    others: usize,
+    (term, index): (u64, u64),
+) -> Result<(), Exit> {
     let (command, marker, consequence) = match disable {
         true => (
             "the same command",
             format!("The last change (here: term {term}, index {index})"),
             "would apply requests that the others rejected",
         ),
-        false => {
-            ("the same command with the same password", "The auth revision".to_owned(), "has missed auth changes")
-        }
+        false => (
+            "the same command with the same password",
+            "The auth revision".to_owned(),
+            "has missed auth changes",
+        ),
     };
     print_line(format!(
-        "The cluster has {others} other members: run {command} on each of them before you start any. {marker} must be the same on all members. A member where it is lower {consequence}; remove that member and add it again with an empty data directory."
+        "The cluster has {others} other members: run {command} on each of them before you start \
+         any. {marker} must be the same on all members. A member where it is lower {consequence}; \
+         remove that member and add it again with an empty data directory."
     ))
 }

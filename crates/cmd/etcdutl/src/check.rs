@@ -1,4 +1,5 @@
-//! `check v2store`: reports whether a data directory holds v2 data, as the command of etcd 3.5 does.
+//! `check v2store`: reports whether a data directory holds v2 data, as the command of etcd 3.5
+//! does.
 
 use crate::file;
 use crate::member_state::MemberState;
@@ -14,7 +15,13 @@ pub const COMMAND: Command = Command {
         usage: "v2store",
         short: "Counts the v2 keys, users and roles, which this version cannot serve",
         flags: &[
-            Flag::new("data-dir", Kind::Text, "", "data directory that no server is using (required)").required(),
+            Flag::new(
+                "data-dir",
+                Kind::Text,
+                "",
+                "data directory that no server is using (required)",
+            )
+            .required(),
             Flag::new("wal-dir", Kind::Text, "", "WAL directory, if it is not inside --data-dir"),
         ],
         run: Some(v2store),
@@ -25,7 +32,11 @@ pub const COMMAND: Command = Command {
 
 fn v2store(call: &mut Call) -> Result<(), Exit> {
     let wal_dir = Some(call.parsed.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let member = MemberState::load(Path::new(call.parsed.text("data-dir")), wal_dir, file::lock_timeout(call))?;
+    let member = MemberState::load(
+        Path::new(call.parsed.text("data-dir")),
+        wal_dir,
+        file::lock_timeout(call),
+    )?;
     let data = member.v2_data().map_err(Exit::error)?;
     if !data.is_empty() {
         return Err(Exit::error(format!("detected custom content in v2store: {data}")));

@@ -6,7 +6,8 @@ use std::io::{self, Read as _, Seek as _};
 
 /// Length of the checksum, in bytes.
 pub const BYTES: u64 = 32;
-/// The size of a database is a multiple of this many bytes, so the size of a file shows whether a checksum follows.
+/// The size of a database is a multiple of this many bytes, so the size of a file shows whether a
+/// checksum follows.
 const SECTOR_BYTES: u64 = 512;
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -37,7 +38,8 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
         return Ok(if size % SECTOR_BYTES == 0 { Checksum::Absent } else { Checksum::BadLength });
     }
     file.rewind()?;
-    let (mut hasher, mut buffer, mut contents) = (Sha256::new(), vec![0; BUFFER_BYTES], file.take(size - BYTES));
+    let (mut hasher, mut buffer, mut contents) =
+        (Sha256::new(), vec![0; BUFFER_BYTES], file.take(size - BYTES));
     while let n @ 1.. = contents.read(&mut buffer)? {
         hasher.update(&buffer[..n]);
     }
@@ -47,7 +49,11 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
     if computed.as_slice() == stored {
         return Ok(Checksum::Valid);
     }
-    Ok(Checksum::Mismatch(format!("expected sha256 {}, got {}", go_slice(&stored), go_slice(&computed))))
+    Ok(Checksum::Mismatch(format!(
+        "expected sha256 {}, got {}",
+        go_slice(&stored),
+        go_slice(&computed)
+    )))
 }
 
 /// Formats bytes as Go's `%v` does: `[1 2 3]`.
@@ -62,5 +68,7 @@ fn go_slice(bytes: &[u8]) -> String {
 /// The file cannot be opened or read.
 pub fn verify_path(path: &std::path::Path) -> Result<Checksum, cli::Exit> {
     let verified = File::open(path).and_then(|file| verify(&file));
-    verified.map_err(|e| cli::Exit::error(format!("read {}: {}", path.display(), gocompat::format_os_error(&e))))
+    verified.map_err(|e| {
+        cli::Exit::error(format!("read {}: {}", path.display(), gocompat::format_os_error(&e)))
+    })
 }

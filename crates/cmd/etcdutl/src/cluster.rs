@@ -1,4 +1,5 @@
-//! The initial cluster of a restore: parses `--initial-cluster`, derives the IDs and runs etcd's bootstrap checks.
+//! The initial cluster of a restore: parses `--initial-cluster`, derives the IDs and runs etcd's
+//! bootstrap checks.
 
 use crate::log;
 use gocompat::log_string;
@@ -40,7 +41,10 @@ impl Cluster {
         for (name, peer_urls) in urls {
             let id = member_id(peer_urls, token);
             if members.iter().any(|m: &Member| m.id == id) {
-                return Err(format!("member exists with identical ID {}", format_member(id, name, peer_urls)));
+                return Err(format!(
+                    "member exists with identical ID {}",
+                    format_member(id, name, peer_urls)
+                ));
             }
             members.push(Member { id, name: name.clone(), peer_urls: peer_urls.clone() });
         }
@@ -96,26 +100,43 @@ fn sorted_urls(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<S
 /// Validates a member's bootstrap configuration.
 ///
 /// # Errors
-/// Returns Go etcd's message if `name` is not in the cluster, its advertised URLs do not match, or a URL is duplicated.
-pub fn verify(name: &str, urls: &BTreeMap<String, Vec<String>>, advertised: &[String]) -> Result<(), String> {
+/// Returns Go etcd's message if `name` is not in the cluster, its advertised URLs do not match, or
+/// a URL is duplicated.
+pub fn verify(
+    name: &str,
+    urls: &BTreeMap<String, Vec<String>>,
+    advertised: &[String],
+) -> Result<(), String> {
     let Some(own) = urls.get(name) else {
-        return Err(format!("couldn't find local name {} in the initial cluster configuration", gocompat::quote(name)));
+        return Err(format!(
+            "couldn't find local name {} in the initial cluster configuration",
+            gocompat::quote(name)
+        ));
     };
     advertise_matches_cluster(name, own, advertised)?;
     let mut seen = BTreeSet::new();
     if urls.values().flatten().all(|url| seen.insert(url)) {
         return Ok(());
     }
-    let mut all: Vec<String> =
-        urls.iter().flat_map(|(name, list)| list.iter().map(move |url| format!("{name}={url}"))).collect();
+    let mut all: Vec<String> = urls
+        .iter()
+        .flat_map(|(name, list)| list.iter().map(move |url| format!("{name}={url}")))
+        .collect();
     all.sort();
     Err(format!("initial cluster {} has duplicate url", all.join(",")))
 }
 
-/// Checks that the advertised peer URLs match the member's `--initial-cluster` entry, either literally or after DNS resolution.
-fn advertise_matches_cluster(name: &str, own: &[String], advertised: &[String]) -> Result<(), String> {
+/// Checks that the advertised peer URLs match the member's `--initial-cluster` entry, either
+/// literally or after DNS resolution.
+fn advertise_matches_cluster(
+    name: &str,
+    own: &[String],
+    advertised: &[String],
+) -> Result<(), String> {
     let Err(reason) = same_addresses(advertised, own) else { return Ok(()) };
-    let join = |urls: Vec<&String>| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
+    let join = |urls: Vec<&String>| {
+        urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
+    };
     let missing: Vec<&String> = own.iter().filter(|url| !advertised.contains(url)).collect();
     if !missing.is_empty() {
         return Err(format!(
@@ -126,13 +147,18 @@ fn advertise_matches_cluster(name: &str, own: &[String], advertised: &[String]) 
     }
     // Go etcd prints the advertised URLs here instead of the actual `--initial-cluster` entry.
     let claimed = join(advertised.iter().collect());
-    let surplus: Vec<&str> = advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();
+    let surplus: Vec<&str> =
+        advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();
     if surplus.is_empty() {
         let all = advertised.join(",");
-        return Err(format!("failed to resolve {all} to match --initial-cluster={claimed} ({reason})"));
+        return Err(format!(
+            "failed to resolve {all} to match --initial-cluster={claimed} ({reason})"
+        ));
     }
     let surplus = surplus.join(",");
-    Err(format!("--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={claimed}"))
+    Err(format!(
+        "--initial-advertise-peer-urls has {surplus} but missing from --initial-cluster={claimed}"
+    ))
 }
 
 fn same_addresses(a: &[String], b: &[String]) -> Result<(), String> {
@@ -189,16 +215,24 @@ mod tests {
     fn ids_match_go_etcd() {
         let urls = initial_cluster("default=http://localhost:2380").unwrap();
         let cluster = Cluster::new(&urls, "etcd-cluster").unwrap();
-        assert_eq!((cluster.id, cluster.members[0].id), (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d));
-        let three = initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:3,c=http://127.0.0.1:2").unwrap();
+        assert_eq!(
+            (cluster.id, cluster.members[0].id),
+            (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d)
+        );
+        let three =
+            initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:3,c=http://127.0.0.1:2")
+                .unwrap();
         assert_eq!(Cluster::new(&three, "etcd-cluster").unwrap().id, 0x8db7_cbf7_c4ca_d526);
     }
 
     #[test]
     fn initial_cluster_parsing_matches_go() {
-        let urls = initial_cluster("b=HTTP://127.0.0.1:2,a=http://127.0.0.1:3,,a= http://127.0.0.1:1,").unwrap();
+        let urls =
+            initial_cluster("b=HTTP://127.0.0.1:2,a=http://127.0.0.1:3,,a= http://127.0.0.1:1,")
+                .unwrap();
         let all: Vec<_> = urls.iter().map(|(name, list)| (name.as_str(), list.join(" "))).collect();
-        let (a, b) = ("http://127.0.0.1:1 http://127.0.0.1:3".to_owned(), "http://127.0.0.1:2".to_owned());
+        let (a, b) =
+            ("http://127.0.0.1:1 http://127.0.0.1:3".to_owned(), "http://127.0.0.1:2".to_owned());
         assert_eq!(all, [("a", a), ("b", b)]);
     }
 

@@ -9,8 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Flags of `defrag`.
-pub static FLAGS: &[Flag] =
-    &[Flag::new("data-dir", Kind::Text, "", "Required. Defragments a data directory not in use by etcd.").required()];
+pub static FLAGS: &[Flag] = &[Flag::new(
+    "data-dir",
+    Kind::Text,
+    "",
+    "Required. Defragments a data directory not in use by etcd.",
+)
+.required()];
 
 /// Runs `defrag --data-dir DIR`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
@@ -42,22 +47,38 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
     let temporary = temporary(path);
-    // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it is safe, because this process holds the database lock.
+    // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it
+    // is safe, because this process holds the database lock.
     if let Err(e) = std::fs::remove_file(&temporary)
         && e.kind() != std::io::ErrorKind::NotFound
     {
-        return Err(Exit::error(format!("remove {}: {}", temporary.display(), gocompat::format_os_error(&e))));
+        return Err(Exit::error(format!(
+            "remove {}: {}",
+            temporary.display(),
+            gocompat::format_os_error(&e)
+        )));
     }
     let outcome = db
         .compact_to(RealDisk::shared(), &temporary)
-        .map_err(|e| Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
+        .map_err(|e| {
+            Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display()))
+        })
         .and_then(|()| {
             std::fs::rename(&temporary, path)
-                .and_then(|()| std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all())
-                .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), gocompat::format_os_error(&e))))
+                .and_then(|()| {
+                    std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+                })
+                .map_err(|e| {
+                    Exit::error(format!(
+                        "rename {}: {}",
+                        temporary.display(),
+                        gocompat::format_os_error(&e)
+                    ))
+                })
         });
     if outcome.is_err() {
-        // The original file is intact. If the removal fails, the server deletes the temporary file on its next start.
+        // The original file is intact. If the removal fails, the server deletes the temporary file
+        // on its next start.
         let _ = std::fs::remove_file(&temporary);
     }
     outcome?;

@@ -6,16 +6,26 @@ use cli::manual::{Page, manual};
 const PAGE: Page = Page {
     about: "offline administration tool for etcd data files",
     description: &[
-        "Operates on database snapshots and on the files of stopped members. It restores and inspects snapshots, defragments, migrates and hashes data directories, inspects database pages, recovers a cluster that has lost its quorum, and resets the root password. Use etcdctl for a running cluster.",
-        "A command waits up to --timeout for the database file lock, and fails if a server still holds it. Read-only commands do not modify any file. Progress is logged to standard error.",
+        "Operates on database snapshots and on the files of stopped members. It restores and \
+         inspects snapshots, defragments, migrates and hashes data directories, inspects database \
+         pages, recovers a cluster that has lost its quorum, and resets the root password. Use \
+         etcdctl for a running cluster.",
+        "A command waits up to --timeout for the database file lock, and fails if a server still \
+         holds it. Read-only commands do not modify any file. Progress is logged to standard \
+         error.",
     ],
     environment: &[(
         "ETCD_VERIFY",
-        "If set to all, storage_wal or assert, commands verify the data that they created or changed before reporting success.",
+        "If set to all, storage_wal or assert, commands verify the data that they created or \
+         changed before reporting success.",
     )],
     exit: &[
         ("0", "Success."),
-        ("1", "An invalid file, an I/O error or an invalid command line. Standard error gives the reason."),
+        (
+            "1",
+            "An invalid file, an I/O error or an invalid command line. Standard error gives the \
+             reason.",
+        ),
         ("4", "Unsupported output format."),
         ("128", "Invalid arguments."),
     ],
@@ -33,12 +43,19 @@ mod tests {
 
     #[test]
     fn man_page_is_up_to_date() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/man/etcdutl.1");
+        let path =
+            std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/man/etcdutl.1");
         let committed = std::fs::read_to_string(path).unwrap_or_default();
-        assert!(committed == page(), "docs/man/etcdutl.1 is stale: run `cargo run -p oxetcd-xtask -- docs`");
-        for usage in
-            ["snapshot restore <filename>", "bbolt surgery freelist rebuild", "auth reset\\-root", "recover <data"]
-        {
+        assert!(
+            committed == page(),
+            "docs/man/etcdutl.1 is stale: run `cargo run -p oxetcd-xtask -- docs`"
+        );
+        for usage in [
+            "snapshot restore <filename>",
+            "bbolt surgery freelist rebuild",
+            "auth reset\\-root",
+            "recover <data",
+        ] {
             assert!(committed.contains(&format!(".SS etcdutl {usage}")), "{usage}");
         }
     }

@@ -1,4 +1,5 @@
-//! Opens database files for the offline tools, read-only where possible and with a timeout on the file lock.
+//! Opens database files for the offline tools, read-only where possible and with a timeout on the
+//! file lock.
 
 use cli::{Call, Exit};
 
@@ -17,7 +18,8 @@ const CACHE_BYTES: usize = 64 << 20;
 /// Lock timeout for the deprecated `etcdctl snapshot` subcommands, which have no `--timeout` flag.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a negative value not at all.
+/// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a
+/// negative value not at all.
 pub fn lock_timeout(call: &Call) -> Duration {
     if call.parsed.value("timeout").is_none() {
         return LOCK_TIMEOUT;
@@ -33,14 +35,19 @@ pub fn lock_timeout(call: &Call) -> Duration {
 /// # Errors
 /// Exits with code 1 and the `stat` error.
 pub fn must_exist(path: &Path) -> Result<(), Exit> {
-    std::fs::metadata(path).map(drop).map_err(|e| Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e))))
+    std::fs::metadata(path).map(drop).map_err(|e| {
+        Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e)))
+    })
 }
 
 /// Polls `done` until it returns `true` or `timeout` expires, and returns whether it succeeded.
 ///
 /// # Errors
 /// Returns the first error from `done`.
-pub fn wait_for(timeout: Duration, mut done: impl FnMut() -> Result<bool, Exit>) -> Result<bool, Exit> {
+pub fn wait_for(
+    timeout: Duration,
+    mut done: impl FnMut() -> Result<bool, Exit>,
+) -> Result<bool, Exit> {
     let start = Instant::now();
     while !done()? {
         if start.elapsed() >= timeout {
@@ -72,12 +79,14 @@ pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit>
 /// Returns the error for a database that another process has locked.
 pub fn locked_error(path: &Path) -> Exit {
     Exit::error(format!(
-        "timeout: {} is locked, probably by a running server; stop the server, or use etcdctl instead",
+        "timeout: {} is locked, probably by a running server; stop the server, or use etcdctl \
+         instead",
         path.display()
     ))
 }
 
-/// Formats a WAL error for the user. A missing file indicates a wrong path, not a disk failure, so `hint` is appended in that case.
+/// Formats a WAL error for the user. A missing file indicates a wrong path, not a disk failure, so
+/// `hint` is appended in that case.
 pub fn wal_error_text(e: WalError, hint: &str) -> String {
     match e {
         WalError::Io { path, source, .. } if source.kind() == ErrorKind::NotFound => {
@@ -99,7 +108,8 @@ pub fn db_error(e: Error) -> Exit {
     }
 }
 
-/// Returns a function for `map_err` that works like `db_error`, and adds the database path to errors that lack it.
+/// Returns a function for `map_err` that works like `db_error`, and adds the database path to
+/// errors that lack it.
 pub fn db_error_at(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
     move |e| match e {
         Error::NotADatabase { .. } | Error::Locked { .. } => db_error(e),

@@ -1,4 +1,5 @@
-//! The `hashkv` command, which computes the result of the HashKV RPC from a database file without modifying it.
+//! The `hashkv` command, which computes the result of the HashKV RPC from a database file without
+//! modifying it.
 
 use crate::checksum::{self, Checksum};
 use crate::file;
@@ -29,7 +30,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     file::must_exist(Path::new(&path))?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     let hash = hash_by_rev(&db.view(), call.parsed.int("rev"))?;
-    // This is not an error, because comparing hashes helps to find out what a corrupted backup still holds.
+    // This is not an error, because comparing hashes helps to find out what a corrupted backup
+    // still holds.
     if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
         cli::advice::hint(format!(
             "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"
@@ -48,7 +50,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     )
 }
 
-/// Hashes the records up to `revision`, or all records if it is 0, like `hashByRev` in Go etcd's `mvcc`.
+/// Hashes the records up to `revision`, or all records if it is 0, like `hashByRev` in Go etcd's
+/// `mvcc`.
 ///
 /// # Errors
 /// Fails if the revision is compacted or in the future, or the file cannot be read.
@@ -87,20 +90,25 @@ pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
     Ok(KvHash { hash: crc, revision: at, compact_revision: compacted })
 }
 
-/// Returns whether a record is included in the hash. Records that a running compaction will remove are excluded, so that members agree regardless of their compaction progress.
+/// Returns whether a record is included in the hash. Records that a running compaction will remove
+/// are excluded, so that members agree regardless of their compaction progress.
 fn is_hashed(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
     if record.main > at || record.tombstone && record.main == compacted {
         return false;
     }
-    kept.is_empty() || record.main > compacted || kept.get(&record.key) == Some(&(record.main, record.sub))
+    kept.is_empty()
+        || record.main > compacted
+        || kept.get(&record.key) == Some(&(record.main, record.sub))
 }
 
 /// Returns the revision of the latest scheduled or finished compaction, or -1 if there is none.
 fn compact_revision(view: &View) -> Result<i64, Exit> {
     let mut newest = -1;
     for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {
-        let stored = view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
-        if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes) {
+        let stored =
+            view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
+        if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes)
+        {
             newest = newest.max(main);
         }
     }

@@ -1,14 +1,21 @@
 //! `etcdutl`, the offline administration tool, and the helpers that it shares with `etcdctl`.
 //!
-//! * [`table`] prints tables as Go's tools do. [`prompt`] reads passwords, and [`terminal`] sets the terminal modes for it.
-//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check` implement the commands listed in [`PROGRAM`].
+//! * [`table`] prints tables as Go's tools do. [`prompt`] reads passwords, and [`terminal`] sets
+//!   the terminal modes for it.
+//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check`
+//!   implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-*` developer tools.
 //!
 //! Invariants:
-//! * Any input file may be corrupted. Corruption produces an error that names the cause, never a panic.
+//! * Any input file may be corrupted. Corruption produces an error that names the cause, never a
+//!   panic.
 //! * Read-only commands do not modify files.
 //! * Commands that write make their result durable before they report success.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe; print through cobra")]
+#![deny(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "they panic on a closed pipe; print through cobra"
+)]
 
 mod auth;
 mod bbolt;
@@ -21,13 +28,13 @@ pub mod dump;
 mod file;
 mod hashkv;
 mod log;
+mod member_state;
 mod membership;
 mod migrate;
 mod pages;
 pub mod prompt;
 mod recover;
 mod restore;
-mod member_state;
 mod status;
 pub mod table;
 pub mod terminal;
@@ -40,17 +47,27 @@ pub use status::run as snapshot_status;
 #[doc(hidden)]
 pub mod decoders {
     pub use crate::cluster::{initial_cluster, url_list};
-    pub use crate::migrate::min_version_for_entry;
     pub use crate::member_state::parse_member;
+    pub use crate::migrate::min_version_for_entry;
 }
 
 use cli::{Call, Command, Exit, Flag, Kind, Parsed, Program, completion, help_command, print_line};
 
 const GLOBALS: &[Flag] = &[
-    Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
-        .short('w')
-        .completions(&["fields", "json", "protobuf", "simple", "table"]),
-    Flag::new("timeout", Kind::Duration, "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely"),
+    Flag::new(
+        "write-out",
+        Kind::Text,
+        "simple",
+        "set the output format (fields, json, protobuf, simple, table)",
+    )
+    .short('w')
+    .completions(&["fields", "json", "protobuf", "simple", "table"]),
+    Flag::new(
+        "timeout",
+        Kind::Duration,
+        "10s",
+        "time to wait to obtain a file lock on db file, 0 to block indefinitely",
+    ),
 ];
 
 /// Definition of the `etcdutl` program.
@@ -59,7 +76,10 @@ pub static PROGRAM: Program = Program {
     groups: &[],
     help_footer: "",
     repeats_errors: cli::RepeatError::Line,
-    removed: &[("backup", "etcdctl snapshot save FILE, or a copy of the data directory of a stopped member")],
+    removed: &[(
+        "backup",
+        "etcdctl snapshot save FILE, or a copy of the data directory of a stopped member",
+    )],
 };
 
 const COMMANDS: &[Command] = &[
@@ -69,7 +89,12 @@ const COMMANDS: &[Command] = &[
     Command {
         usage: "recover <data dir>[=<wal dir>] [data dir...] [--data-dir {output dir}] [options]",
         short: "Recovers a cluster from the most up-to-date surviving data directory",
-        long: "Recovers a cluster from the most up-to-date surviving data directory.\n\nReads the remaining data directories of a cluster without modifying them, and reports which is the most up to date and what data would be lost. If a member's WAL is outside its data directory (etcd's --wal-dir), pass both as DATA-DIR=WAL-DIR.\n\nWith --data-dir, also creates the first member of a new cluster in that directory. The other flags configure that member.",
+        long: "Recovers a cluster from the most up-to-date surviving data directory.\n\nReads the \
+               remaining data directories of a cluster without modifying them, and reports which \
+               is the most up to date and what data would be lost. If a member's WAL is outside \
+               its data directory (etcd's --wal-dir), pass both as DATA-DIR=WAL-DIR.\n\nWith \
+               --data-dir, also creates the first member of a new cluster in that directory. The \
+               other flags configure that member.",
         flags: recover::FLAGS,
         is_extension: true,
         run: Some(recover::run),
@@ -112,12 +137,18 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "migrate",
-        short: "Migrates schema of etcd data dir files to make them compatible with different etcd version",
+        short: "Migrates schema of etcd data dir files to make them compatible with different \
+                etcd version",
         flags: migrate::FLAGS,
         run: Some(migrate::run),
         ..Command::EMPTY
     },
-    Command { usage: "version", short: "Prints the version of etcdutl", run: Some(version), ..Command::EMPTY },
+    Command {
+        usage: "version",
+        short: "Prints the version of etcdutl",
+        run: Some(version),
+        ..Command::EMPTY
+    },
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
         short: "Generate completion script",
@@ -125,7 +156,12 @@ const COMMANDS: &[Command] = &[
         run: Some(completion::run),
         ..Command::EMPTY
     },
-    Command { usage: "help [command]", short: "Help about any command", run: Some(help_command), ..Command::EMPTY },
+    Command {
+        usage: "help [command]",
+        short: "Help about any command",
+        run: Some(help_command),
+        ..Command::EMPTY
+    },
 ];
 
 fn version(_: &mut Call) -> Result<(), Exit> {
@@ -158,19 +194,32 @@ impl Format {
     }
 }
 
-/// Prints one row of (title, human-readable value, exact value) columns. `fields` and `json` are the column names in those formats.
-fn print(format: Format, row: &[(&str, String, String)], fields: &[&str], json: &[&str]) -> Result<(), Exit> {
+/// Prints one row of (title, human-readable value, exact value) columns. `fields` and `json` are
+/// the column names in those formats.
+fn print(
+    format: Format,
+    row: &[(&str, String, String)],
+    fields: &[&str],
+    json: &[&str],
+) -> Result<(), Exit> {
     let text = match format {
-        Format::Simple => row.iter().map(|(_, text, _)| text.as_str()).collect::<Vec<_>>().join(", ") + "\n",
-        Format::Fields => {
-            fields.iter().zip(row).map(|(name, (_, _, exact))| format!("\"{name}\" : {exact}\n")).collect()
+        Format::Simple => {
+            row.iter().map(|(_, text, _)| text.as_str()).collect::<Vec<_>>().join(", ") + "\n"
         }
+        Format::Fields => fields
+            .iter()
+            .zip(row)
+            .map(|(name, (_, _, exact))| format!("\"{name}\" : {exact}\n"))
+            .collect(),
         Format::Json => {
             let value = |exact: &str| match exact.parse::<i128>() {
                 Ok(_) => exact.to_owned(),
                 Err(_) => gocompat::json_string(exact),
             };
-            let items = json.iter().zip(row).map(|(name, (_, _, exact))| format!("\"{name}\":{}", value(exact)));
+            let items = json
+                .iter()
+                .zip(row)
+                .map(|(name, (_, _, exact))| format!("\"{name}\":{}", value(exact)));
             format!("{{{}}}\n", items.collect::<Vec<_>>().join(","))
         }
         Format::Table => {

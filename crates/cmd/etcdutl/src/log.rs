@@ -1,4 +1,5 @@
-//! Logs to standard error in zap's console format: time, level, caller, message and fields, separated by tabs.
+//! Logs to standard error in zap's console format: time, level, caller, message and fields,
+//! separated by tabs.
 
 /// Logs a message at level `info`. The values in `fields` must already be JSON-encoded.
 pub fn info(caller: &str, message: &str, fields: &[(&str, String)]) {
@@ -17,7 +18,9 @@ pub fn error(caller: &str, message: &str, fields: &[(&str, String)]) {
 
 fn line(level: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
-    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
-    let fields = if fields.is_empty() { String::new() } else { format!("\t{{{}}}", fields.join(", ")) };
+    let fields: Vec<String> =
+        fields.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
+    let fields =
+        if fields.is_empty() { String::new() } else { format!("\t{{{}}}", fields.join(", ")) };
     cli::eprint_line(format!("{now}\t{level}\t{caller}\t{message}{fields}"));
 }

@@ -6,8 +6,8 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::RealDisk;
-use prost::Message as _;
 use member::Layout;
+use prost::Message as _;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ use store::Member;
 use wal::{TornRecord, Wal};
 
 /// Hint for a WAL that is not in the default location.
-const MISSING_WAL_HINT: &str = "if this member uses --wal-dir, pass that directory too (see --help)";
+const MISSING_WAL_HINT: &str =
+    "if this member uses --wal-dir, pass that directory too (see --help)";
 
 /// The on-disk state of a stopped member. Holds the database lock until dropped.
 pub struct MemberState {
@@ -28,7 +29,8 @@ pub struct MemberState {
     pub snapshot: (u64, u64),
     /// The WAL's entries after that raft snapshot.
     pub entries: Vec<Entry>,
-    /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause is corruption, or a torn write of entries that other members have.
+    /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause
+    /// is corruption, or a torn write of entries that other members have.
     pub damage: Option<TornRecord>,
     /// The consistent index: the last entry applied to the database.
     pub applied: u64,
@@ -43,23 +45,33 @@ impl MemberState {
     ///
     /// # Errors
     /// Fails, with a hint, if the files are in use, corrupted or inconsistent with each other.
-    pub fn load(dir: &Path, wal_dir: Option<&Path>, lock_timeout: Duration) -> Result<MemberState, Exit> {
+    pub fn load(
+        dir: &Path,
+        wal_dir: Option<&Path>,
+        lock_timeout: Duration,
+    ) -> Result<MemberState, Exit> {
         let layout = Layout::new(dir, wal_dir);
         file::must_exist(&layout.db)?;
         let db = file::open(&layout.db, true, lock_timeout)?;
         let disk = RealDisk::shared();
         let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
         let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;
-        let snapshot = snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
+        let snapshot =
+            snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
         let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(failed)?;
-        let metadata = Metadata::decode(log.metadata)
-            .map_err(|e| Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display())))?;
+        let metadata = Metadata::decode(log.metadata).map_err(|e| {
+            Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
+        })?;
         let view = db.view();
         let applied = read_meta_u64(&view, b"consistent_index")?;
         let last = log.entries.last().map_or(snapshot.index, |entry| entry.index);
-        let revision = status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
+        let revision =
+            status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
         let mut members = members(&view)?;
-        log.entries.iter().filter(|entry| entry.index > applied).try_for_each(|entry| apply_conf_change(&mut members, entry))?;
+        log.entries
+            .iter()
+            .filter(|entry| entry.index > applied)
+            .try_for_each(|entry| apply_conf_change(&mut members, entry))?;
         let state = MemberState {
             dir: dir.to_path_buf(),
             member_id: metadata.node_id(),
@@ -80,7 +92,8 @@ impl MemberState {
         Ok(state)
     }
 
-    /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at startup.
+    /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at
+    /// startup.
     fn check_consistent(&self, layout: &Layout) -> Result<(), Exit> {
         let (first, last) = (self.snapshot.1, self.last().1);
         if (first..=last).contains(&self.applied) {
@@ -90,28 +103,36 @@ impl MemberState {
             && self.applied > last
         {
             return Err(Exit::error(format!(
-                "{} is damaged at offset {offset}: the WAL ends there at index {last}, but {} has applied up to index {}. Use another member's directory, or restore a snapshot",
+                "{} is damaged at offset {offset}: the WAL ends there at index {last}, but {} has \
+                 applied up to index {}. Use another member's directory, or restore a snapshot",
                 path.display(),
                 layout.db.display(),
                 self.applied
             )));
         }
         Err(Exit::error(format!(
-            "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the files do not belong together, or the member stopped while installing a snapshot from the leader. Start this member once, or use another member's directory",
+            "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the \
+             files do not belong together, or the member stopped while installing a snapshot from \
+             the leader. Start this member once, or use another member's directory",
             layout.db.display(),
             self.applied
         )))
     }
 
-    /// Returns the term and index of the last entry. Of two members, the one with the higher value has the more up-to-date log.
+    /// Returns the term and index of the last entry. Of two members, the one with the higher value
+    /// has the more up-to-date log.
     pub fn last(&self) -> (u64, u64) {
         self.entries.last().map_or(self.snapshot, |entry| (entry.term, entry.index))
     }
 
-    /// Returns the term and index of the last applied non-empty entry. Empty entries are skipped, because each new leader appends one that members stopped earlier do not have.
+    /// Returns the term and index of the last applied non-empty entry. Empty entries are skipped,
+    /// because each new leader appends one that members stopped earlier do not have.
     pub fn last_change(&self) -> (u64, u64) {
-        let mut changes =
-            self.entries.iter().rev().filter(|entry| entry.index <= self.applied && !entry.data.is_empty());
+        let mut changes = self
+            .entries
+            .iter()
+            .rev()
+            .filter(|entry| entry.index <= self.applied && !entry.data.is_empty());
         changes.next().map_or(self.snapshot, |entry| (entry.term, entry.index))
     }
 
@@ -126,7 +147,12 @@ impl MemberState {
     /// # Errors
     /// The newest `.snap` file cannot be read.
     pub fn v2_data(&self) -> Result<store::V2Data, String> {
-        member::v2::find(&RealDisk::shared(), &Layout::new(&self.dir, None), self.snapshot, &self.entries)
+        member::v2::find(
+            &RealDisk::shared(),
+            &Layout::new(&self.dir, None),
+            self.snapshot,
+            &self.entries,
+        )
     }
 
     /// Returns the IDs of the voting members.
@@ -142,13 +168,17 @@ impl MemberState {
 
 /// Reads a `u64` from the `meta` bucket, or 0 if the key is missing.
 fn read_meta_u64(view: &View, name: &[u8]) -> Result<u64, Exit> {
-    let stored = view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
+    let stored =
+        view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 fn members(view: &View) -> Result<BTreeMap<u64, Member>, Exit> {
     let mut members = BTreeMap::new();
-    for pair in view.range(b"members", Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))? {
+    for pair in view
+        .range(b"members", Bound::Unbounded, Bound::Unbounded)
+        .map_err(file::db_error_at(view.path()))?
+    {
         let (_, json) = pair.map_err(file::db_error_at(view.path()))?;
         let member = parse_member(&json).map_err(Exit::error)?;
         members.insert(member.id, member);
@@ -169,14 +199,18 @@ fn apply_conf_change(members: &mut BTreeMap<u64, Member>, entry: &Entry) -> Resu
     if entry.kind != EntryKind::ConfChange {
         return Ok(());
     }
-    let bad = |reason: String| Exit::error(format!("WAL entry {} has an invalid conf change: {reason}", entry.index));
+    let bad = |reason: String| {
+        Exit::error(format!("WAL entry {} has an invalid conf change: {reason}", entry.index))
+    };
     let change = ConfChange::decode(entry.data.clone()).map_err(|e| bad(e.to_string()))?;
     if change.kind == ConfChangeKind::RemoveNode {
         members.remove(&change.node_id);
         return Ok(());
     }
     let proposed = parse_member(&change.context).map_err(bad)?;
-    let member = members.entry(change.node_id).or_insert_with(|| Member { id: change.node_id, ..proposed.clone() });
+    let member = members
+        .entry(change.node_id)
+        .or_insert_with(|| Member { id: change.node_id, ..proposed.clone() });
     match change.kind {
         ConfChangeKind::AddNode => member.is_learner = false,
         ConfChangeKind::AddLearnerNode => member.is_learner = true,

@@ -1,6 +1,9 @@
-//! The `migrate` command, which converts a stopped member's data directory to another minor version of etcd.
+//! The `migrate` command, which converts a stopped member's data directory to another minor version
+//! of etcd.
 //!
-//! Versions 3.5, 3.6 and 3.7 differ only in the field `meta/storageVersion`, which 3.5 lacks. Migration proceeds one minor version at a time. A downgrade requires that the older version can read every entry in the WAL.
+//! Versions 3.5, 3.6 and 3.7 differ only in the field `meta/storageVersion`, which 3.5 lacks.
+//! Migration proceeds one minor version at a time. A downgrade requires that the older version can
+//! read every entry in the WAL.
 
 use crate::{file, log};
 use api::raft::{Entry, EntryKind};
@@ -15,8 +18,18 @@ use wal::Wal;
 /// Flags of `migrate`.
 pub static FLAGS: &[Flag] = &[
     Flag::new("data-dir", Kind::Text, "", "Path to the etcd data dir").required(),
-    Flag::new("target-version", Kind::Text, "", "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.").required(),
-    Flag::switch("force", "Ignore migration failure and forcefully override storage version. Not recommended."),
+    Flag::new(
+        "target-version",
+        Kind::Text,
+        "",
+        "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" \
+         for example 3.6.",
+    )
+    .required(),
+    Flag::switch(
+        "force",
+        "Ignore migration failure and forcefully override storage version. Not recommended.",
+    ),
 ];
 
 const META: &[u8] = b"meta";
@@ -45,10 +58,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         return Ok(());
     }
     let needed = min_version_for_wal(&dir.join("member/wal")).map_err(|reason| {
-        log::error("etcdutl/migrate_command.go:143", "Failed to finalize config", &[("error", log_string(&reason))]);
+        log::error(
+            "etcdutl/migrate_command.go:143",
+            "Failed to finalize config",
+            &[("error", log_string(&reason))],
+        );
         Exit::error(reason)
     })?;
-    let outcome = match steps(current, target).and_then(|steps| check_wal_compatible(current, target, needed).map(|()| steps)) {
+    let outcome = match steps(current, target)
+        .and_then(|steps| check_wal_compatible(current, target, needed).map(|()| steps))
+    {
         Ok(steps) => apply_steps(&db, &steps),
         Err(reason) if call.parsed.is_true("force") => force(&db, target, &reason),
         Err(reason) => Err(Exit::error(reason)),
@@ -61,10 +80,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// Parses `--target-version`, with the error messages of Go etcd and go-semver.
 fn parse_target(text: &str) -> Result<Version, String> {
     if text.matches('.').count() != 1 {
-        return Err(format!("wrong target version format, expected \"X.Y\", got {}", gocompat::quote(text)));
+        return Err(format!(
+            "wrong target version format, expected \"X.Y\", got {}",
+            gocompat::quote(text)
+        ));
     }
     let failed = |reason: String| format!("failed to parse target version: {reason}");
-    // go-semver strips `+` and `-` suffixes before counting dots, which also strips the `.0` that etcd appends.
+    // go-semver strips `+` and `-` suffixes before counting dots, which also strips the `.0` that
+    // etcd appends.
     let core = text.split(['+', '-']).next().unwrap_or_default();
     if core != text {
         return Err(failed(format!("{core} is not in dotted-tri format")));
@@ -74,7 +97,10 @@ fn parse_target(text: &str) -> Result<Version, String> {
     // The numbers cannot be negative, because `-` was rejected above.
     let version = minor(number(x)?.unsigned_abs(), number(y)?.unsigned_abs());
     if version < OLDEST {
-        return Err(format!("target version {} not supported. Minimal \"3.5\"", gocompat::quote(short(version))));
+        return Err(format!(
+            "target version {} not supported. Minimal \"3.5\"",
+            gocompat::quote(short(version))
+        ));
     }
     Ok(version)
 }
@@ -86,9 +112,12 @@ fn short(version: Version) -> String {
 
 /// Returns the database's `storageVersion`, or 3.5 if it has a term but no version.
 fn detect_storage_version(view: &View) -> Result<Version, Exit> {
-    let stored =
-        |name: &[u8]| view.get(META, name).map_err(file::db_error_at(view.path())).map(Option::unwrap_or_default);
-    if let Some(version) = std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse) {
+    let stored = |name: &[u8]| {
+        view.get(META, name).map_err(file::db_error_at(view.path())).map(Option::unwrap_or_default)
+    };
+    if let Some(version) =
+        std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse)
+    {
         return Ok(version);
     }
     if stored(TERM)?.iter().any(|byte| *byte != 0) {
@@ -96,23 +125,28 @@ fn detect_storage_version(view: &View) -> Result<Version, Exit> {
     }
     log::error(
         "etcdutl/migrate_command.go:134",
-        "failed to detect storage version. Please make sure you are using data dir from etcd v3.5 and older",
+        "failed to detect storage version. Please make sure you are using data dir from etcd v3.5 \
+         and older",
         &[],
     );
     Err(Exit::error("missing term information"))
 }
 
-/// Returns the oldest version that can read the WAL entries after the last raft snapshot, or `None` if any version can.
+/// Returns the oldest version that can read the WAL entries after the last raft snapshot, or `None`
+/// if any version can.
 fn min_version_for_wal(dir: &Path) -> Result<Option<Version>, String> {
     let disk = RealDisk::shared();
-    let snapshots = wal::valid_snapshots(&disk, dir).map_err(|e| format!("failed to get the lastest snapshot: {e}"))?;
+    let snapshots = wal::valid_snapshots(&disk, dir)
+        .map_err(|e| format!("failed to get the lastest snapshot: {e}"))?;
     let newest = snapshots.last().cloned().unwrap_or_default();
-    let log = Wal::read_only(&disk, dir, &newest).map_err(|e| format!("failed to read wal: {e}"))?;
+    let log =
+        Wal::read_only(&disk, dir, &newest).map_err(|e| format!("failed to read wal: {e}"))?;
     let needed: Result<Vec<_>, String> = log.entries.iter().map(min_version_for_entry).collect();
     Ok(needed?.into_iter().flatten().max())
 }
 
-/// Returns the oldest version that can read `entry`, or `None` if any version can. The only request newer than 3.5 is `DowngradeVersionTestRequest`, which carries its own version.
+/// Returns the oldest version that can read `entry`, or `None` if any version can. The only request
+/// newer than 3.5 is `DowngradeVersionTestRequest`, which carries its own version.
 ///
 /// # Errors
 /// Fails if the entry or its version cannot be decoded.
@@ -120,10 +154,13 @@ pub fn min_version_for_entry(entry: &Entry) -> Result<Option<Version>, String> {
     if entry.kind != EntryKind::Normal {
         return Ok(None);
     }
-    let failed = |reason: &dyn std::fmt::Display| format!("failed to read wal: entry {}: {reason}", entry.index);
+    let failed = |reason: &dyn std::fmt::Display| {
+        format!("failed to read wal: entry {}: {reason}", entry.index)
+    };
     let request = api::wire::decode_entry(&entry.data).map_err(|e| failed(&e))?;
     let Some(mark) = request.downgrade_version_test else { return Ok(None) };
-    let version = Version::parse(&mark.ver).ok_or_else(|| failed(&format!("invalid version {:?}", mark.ver)))?;
+    let version = Version::parse(&mark.ver)
+        .ok_or_else(|| failed(&format!("invalid version {:?}", mark.ver)))?;
     Ok(Some(version.max(minor(3, 6))))
 }
 
@@ -131,9 +168,13 @@ pub fn min_version_for_entry(entry: &Entry) -> Result<Option<Version>, String> {
 fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
     let failed = |reason: &str| format!("cannot create migration plan: {reason}");
     if current.major != target.major {
-        let versions =
-            [("storage-version", current), ("target-storage-version", target)].map(|(name, v)| (name, quoted(v)));
-        log::error("schema/migration.go:33", "Changing major storage version is not supported", &versions);
+        let versions = [("storage-version", current), ("target-storage-version", target)]
+            .map(|(name, v)| (name, quoted(v)));
+        log::error(
+            "schema/migration.go:33",
+            "Changing major storage version is not supported",
+            &versions,
+        );
         return Err(failed("changing major storage version is not supported"));
     }
     let (mut at, mut steps) = (minor(current.major, current.minor), Vec::new());
@@ -150,12 +191,16 @@ fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
     Ok(steps)
 }
 
-fn check_wal_compatible(current: Version, target: Version, needed: Option<Version>) -> Result<(), String> {
+fn check_wal_compatible(
+    current: Version,
+    target: Version,
+    needed: Option<Version>,
+) -> Result<(), String> {
     match needed.filter(|needed| target < current && target < *needed) {
         None => Ok(()),
         Some(needed) => Err(format!(
-            "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the \
-             version ({needed}) detected from WAL logs"
+            "cannot downgrade storage, WAL contains newer entries, as the target version \
+             ({target}) is lower than the version ({needed}) detected from WAL logs"
         )),
     }
 }
@@ -177,7 +222,11 @@ fn apply_steps(db: &Db, steps: &[Version]) -> Result<(), Exit> {
 
 fn force(db: &Db, target: Version, reason: &str) -> Result<(), Exit> {
     let error = ("error", log_string(reason));
-    log::info("etcdutl/migrate_command.go:152", "normal migrate failed, trying with force", &[error]);
+    log::info(
+        "etcdutl/migrate_command.go:152",
+        "normal migrate failed, trying with force",
+        &[error],
+    );
     set_storage_version(db, target)?;
     if target > OLDEST {
         let version = ("storage-version", log_string(&short(target)));
@@ -193,7 +242,8 @@ fn set_storage_version(db: &Db, version: Version) -> Result<(), Exit> {
     let mut tx = db.begin().map_err(file::db_error_at(db.path()))?;
     if version > OLDEST {
         let text = version.to_string();
-        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half).map_err(file::db_error_at(db.path()))?;
+        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half)
+            .map_err(file::db_error_at(db.path()))?;
     } else {
         tx.delete(META, STORAGE_VERSION).map_err(file::db_error_at(db.path()))?;
     }
@@ -212,8 +262,14 @@ mod tests {
         for (text, reason) in [
             ("3", "wrong target version format, expected \"X.Y\", got \"3\""),
             ("3.6.0", "wrong target version format, expected \"X.Y\", got \"3.6.0\""),
-            ("3.x", "failed to parse target version: strconv.ParseInt: parsing \"x\": invalid syntax"),
-            (".6", "failed to parse target version: strconv.ParseInt: parsing \"\": invalid syntax"),
+            (
+                "3.x",
+                "failed to parse target version: strconv.ParseInt: parsing \"x\": invalid syntax",
+            ),
+            (
+                ".6",
+                "failed to parse target version: strconv.ParseInt: parsing \"\": invalid syntax",
+            ),
             ("3.6-rc", "failed to parse target version: 3.6 is not in dotted-tri format"),
             ("3.6+a-b", "failed to parse target version: 3.6 is not in dotted-tri format"),
             ("-3.6", "failed to parse target version:  is not in dotted-tri format"),
@@ -232,7 +288,8 @@ mod tests {
             (minor(3, 9), minor(3, 6), "3.9.0"),
             (minor(3, 4), minor(3, 5), "3.5.0"),
         ] {
-            let text = format!("cannot create migration plan: version \"{unsupported}\" is not supported");
+            let text =
+                format!("cannot create migration plan: version \"{unsupported}\" is not supported");
             assert_eq!(steps(current, target), Err(text));
         }
     }
@@ -241,15 +298,23 @@ mod tests {
     fn newer_wal_entries_block_downgrade() {
         let marked = |ver: &str| {
             let mark = DowngradeVersionTestRequest { ver: ver.into() };
-            let request = InternalRaftRequest { downgrade_version_test: Some(mark), ..Default::default() };
-            min_version_for_entry(&Entry { data: request.encode_to_vec().into(), ..Entry::default() })
+            let request =
+                InternalRaftRequest { downgrade_version_test: Some(mark), ..Default::default() };
+            min_version_for_entry(&Entry {
+                data: request.encode_to_vec().into(),
+                ..Entry::default()
+            })
         };
         assert_eq!(min_version_for_entry(&Entry::default()), Ok(None));
         assert_eq!(marked("3.0.0"), Ok(Some(minor(3, 6))));
         assert_eq!(marked("3.7.0"), Ok(Some(minor(3, 7))));
         assert!(marked("x").is_err());
         assert_eq!(check_wal_compatible(minor(3, 7), minor(3, 6), Some(minor(3, 6))), Ok(()));
-        assert_eq!(check_wal_compatible(minor(3, 5), minor(3, 6), Some(minor(3, 7))), Ok(()), "upgrades are always allowed");
+        assert_eq!(
+            check_wal_compatible(minor(3, 5), minor(3, 6), Some(minor(3, 7))),
+            Ok(()),
+            "upgrades are always allowed"
+        );
         assert!(check_wal_compatible(minor(3, 7), minor(3, 6), Some(minor(3, 7))).is_err());
     }
 }

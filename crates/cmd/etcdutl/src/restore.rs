@@ -1,4 +1,5 @@
-//! The `snapshot restore` command, which turns a database snapshot into the data directory of a new cluster's member.
+//! The `snapshot restore` command, which turns a database snapshot into the data directory of a new
+//! cluster's member.
 //!
 //! ```text
 //! DATA/member/snap/db                      the snapshot, with the new members, index = number of members, term 1
@@ -6,13 +7,16 @@
 //! WAL/0000000000000000-0000000000000000.wal   a committed conf change per member, then a snapshot record
 //! ```
 //!
-//! The checksum is verified before any file is created, so a rejected snapshot leaves nothing behind. A restore without a revision bump prints a warning, because revisions may go backward.
+//! The checksum is verified before any file is created, so a rejected snapshot leaves nothing
+//! behind. A restore without a revision bump prints a warning, because revisions may go backward.
 
 use crate::checksum::{self, Checksum};
 use crate::cluster::{self, Cluster};
 use crate::{file, log, membership, status};
 use api::pb::etcdserverpb::Metadata;
-use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
+use api::raft::{
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
+};
 use bolt::Fill;
 use bytes::Bytes;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
@@ -32,15 +36,53 @@ const COPY_BYTES: usize = 1 << 20;
 /// Flags of `snapshot restore`.
 pub const FLAGS: &[Flag] = &[
     Flag::new("data-dir", Kind::Text, "", "Path to the output data directory"),
-    Flag::new("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)"),
-    Flag::new("initial-cluster", Kind::Text, "default=http://localhost:2380", "Initial cluster configuration for restore bootstrap"),
-    Flag::new("initial-cluster-token", Kind::Text, "etcd-cluster", "Initial cluster token for the etcd cluster during restore bootstrap"),
-    Flag::new("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "List of this member's peer URLs to advertise to the rest of the cluster"),
+    Flag::new(
+        "wal-dir",
+        Kind::Text,
+        "",
+        "Path to the WAL directory (use --data-dir if none given)",
+    ),
+    Flag::new(
+        "initial-cluster",
+        Kind::Text,
+        "default=http://localhost:2380",
+        "Initial cluster configuration for restore bootstrap",
+    ),
+    Flag::new(
+        "initial-cluster-token",
+        Kind::Text,
+        "etcd-cluster",
+        "Initial cluster token for the etcd cluster during restore bootstrap",
+    ),
+    Flag::new(
+        "initial-advertise-peer-urls",
+        Kind::Text,
+        "http://localhost:2380",
+        "List of this member's peer URLs to advertise to the rest of the cluster",
+    ),
     Flag::new("name", Kind::Text, "default", "Human-readable name for this member"),
-    Flag::switch("skip-hash-check", "Ignore snapshot integrity hash value (required if copied from data directory)"),
-    Flag::new("initial-memory-map-size", Kind::Uint, "10737418240", "Initial memory map size of the database in bytes. Has no effect in oxetcd, which does not memory-map the database"),
-    Flag::new("bump-revision", Kind::Uint, "0", "How much to increase the latest revision after restore"),
-    Flag::switch("mark-compacted", "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)"),
+    Flag::switch(
+        "skip-hash-check",
+        "Ignore snapshot integrity hash value (required if copied from data directory)",
+    ),
+    Flag::new(
+        "initial-memory-map-size",
+        Kind::Uint,
+        "10737418240",
+        "Initial memory map size of the database in bytes. Has no effect in oxetcd, which does \
+         not memory-map the database",
+    ),
+    Flag::new(
+        "bump-revision",
+        Kind::Uint,
+        "0",
+        "How much to increase the latest revision after restore",
+    ),
+    Flag::switch(
+        "mark-compacted",
+        "Mark the latest revision after restore as the point of scheduled compaction (required if \
+         --bump-revision > 0, disallowed otherwise)",
+    ),
 ];
 
 /// The parameters of a restore: the new cluster, and the paths of the member's files.
@@ -70,10 +112,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Warns that revisions may go backward. This is the only notice, because such a cluster looks healthy while its clients miss changes.
+/// Warns that revisions may go backward. This is the only notice, because such a cluster looks
+/// healthy while its clients miss changes.
 fn warn_of_old_revisions(newest: i64) {
     eprint_line(format!(
-        "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to force them to resync, restore all members with --bump-revision 1000000000 --mark-compacted."
+        "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later \
+         revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to \
+         force them to resync, restore all members with --bump-revision 1000000000 \
+         --mark-compacted."
     ));
 }
 
@@ -93,7 +139,8 @@ fn plan_from_flags(call: &Call, source: &Path) -> Result<RestorePlan, Exit> {
         "" => data_dir.join("member/wal"),
         dir => PathBuf::from(dir),
     };
-    let advertised = cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
+    let advertised =
+        cluster::url_list(flags.text("initial-advertise-peer-urls")).map_err(Exit::error)?;
     let urls = cluster::initial_cluster(flags.text("initial-cluster")).map_err(Exit::error)?;
     cluster::verify(&name, &urls, &advertised).map_err(Exit::error)?;
     let cluster = Cluster::new(&urls, flags.text("initial-cluster-token")).map_err(Exit::error)?;
@@ -140,12 +187,19 @@ impl RestorePlan {
     /// # Errors
     /// Fails on an I/O error.
     pub fn copy(&self, source: &mut File, size: u64) -> Result<(), Exit> {
-        let text = |e: std::io::Error| Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(&e)));
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir()).map_err(text)?;
+        let text = |e: std::io::Error| {
+            Exit::error(format!("{}: {}", self.data_dir.display(), gocompat::format_os_error(&e)))
+        };
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(self.snap_dir())
+            .map_err(text)?;
         copy(source, size, &self.db_path()).map_err(text)
     }
 
-    /// Writes the new membership to the copied database and creates the WAL. Warns if the revision is not bumped.
+    /// Writes the new membership to the copied database and creates the WAL. Warns if the revision
+    /// is not bumped.
     ///
     /// # Errors
     /// Fails if the database is invalid or on an I/O error.
@@ -186,15 +240,21 @@ fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
         return Err(Exit::error(format!("data-dir {dir} not empty or could not be read")));
     }
     match plan.wal_dir.exists() {
-        true => Err(Exit::error(format!("wal-dir {} exists", log_string(&plan.wal_dir.display().to_string())))),
+        true => Err(Exit::error(format!(
+            "wal-dir {} exists",
+            log_string(&plan.wal_dir.display().to_string())
+        ))),
         false => Ok(()),
     }
 }
 
-/// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database size without the checksum.
+/// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database
+/// size without the checksum.
 fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     let path = plan.source.display();
-    let text = |operation: &str, e: &std::io::Error| Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)));
+    let text = |operation: &str, e: &std::io::Error| {
+        Exit::error(format!("{operation} {path}: {}", gocompat::format_os_error(e)))
+    };
     let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
     if size < checksum::BYTES {
@@ -206,7 +266,8 @@ fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     }
     let size = if has_checksum { size - checksum::BYTES } else { size };
     if !plan.skip_hash_check
-        && let Checksum::Mismatch(error) = checksum::verify(&source).map_err(|e| text("read", &e))?
+        && let Checksum::Mismatch(error) =
+            checksum::verify(&source).map_err(|e| text("read", &e))?
     {
         return Err(Exit::error(error));
     }
@@ -214,7 +275,11 @@ fn open_verified(plan: &RestorePlan) -> Result<(File, u64), Exit> {
     Ok((source, size))
 }
 
-fn for_each_chunk(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
+fn for_each_chunk(
+    source: &mut File,
+    size: u64,
+    mut each: impl FnMut(&[u8]) -> std::io::Result<()>,
+) -> std::io::Result<()> {
     let mut buffer = vec![0; COPY_BYTES];
     let mut left = size;
     while left > 0 {
@@ -232,12 +297,17 @@ fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Replaces the members, resets the index and term, and bumps the revision, all in one transaction. Returns the revision before the bump.
+/// Replaces the members, resets the index and term, and bumps the revision, all in one transaction.
+/// Returns the revision before the bump.
 fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
     let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
     let mut tx = db.begin().map_err(file::db_error_at(path))?;
-    log::info("schema/membership.go:125", "Trimming membership information from the backend...", &[]);
+    log::info(
+        "schema/membership.go:125",
+        "Trimming membership information from the backend...",
+        &[],
+    );
     for bucket in ["members", "members_removed"] {
         tx.delete_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
         tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
@@ -269,7 +339,11 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         );
     }
     let count = plan.cluster.members.len() as u64;
-    put("meta", Bytes::from_static(b"consistent_index"), Bytes::copy_from_slice(&count.to_be_bytes()))?;
+    put(
+        "meta",
+        Bytes::from_static(b"consistent_index"),
+        Bytes::copy_from_slice(&count.to_be_bytes()),
+    )?;
     put("meta", Bytes::from_static(b"term"), Bytes::copy_from_slice(&1u64.to_be_bytes()))?;
     tx.commit().map_err(file::db_error_at(path))?;
     Ok(newest)
@@ -279,7 +353,8 @@ fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
     let bumped = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
     let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX).ok_or_else(|| {
         Exit::error(format!(
-            "--bump-revision={bump} raises revision {newest} beyond the largest supported revision ({})",
+            "--bump-revision={bump} raises revision {newest} beyond the largest supported \
+             revision ({})",
             store::REVISION_MAX
         ))
     })?;
@@ -292,7 +367,11 @@ fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
             ("new-latest-revision", bumped.to_string()),
         ],
     );
-    log::info("snapshot/v3_snapshot.go:414", "marking revision compacted", &[("revision", bumped.to_string())]);
+    log::info(
+        "snapshot/v3_snapshot.go:414",
+        "marking revision compacted",
+        &[("revision", bumped.to_string())],
+    );
     Ok(bumped)
 }
 
@@ -307,28 +386,43 @@ fn revision_bytes(main: i64) -> Bytes {
 fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
     let failed = |e: wal::WalError| Exit::error(e);
     let members = &plan.cluster.members;
-    let own =
-        members.iter().find(|m| m.name == plan.name).ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
+    let own = members
+        .iter()
+        .find(|m| m.name == plan.name)
+        .ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
     let metadata = Metadata { node_id: Some(own.id), cluster_id: Some(plan.cluster.id) };
     let disk = RealDisk::shared();
-    let mut log = Wal::create(disk.clone(), &plan.wal_dir, metadata.encode_to_vec().into(), WalOptions::default())
-        .map_err(failed)?;
-    let entries: Vec<Entry> = (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
+    let mut log = Wal::create(
+        disk.clone(),
+        &plan.wal_dir,
+        metadata.encode_to_vec().into(),
+        WalOptions::default(),
+    )
+    .map_err(failed)?;
+    let entries: Vec<Entry> =
+        (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
     let (commit, term) = (members.len() as u64, 1);
     let vote = members.first().map_or(0, |member| member.id);
     log.append(&HardState { term, vote, commit }, &entries).map_err(failed)?;
-    let conf_state = ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
+    let conf_state =
+        ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
     let snapshot = Snapshot {
         data: membership::v2_json(members).into(),
         metadata: SnapshotMetadata { conf_state: conf_state.clone(), index: commit, term },
     };
     Snapshotter::new(disk, snap_dir).save(&snapshot).map_err(failed)?;
-    log.save_snapshot(&WalSnapshot { index: commit, term, conf_state: Some(conf_state) }).map_err(failed)?;
+    log.save_snapshot(&WalSnapshot { index: commit, term, conf_state: Some(conf_state) })
+        .map_err(failed)?;
     log.sync().map_err(failed)?;
     log.close().map_err(failed)
 }
 
 fn add_member_entry(index: u64, member: &cluster::Member) -> Entry {
-    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: member.id, context: member.json().into() };
+    let change = ConfChange {
+        id: 0,
+        kind: ConfChangeKind::AddNode,
+        node_id: member.id,
+        context: member.json().into(),
+    };
     Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }

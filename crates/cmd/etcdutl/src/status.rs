@@ -1,4 +1,5 @@
-//! The `snapshot status` command, which verifies a database file and prints its hash, revision, key count and size.
+//! The `snapshot status` command, which verifies a database file and prints its hash, revision, key
+//! count and size.
 
 use crate::checksum::{self, Checksum};
 use crate::pages::{self, RawDb};
@@ -50,7 +51,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             ("hash", format!("{:x}", status.hash), status.hash.to_string()),
             ("revision", status.revision.to_string(), status.revision.to_string()),
             ("total keys", status.total_key.to_string(), status.total_key.to_string()),
-            ("total size", gocompat::format_bytes(status.total_size), status.total_size.to_string()),
+            (
+                "total size",
+                gocompat::format_bytes(status.total_size),
+                status.total_size.to_string(),
+            ),
             ("version", status.version.clone(), status.version.clone()),
         ],
         &["Hash", "Revision", "Keys", "Size", "Version"],
@@ -58,7 +63,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     )
 }
 
-/// Fails if `snapshot restore` would refuse the file as damaged. Go's `snapshot status` does not check this.
+/// Fails if `snapshot restore` would refuse the file as damaged. Go's `snapshot status` does not
+/// check this.
 ///
 /// A file without a checksum is accepted, because the command is also used on `member/snap/db`.
 fn verify_checksum(path: &Path) -> Result<(), Exit> {
@@ -67,14 +73,19 @@ fn verify_checksum(path: &Path) -> Result<(), Exit> {
         Checksum::Valid => return Ok(()),
         Checksum::Absent => {
             cli::advice::hint(format!(
-                "{name} has no checksum, so only its structure was verified; `snapshot restore` needs --skip-hash-check"
+                "{name} has no checksum, so only its structure was verified; `snapshot restore` \
+                 needs --skip-hash-check"
             ));
             return Ok(());
         }
-        Checksum::BadLength => "the checksum is missing: the file was truncated or appended to".to_owned(),
+        Checksum::BadLength => {
+            "the checksum is missing: the file was truncated or appended to".to_owned()
+        }
         Checksum::Mismatch(error) => error,
     };
-    Err(Exit::error(format!("snapshot file integrity check failed. {name} is damaged, use another backup: {problem}")))
+    Err(Exit::error(format!(
+        "snapshot file integrity check failed. {name} is damaged, use another backup: {problem}"
+    )))
 }
 
 /// Runs bbolt's consistency check and reports all errors together.
@@ -85,7 +96,9 @@ fn check_integrity(path: &Path) -> Result<(), Exit> {
         return Ok(());
     }
     let (count, errors) = (errors.len(), errors.join("\n"));
-    Err(Exit::error(format!("snapshot file integrity check failed. {count} errors found.\n{errors}")))
+    Err(Exit::error(format!(
+        "snapshot file integrity check failed. {count} errors found.\n{errors}"
+    )))
 }
 
 /// Computes the status of a database.
@@ -93,19 +106,27 @@ fn check_integrity(path: &Path) -> Result<(), Exit> {
 /// # Errors
 /// Fails if a page, revision or value cannot be decoded.
 pub fn read(db: &Db) -> Result<Status, Exit> {
-    db.check().map_err(|e| Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}")))?;
+    db.check().map_err(|e| {
+        Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}"))
+    })?;
     let view = db.view();
     let mut hash = 0;
     for name in view.buckets().map_err(file::db_error_at(view.path()))? {
         hash = crc32c::crc32c_append(hash, &name);
-        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))? {
+        for pair in view
+            .range(&name, Bound::Unbounded, Bound::Unbounded)
+            .map_err(file::db_error_at(view.path()))?
+        {
             let (key, value) = pair.map_err(file::db_error_at(view.path()))?;
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
         }
     }
     let (revision, total_key) = keys(&view)?;
-    let version = view.get(b"meta", b"storageVersion").map_err(file::db_error_at(view.path()))?.unwrap_or_default();
+    let version = view
+        .get(b"meta", b"storageVersion")
+        .map_err(file::db_error_at(view.path()))?
+        .unwrap_or_default();
     let version = String::from_utf8_lossy(&version).into_owned();
     Ok(Status { hash, revision, total_key, total_size: view.size(), version })
 }
@@ -143,24 +164,34 @@ pub struct Record {
 /// # Errors
 /// Fails if a page cannot be read. Each item fails if its record is invalid.
 pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>, Exit> {
-    let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::db_error_at(view.path()))?;
+    let range = view
+        .range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded)
+        .map_err(file::db_error_at(view.path()))?;
     Ok(range.map(|pair| record(pair.map_err(file::db_error_at(view.path()))?)))
 }
 
-/// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone. The value is a `KeyValue`.
+/// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
+/// The value is a `KeyValue`.
 fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
-    let number = |at: usize| stored.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
+    let number =
+        |at: usize| stored.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let tombstone = match (stored.len(), stored.get(17)) {
         (17, None) => Some(false),
         (18, Some(b't')) => Some(true),
         _ => None,
     };
-    let (Some(main), Some(sub), Some(tombstone), Some(b'_')) = (number(0), number(9), tombstone, stored.get(8)) else {
-        let text = format!("bucket \"key\" contains the invalid revision {stored:?}; use another snapshot");
+    let (Some(main), Some(sub), Some(tombstone), Some(b'_')) =
+        (number(0), number(9), tombstone, stored.get(8))
+    else {
+        let text = format!(
+            "bucket \"key\" contains the invalid revision {stored:?}; use another snapshot"
+        );
         return Err(Exit::error(text));
     };
     let kv = KeyValue::decode(value.clone()).map_err(|e| {
-        Exit::error(format!("cannot unmarshal value of revision {main}.{sub}: {e}; use another snapshot"))
+        Exit::error(format!(
+            "cannot unmarshal value of revision {main}.{sub}: {e}; use another snapshot"
+        ))
     })?;
     Ok(Record { main, sub, tombstone, key: kv.key, stored: (stored, value) })
 }

@@ -1,9 +1,12 @@
-//! Draws tables with box-drawing characters, centered headers, right-aligned cells and one space of padding.
+//! Draws tables with box-drawing characters, centered headers, right-aligned cells and one space of
+//! padding.
 
 /// Draws a table. Rows shorter than the headers are filled with empty cells.
 pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     let headers: Vec<String> = headers.iter().map(|h| h.to_uppercase().replace('_', " ")).collect();
-    let cell = |row: &[String], column: usize| row.get(column).map(|c| c.trim().to_owned()).unwrap_or_default();
+    let cell = |row: &[String], column: usize| {
+        row.get(column).map(|c| c.trim().to_owned()).unwrap_or_default()
+    };
     let widths: Vec<usize> = (0..headers.len())
         .map(|column| {
             let cells = rows.iter().map(|row| cell(row, column).chars().count());
@@ -16,12 +19,17 @@ pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {
     };
     let line = |cells: Vec<String>| format!("│{}│\n", cells.join("│"));
     let mut text = rule("┌", "┬", "┐");
-    text += &line(headers.iter().zip(&widths).map(|(header, width)| format!(" {header:^width$} ")).collect());
+    text += &line(
+        headers.iter().zip(&widths).map(|(header, width)| format!(" {header:^width$} ")).collect(),
+    );
     if !rows.is_empty() {
         text += &rule("├", "┼", "┤");
     }
     for row in rows {
-        let cells = widths.iter().enumerate().map(|(column, width)| format!(" {:>width$} ", cell(row, column)));
+        let cells = widths
+            .iter()
+            .enumerate()
+            .map(|(column, width)| format!(" {:>width$} ", cell(row, column)));
         text += &line(cells.collect());
     }
     text + &rule("└", "┴", "┘")
@@ -34,8 +42,9 @@ mod tests {
         let table = super::draw(&["id", "peer_addrs"], &[vec!["123456789".into(), "x".into()]]);
         assert_eq!(
             table,
-            "┌───────────┬────────────┐\n│    ID     │ PEER ADDRS │\n├───────────┼────────────┤\n│ 123456789 │          x │\n\
-             └───────────┴────────────┘\n"
+            "┌───────────┬────────────┐\n│    ID     │ PEER ADDRS \
+             │\n├───────────┼────────────┤\n│ 123456789 │          x \
+             │\n└───────────┴────────────┘\n"
         );
     }
 

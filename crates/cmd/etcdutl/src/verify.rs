@@ -1,4 +1,5 @@
-//! Support for `ETCD_VERIFY`, which makes commands verify a data directory before they report success.
+//! Support for `ETCD_VERIFY`, which makes commands verify a data directory before they report
+//! success.
 
 use cli::Exit;
 use disk::RealDisk;
@@ -17,5 +18,7 @@ fn from_env() -> Verify {
 /// Returns the first problem found.
 pub fn directory(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Exit> {
     let layout = Layout::new(data_dir, wal_dir);
-    from_env().directory(&RealDisk::shared(), &layout, store::Options::default()).map_err(Exit::error)
+    from_env()
+        .directory(&RealDisk::shared(), &layout, store::Options::default())
+        .map_err(Exit::error)
 }

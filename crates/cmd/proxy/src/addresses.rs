@@ -1,4 +1,5 @@
-//! Address parsing and network error messages that match Go's `net` and `net/url`, for the gateway and the gRPC proxy.
+//! Address parsing and network error messages that match Go's `net` and `net/url`, for the gateway
+//! and the gRPC proxy.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -7,7 +8,8 @@ pub use gocompat::{join_host_port, split_host_port};
 
 /// Returns the `host:port` of an endpoint that is a URL. Other endpoints are returned unchanged.
 pub fn without_scheme(endpoint: &str) -> String {
-    let host = gocompat::Url::parse(endpoint).map(|url| url.host).ok().filter(|host| !host.is_empty());
+    let host =
+        gocompat::Url::parse(endpoint).map(|url| url.host).ok().filter(|host| !host.is_empty());
     host.unwrap_or_else(|| endpoint.to_owned())
 }
 

@@ -1,4 +1,5 @@
-//! Subcommands of `etcd`. They are parsed with cobra's syntax, whereas the server's flags follow Go's `flag` package.
+//! Subcommands of `etcd`. They are parsed with cobra's syntax, whereas the server's flags follow
+//! Go's `flag` package.
 
 use cli::{Command, Program, RepeatError};
 

@@ -1,8 +1,10 @@
-//! DNS SRV discovery for the gateway and the gRPC proxy (etcd `etcdmain.discoverEndpoints`). Endpoints from [`Resolver::client_endpoints`] must present a certificate for the domain, unless `--insecure-discovery` is set.
+//! DNS SRV discovery for the gateway and the gRPC proxy (etcd `etcdmain.discoverEndpoints`).
+//! Endpoints from [`Resolver::client_endpoints`] must present a certificate for the domain, unless
+//! `--insecure-discovery` is set.
 
 use crate::addresses::format_dial_error;
+use client::dns::{Resolver, SrvEndpoint};
 use server::logging::{Level, LogRecord};
-use client::dns::{SrvEndpoint, Resolver};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
@@ -26,13 +28,21 @@ pub struct SrvConfig {
 ///
 /// # Errors
 /// Returns Go's message if the lookup finds no records.
-pub async fn endpoints(config: &SrvConfig, resolver: &Resolver) -> Result<Vec<SrvEndpoint>, String> {
+pub async fn endpoints(
+    config: &SrvConfig,
+    resolver: &Resolver,
+) -> Result<Vec<SrvEndpoint>, String> {
     if config.domain.is_empty() {
         return Ok(Vec::new());
     }
     let found = resolver.client_endpoints(&config.domain, &config.service)?;
-    let urls = |found: &[SrvEndpoint]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
-    let record = |level, text| LogRecord::new(level, text).with_str("srv-server", &config.domain).with("endpoints", urls(&found));
+    let urls =
+        |found: &[SrvEndpoint]| found.iter().map(|found| found.url.clone()).collect::<Vec<_>>();
+    let record = |level, text| {
+        LogRecord::new(level, text)
+            .with_str("srv-server", &config.domain)
+            .with("endpoints", urls(&found))
+    };
     record(Level::Info, "discovered cluster from SRV").log();
     if config.insecure {
         return Ok(found);
@@ -54,8 +64,12 @@ pub async fn endpoints(config: &SrvConfig, resolver: &Resolver) -> Result<Vec<Sr
     Ok(trusted)
 }
 
-/// Returns the endpoints that present a valid certificate for the domain, and an error for each of the others.
-async fn validate_endpoints(config: &SrvConfig, found: &[SrvEndpoint]) -> (Vec<SrvEndpoint>, Vec<String>) {
+/// Returns the endpoints that present a valid certificate for the domain, and an error for each of
+/// the others.
+async fn validate_endpoints(
+    config: &SrvConfig,
+    found: &[SrvEndpoint],
+) -> (Vec<SrvEndpoint>, Vec<String>) {
     let settings = tls::Settings {
         trusted_ca: config.trusted_ca.clone(),
         server_name: Some(config.domain.clone()),
@@ -79,7 +93,8 @@ async fn handshake(client: &tls::Client, found: &SrvEndpoint) -> Result<(), Stri
     let Some(address) = found.url.strip_prefix("https://") else {
         return Err(format!("{} is insecure", gocompat::quote(&found.url)));
     };
-    let failed = |error: String| format!("{} failed to dial ({error})", gocompat::quote(&found.url));
+    let failed =
+        |error: String| format!("{} failed to dial ({error})", gocompat::quote(&found.url));
     let dial = async {
         let stream = TcpStream::connect((found.record.target.as_str(), found.record.port)).await;
         let stream = stream.map_err(|e| failed(format_dial_error(address, &e)))?;

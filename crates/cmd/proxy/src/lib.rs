@@ -1,5 +1,8 @@
 //! The `etcd gateway` (TCP) and `etcd grpc-proxy` subcommands.
-#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
+#![cfg_attr(
+    not(test),
+    deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
+)]
 
 mod addresses;
 pub mod commands;

@@ -1,6 +1,7 @@
 //! The gRPC code and message of every error that etcd returns to clients.
 //!
-//! Clients match on the message text, so it must equal Go etcd's (`api/v3rpc/rpctypes/error.go` and `server/etcdserver/api/v3rpc/util.go`).
+//! Clients match on the message text, so it must equal Go etcd's (`api/v3rpc/rpctypes/error.go` and
+//! `server/etcdserver/api/v3rpc/util.go`).
 
 /// A gRPC status code. The discriminants are the values sent on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -25,7 +26,8 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
-/// An error returned to a client. Each variant except `Other` and `Coded` corresponds to an error in Go etcd's `rpctypes` package.
+/// An error returned to a client. Each variant except `Other` and `Coded` corresponds to an error
+/// in Go etcd's `rpctypes` package.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     EmptyKey,
@@ -100,9 +102,12 @@ pub enum Error {
 impl Error {
     /// The request timed out while it waited for a leader, and was never proposed.
     ///
-    /// Go etcd returns its context's error here. clientv3 then resends even a write, until its own deadline.
-    pub const NOT_PROPOSED: Error =
-        Error::Coded(Code::DeadlineExceeded, std::borrow::Cow::Borrowed("context deadline exceeded"));
+    /// Go etcd returns its context's error here. clientv3 then resends even a write, until its own
+    /// deadline.
+    pub const NOT_PROPOSED: Error = Error::Coded(
+        Code::DeadlineExceeded,
+        std::borrow::Cow::Borrowed("context deadline exceeded"),
+    );
 
     /// All predefined errors, for tests and documentation.
     pub const TABLE: &'static [Error] = &[
@@ -173,7 +178,9 @@ impl Error {
 
     /// Returns the gRPC code sent to the client.
     ///
-    /// `MemberNotEnoughStarted` and `RequestTooManyRequests` are sent as `Unknown` although `rpctypes` defines other codes, because Go etcd maps them to client-side errors that have no gRPC status.
+    /// `MemberNotEnoughStarted` and `RequestTooManyRequests` are sent as `Unknown` although
+    /// `rpctypes` defines other codes, because Go etcd maps them to client-side errors that have no
+    /// gRPC status.
     pub fn code(&self) -> Code {
         match self {
             Error::EmptyKey => Code::InvalidArgument,
@@ -264,11 +271,15 @@ impl Error {
             Error::WatchCanceled => "etcdserver: watch canceled",
             Error::MemberExist => "etcdserver: member ID already exist",
             Error::PeerURLExist => "etcdserver: Peer URLs already exists",
-            Error::MemberNotEnoughStarted => "etcdserver: re-configuration failed due to not enough started members",
+            Error::MemberNotEnoughStarted => {
+                "etcdserver: re-configuration failed due to not enough started members"
+            }
             Error::MemberBadURLs => "etcdserver: given member URLs are invalid",
             Error::MemberNotFound => "etcdserver: member not found",
             Error::MemberNotLearner => "etcdserver: can only promote a learner member",
-            Error::LearnerNotReady => "etcdserver: can only promote a learner member which is in sync with leader",
+            Error::LearnerNotReady => {
+                "etcdserver: can only promote a learner member which is in sync with leader"
+            }
             Error::TooManyLearners => "etcdserver: too many learner members in cluster",
             Error::ClusterIDMismatch => "etcdserver: cluster ID mismatch",
             Error::RequestTooLarge => "etcdserver: request is too large",
@@ -296,8 +307,12 @@ impl Error {
             Error::NotCapable => "etcdserver: not capable",
             Error::Stopped => "etcdserver: server stopped",
             Error::Timeout => "etcdserver: request timed out",
-            Error::TimeoutDueToLeaderFail => "etcdserver: request timed out, possibly due to previous leader failure",
-            Error::TimeoutDueToConnectionLost => "etcdserver: request timed out, possibly due to connection lost",
+            Error::TimeoutDueToLeaderFail => {
+                "etcdserver: request timed out, possibly due to previous leader failure"
+            }
+            Error::TimeoutDueToConnectionLost => {
+                "etcdserver: request timed out, possibly due to connection lost"
+            }
             Error::TimeoutWaitAppliedIndex => {
                 "etcdserver: request timed out, waiting for the applied index took too long"
             }
@@ -305,9 +320,13 @@ impl Error {
             Error::Corrupt => "etcdserver: corrupt cluster",
             Error::NotSupportedForLearner => "etcdserver: rpc not supported for learner",
             Error::BadLeaderTransferee => "etcdserver: bad leader transferee",
-            Error::WrongDowngradeVersionFormat => "etcdserver: wrong downgrade target version format",
+            Error::WrongDowngradeVersionFormat => {
+                "etcdserver: wrong downgrade target version format"
+            }
             Error::InvalidDowngradeTargetVersion => "etcdserver: invalid downgrade target version",
-            Error::ClusterVersionUnavailable => "etcdserver: cluster version not found during downgrade",
+            Error::ClusterVersionUnavailable => {
+                "etcdserver: cluster version not found during downgrade"
+            }
             Error::DowngradeInProcess => "etcdserver: cluster has a downgrade job in progress",
             Error::NoInflightDowngrade => "etcdserver: no inflight downgrade job",
             Error::Canceled => "etcdserver: request canceled",

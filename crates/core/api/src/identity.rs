@@ -6,7 +6,8 @@ fn truncate_to_u64(digest: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|i| digest[i]))
 }
 
-/// Computes a member ID by hashing the sorted peer URLs, the cluster token, and the Unix time in seconds at which the member was added.
+/// Computes a member ID by hashing the sorted peer URLs, the cluster token, and the Unix time in
+/// seconds at which the member was added.
 ///
 /// Initial members have no `added_s`. Members added later use an empty `token`.
 pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64 {
@@ -50,10 +51,18 @@ mod tests {
     fn member_ids_match_tutorial_output() {
         let id = |ip: &str| member_id(&[format!("http://{ip}:2380")], "etcd-cluster", None);
         let http_ids = ["192.168.144.129", "192.168.144.133", "192.168.144.136"].map(id);
-        assert!([0xae_1193_8136_e019, 0x50aa_2c95_a5a6_c74b, 0x1a36_316d_0859_0385].iter().all(|id| http_ids.contains(id)));
+        assert!(
+            [0xae_1193_8136_e019, 0x50aa_2c95_a5a6_c74b, 0x1a36_316d_0859_0385]
+                .iter()
+                .all(|id| http_ids.contains(id))
+        );
         let id = |ip: &str| member_id(&[format!("https://{ip}:2380")], "etcd-cluster", None);
         let https_ids = ["172.16.68.218", "172.16.68.219", "172.16.68.220"].map(id);
-        assert!([0x42f9_3285_6eb8_87aa, 0xa413_3386_5e3c_22ac, 0x7fc7_8604_4098_7164].iter().all(|id| https_ids.contains(id)));
+        assert!(
+            [0x42f9_3285_6eb8_87aa, 0xa413_3386_5e3c_22ac, 0x7fc7_8604_4098_7164]
+                .iter()
+                .all(|id| https_ids.contains(id))
+        );
     }
 
     #[test]

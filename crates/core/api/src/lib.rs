@@ -1,9 +1,13 @@
-//! etcd's message types, errors and versions, shared by all other crates. This crate performs no I/O.
+//! etcd's message types, errors and versions, shared by all other crates. This crate performs no
+//! I/O.
 //!
-//! * [`pb`]: protobuf message types, generated from `proto/` by `cargo run -p oxetcd-xtask -- protos`.
-//! * [`raft`]: raft's message types and their exact wire format. Other crates use these instead of `pb::raftpb`, in which every field is optional (proto2).
+//! * [`pb`]: protobuf message types, generated from `proto/` by
+//!   `cargo run -p oxetcd-xtask -- protos`.
+//! * [`raft`]: raft's message types and their exact wire format. Other crates use these instead of
+//!   `pb::raftpb`, in which every field is optional (proto2).
 //! * [`recipes`]: request builders for locks and elections.
-//! * [`error`]: etcd's errors. Their codes and messages are part of the API, because clients match on them.
+//! * [`error`]: etcd's errors. Their codes and messages are part of the API, because clients match
+//!   on them.
 //! * [`version`]: the versions that this build reports.
 //! * [`wire`]: protobuf decoding by Go's rules, for requests and log entries.
 

@@ -1,4 +1,5 @@
-//! Generated protobuf messages, with one module per package. Regenerate them with `cargo run -p oxetcd-xtask -- protos`.
+//! Generated protobuf messages, with one module per package. Regenerate them with
+//! `cargo run -p oxetcd-xtask -- protos`.
 #![allow(clippy::all, clippy::pedantic)]
 
 macro_rules! packages {
@@ -24,5 +25,6 @@ packages! {
     walpb = "walpb",
 }
 
-/// The encoded `FileDescriptorSet` of all files in `proto/`, for code that handles messages by reflection.
+/// The encoded `FileDescriptorSet` of all files in `proto/`, for code that handles messages by
+/// reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("pb/descriptors.bin");

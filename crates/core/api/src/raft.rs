@@ -1,6 +1,9 @@
 //! Raft's message types and their wire format.
 //!
-//! Absent proto2 fields decode as zero. Encoding matches Go etcd 3.7: an entry omits `Type` if it is normal and `Data` if it is empty, a `HardState` has all three fields, and a `ConfState` has unpacked IDs and always includes `auto_leave`. etcd 3.5 and 3.6, which use gogo/protobuf, accept this encoding.
+//! Absent proto2 fields decode as zero. Encoding matches Go etcd 3.7: an entry omits `Type` if it
+//! is normal and `Data` if it is empty, a `HardState` has all three fields, and a `ConfState` has
+//! unpacked IDs and always includes `auto_leave`. etcd 3.5 and 3.6, which use gogo/protobuf, accept
+//! this encoding.
 
 use crate::pb::raftpb as pb;
 use bytes::Bytes;
@@ -28,7 +31,8 @@ pub enum EntryKind {
     #[default]
     Normal,
     ConfChange,
-    /// A conf change in the V2 format. etcd never writes one, but etcd-io/raft's test data and other logs may contain it.
+    /// A conf change in the V2 format. etcd never writes one, but etcd-io/raft's test data and
+    /// other logs may contain it.
     ConfChangeV2,
 }
 
@@ -75,7 +79,8 @@ impl Entry {
     }
 }
 
-/// A node's persistent raft state: term, vote and commit index. It must be durable before votes or acknowledgments that depend on it are sent.
+/// A node's persistent raft state: term, vote and commit index. It must be durable before votes or
+/// acknowledgments that depend on it are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: u64,
@@ -89,7 +94,8 @@ impl HardState {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        pb::HardState { term: Some(self.term), vote: Some(self.vote), commit: Some(self.commit) }.encode_to_vec()
+        pb::HardState { term: Some(self.term), vote: Some(self.vote), commit: Some(self.commit) }
+            .encode_to_vec()
     }
 
     pub fn decode(bytes: Bytes) -> Result<HardState, Malformed> {
@@ -98,7 +104,9 @@ impl HardState {
     }
 }
 
-/// The members of a raft configuration. `voters_outgoing`, `learners_next` and `auto_leave` are for joint consensus. etcd never uses them, but they are kept so that decoding and re-encoding loses no data.
+/// The members of a raft configuration. `voters_outgoing`, `learners_next` and `auto_leave` are for
+/// joint consensus. etcd never uses them, but they are kept so that decoding and re-encoding loses
+/// no data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {
     pub voters: Vec<u64>,
@@ -138,7 +146,8 @@ pub struct SnapshotMetadata {
     pub term: u64,
 }
 
-/// A raft snapshot: application data (in etcd, the membership as v2 store JSON) with its log position and configuration.
+/// A raft snapshot: application data (in etcd, the membership as v2 store JSON) with its log
+/// position and configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     pub data: Bytes,
@@ -207,7 +216,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Converts the message to its protobuf form, omitting `responses` because only local storage messages have them.
+    /// Converts the message to its protobuf form, omitting `responses` because only local storage
+    /// messages have them.
     pub fn to_pb(&self) -> pb::Message {
         let some = |v: u64| (v != 0).then_some(v);
         pb::Message {
@@ -236,7 +246,8 @@ impl Message {
         let m = pb::Message::decode(bytes)?;
         let kind = m.r#type.unwrap_or(0);
         Ok(Message {
-            kind: MessageType::try_from(kind).map_err(|_| Malformed(format!("unknown message type {kind}")))?,
+            kind: MessageType::try_from(kind)
+                .map_err(|_| Malformed(format!("unknown message type {kind}")))?,
             to: m.to(),
             from: m.from(),
             term: m.term(),
@@ -295,7 +306,12 @@ impl ConfChange {
             3 => ConfChangeKind::AddLearnerNode,
             other => return Err(Malformed(format!("unknown conf change type {other}"))),
         };
-        Ok(ConfChange { id: c.id(), kind, node_id: c.node_id(), context: c.context.unwrap_or_default() })
+        Ok(ConfChange {
+            id: c.id(),
+            kind,
+            node_id: c.node_id(),
+            context: c.context.unwrap_or_default(),
+        })
     }
 }
 
@@ -305,7 +321,8 @@ mod tests {
 
     #[test]
     fn entry_encoding_matches_go_etcd_3_7() {
-        let e = Entry { term: 2, index: 3, kind: EntryKind::Normal, data: Bytes::from_static(b"x") };
+        let e =
+            Entry { term: 2, index: 3, kind: EntryKind::Normal, data: Bytes::from_static(b"x") };
         assert_eq!(e.encode(), [0x10, 2, 0x18, 3, 0x22, 1, b'x']);
         let noop = Entry { term: 2, index: 4, ..Entry::default() };
         assert_eq!(noop.encode(), [0x10, 2, 0x18, 4]);

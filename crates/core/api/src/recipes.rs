@@ -1,8 +1,10 @@
 //! Request builders for locks and elections.
 //!
-//! They use the same keys and comparisons as Go's `client/v3/concurrency`, so mutual exclusion holds across oxetcd's client, its Lock and Election services, and Go clients.
+//! They use the same keys and comparisons as Go's `client/v3/concurrency`, so mutual exclusion
+//! holds across oxetcd's client, its Lock and Election services, and Go clients.
 //!
-//! Each contender creates the key `<name>/<lease ID>`. The key with the lowest create revision owns the lock or leadership.
+//! Each contender creates the key `<name>/<lease ID>`. The key with the lowest create revision owns
+//! the lock or leadership.
 
 use crate::pb::etcdserverpb as pb;
 use crate::pb::mvccpb;
@@ -12,7 +14,8 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
-/// Returns the range end that selects all keys with `prefix`. Returns `\0` (unbounded) if the prefix is empty or all `0xff`.
+/// Returns the range end that selects all keys with `prefix`. Returns `\0` (unbounded) if the
+/// prefix is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -29,7 +32,12 @@ pub fn op(op: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(op) }
 }
 
-fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, value: TargetUnion) -> pb::Compare {
+fn compare(
+    key: &Bytes,
+    target: CompareTarget,
+    result: CompareResult,
+    value: TargetUnion,
+) -> pb::Compare {
     pb::Compare {
         result: result as i32,
         target: target as i32,
@@ -39,7 +47,8 @@ fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, value: Tar
     }
 }
 
-/// Builds a comparison that succeeds if the key's create revision is `revision`. Use 0 to test that the key does not exist.
+/// Builds a comparison that succeeds if the key's create revision is `revision`. Use 0 to test that
+/// the key does not exist.
 pub fn created_at(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Create, CompareResult::Equal, TargetUnion::CreateRevision(revision))
 }
@@ -49,12 +58,14 @@ pub fn created_before(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Create, CompareResult::Less, TargetUnion::CreateRevision(revision))
 }
 
-/// Builds a comparison that succeeds if the key's mod revision is `revision`. Use 0 to test that the key does not exist.
+/// Builds a comparison that succeeds if the key's mod revision is `revision`. Use 0 to test that
+/// the key does not exist.
 pub fn modified_at(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
 }
 
-/// Builds a comparison that succeeds if the key was last modified before `revision` or does not exist.
+/// Builds a comparison that succeeds if the key was last modified before `revision` or does not
+/// exist.
 pub fn modified_before(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Less, TargetUnion::ModRevision(revision))
 }
@@ -88,10 +99,15 @@ pub fn oldest(prefix: &Bytes) -> pb::RangeRequest {
 
 /// Builds a request for the last key under `prefix` that was created before `revision`.
 pub fn newest_before(prefix: &Bytes, revision: i64) -> pb::RangeRequest {
-    pb::RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..oldest(prefix) }
+    pb::RangeRequest {
+        sort_order: SortOrder::Descend as i32,
+        max_create_revision: revision - 1,
+        ..oldest(prefix)
+    }
 }
 
-/// Builds a transaction that creates the session's key for a lock or election if it is missing, and reads the current owner.
+/// Builds a transaction that creates the session's key for a lock or election if it is missing, and
+/// reads the current owner.
 pub fn enqueue_txn(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
     let key = session_key(name, lease);
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
@@ -99,7 +115,10 @@ pub fn enqueue_txn(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: vec![created_at(&key, 0)],
         failure: vec![op(Op::RequestRange(get)), owner()],
-        success: vec![op(Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })), owner()],
+        success: vec![
+            op(Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })),
+            owner(),
+        ],
     }
 }
 

@@ -1,6 +1,7 @@
 //! The version numbers that the server reports, and version parsing.
 
-/// The etcd version that this build implements, as reported by Status, `/version`, `--version` and metrics.
+/// The etcd version that this build implements, as reported by Status, `/version`, `--version` and
+/// metrics.
 pub const SERVER: &str = "3.7.5";
 /// The cluster version (`major.minor.0`) chosen when all members run this release.
 pub const CLUSTER: &str = "3.7.0";
@@ -46,7 +47,9 @@ mod tests {
         assert_eq!(Version::parse("3.6").unwrap().to_string(), "3.6.0");
         assert_eq!(Version::parse("3.7.0-rc.1").unwrap().to_string(), "3.7.0");
         assert!(
-            Version::parse("3").is_none() && Version::parse("a.b").is_none() && Version::parse("1.2.3.4").is_none()
+            Version::parse("3").is_none()
+                && Version::parse("a.b").is_none()
+                && Version::parse("1.2.3.4").is_none()
         );
     }
 }

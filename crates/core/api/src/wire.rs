@@ -1,15 +1,18 @@
 //! Protobuf decoding by Go's rules, and encoding that stays fast for deeply nested transactions.
 //!
-//! A Go member keeps the fields of a request that it does not recognize and writes them to the raft log. Every member
-//! must then apply that entry, so oxetcd must decode every byte string that Go decodes, with the same result. prost is
-//! stricter than Go (`google.golang.org/protobuf`, `internal/impl/decode.go`) in three ways:
+//! A Go member keeps the fields of a request that it does not recognize and writes them to the raft
+//! log. Every member must then apply that entry, so oxetcd must decode every byte string that Go
+//! decodes, with the same result. prost is stricter than Go (`google.golang.org/protobuf`,
+//! `internal/impl/decode.go`) in three ways:
 //!
-//! * prost rejects a known field number with an unexpected wire type. Go treats the field as unknown.
+//! * prost rejects a known field number with an unexpected wire type. Go treats the field as
+//!   unknown.
 //! * prost rejects more than 100 nested messages or groups. Go accepts 10,000.
 //! * prost rejects field numbers above 2<sup>29</sup> − 1 inside an unknown group. Go accepts them.
 //!
-//! Whatever prost accepts, Go accepts with the same meaning. The functions of this module therefore try prost first.
-//! When prost fails, they remove the unknown fields, guided by the descriptors of `proto/`, and decode the remainder.
+//! Whatever prost accepts, Go accepts with the same meaning. The functions of this module therefore
+//! try prost first. When prost fails, they remove the unknown fields, guided by the descriptors of
+//! `proto/`, and decode the remainder.
 //!
 //! ```
 //! use api::pb::etcdserverpb::PutRequest;
@@ -30,14 +33,15 @@ use crate::pb::etcdserverpb::InternalRaftRequest;
 use bytes::{Buf, Bytes};
 use normalize::{Rules, normalize};
 
-/// Maximum number of messages nested in one another, including the outermost (Go's `protowire.DefaultRecursionLimit`).
-/// Each nested transaction adds two.
+/// Maximum number of messages nested in one another, including the outermost (Go's
+/// `protowire.DefaultRecursionLimit`). Each nested transaction adds two.
 pub const DEPTH_MAX: usize = 10_000;
 
 /// Stack size, in bytes, for a thread that handles requests or log entries.
 ///
-/// Encoding, executing and dropping a transaction all recurse once per level of nesting. This size covers [`DEPTH_MAX`]
-/// levels in an unoptimized build. It reserves address space only; pages are allocated when they are first used.
+/// Encoding, executing and dropping a transaction all recurse once per level of nesting. This size
+/// covers [`DEPTH_MAX`] levels in an unoptimized build. It reserves address space only; pages are
+/// allocated when they are first used.
 pub const STACK_BYTES: usize = 64 << 20;
 
 /// A message that is defined in `proto/`.
@@ -76,19 +80,22 @@ impl From<prost::DecodeError> for DecodeError {
 
 /// Decodes a request or a response as Go etcd 3.7 does.
 ///
-/// The `bytes` fields of the result may share the memory of a [`Bytes`] input. They never share that of a slice.
+/// The `bytes` fields of the result may share the memory of a [`Bytes`] input. They never share
+/// that of a slice.
 ///
 /// # Errors
-/// Returns an error if Go rejects the input. A message of exactly [`DEPTH_MAX`] levels is rejected too, because its log
-/// entry would have one more level, and Go members panic when they apply such an entry.
+/// Returns an error if Go rejects the input. A message of exactly [`DEPTH_MAX`] levels is rejected
+/// too, because its log entry would have one more level, and Go members panic when they apply such
+/// an entry.
 pub fn decode<M: Message>(input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
     decode_with_rules(Rules::Client, input)
 }
 
 /// Decodes a log entry's request or a backend record that any release of Go etcd may have written.
 ///
-/// Releases before 3.7 use gogo/protobuf, which does not validate strings and is laxer about unknown fields. This
-/// function accepts what either library accepts. It replaces each invalid byte of a string with `?`.
+/// Releases before 3.7 use gogo/protobuf, which does not validate strings and is laxer about
+/// unknown fields. This function accepts what either library accepts. It replaces each invalid byte
+/// of a string with `?`.
 ///
 /// # Errors
 /// Returns an error if the input is truncated or invalid, or has more than [`DEPTH_MAX`] levels.
@@ -99,12 +106,16 @@ pub fn decode_stored<M: Message>(input: impl Buf + AsRef<[u8]> + Clone) -> Resul
 /// Decodes the request of a normal log entry, as [`decode_stored`] does.
 ///
 /// # Errors
-/// Returns an error if [`decode_stored`] does. An entry in the v2 format may decode to a request without a header.
+/// Returns an error if [`decode_stored`] does. An entry in the v2 format may decode to a request
+/// without a header.
 pub fn decode_entry(data: &Bytes) -> Result<InternalRaftRequest, DecodeError> {
     decode_stored(data.clone())
 }
 
-fn decode_with_rules<M: Message>(rules: Rules, input: impl Buf + AsRef<[u8]> + Clone) -> Result<M, DecodeError> {
+fn decode_with_rules<M: Message>(
+    rules: Rules,
+    input: impl Buf + AsRef<[u8]> + Clone,
+) -> Result<M, DecodeError> {
     if let Ok(message) = M::decode(input.clone()) {
         return Ok(message);
     }

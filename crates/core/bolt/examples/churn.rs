@@ -1,4 +1,5 @@
-//! Writes a database file with random transactions, for verification with `bbolt check`: `churn FILE SEED TRANSACTIONS`.
+//! Writes a database file with random transactions, for verification with `bbolt check`:
+//! `churn FILE SEED TRANSACTIONS`.
 
 use bolt::{Db, Fill, Options};
 use bytes::Bytes;

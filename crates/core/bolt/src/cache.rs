@@ -1,15 +1,24 @@
 //! A page cache with two generations and a byte budget.
 //!
-//! Recently used pages are in the young generation. When that fills up, it becomes the old generation, and the previous old generation is retired. Retired pages are freed gradually on insertion, because freeing thousands at once would stall the caller for milliseconds. The scheme is cheap and reasonably scan-resistant.
+//! Recently used pages are in the young generation. When that fills up, it becomes the old
+//! generation, and the previous old generation is retired. Retired pages are freed gradually on
+//! insertion, because freeing thousands at once would stall the caller for milliseconds. The scheme
+//! is cheap and reasonably scan-resistant.
 //!
-//! Random point reads on a database larger than the cache would rotate the generations constantly for pages that are never reused. After the first rotation, [`Cache::offer`] therefore admits only a sample of their leaf pages. Hot pages are offered repeatedly and are eventually admitted. The others are read into recently freed memory that is still in the CPU cache.
+//! Random point reads on a database larger than the cache would rotate the generations constantly
+//! for pages that are never reused. After the first rotation, [`Cache::offer`] therefore admits
+//! only a sample of their leaf pages. Hot pages are offered repeatedly and are eventually admitted.
+//! The others are read into recently freed memory that is still in the CPU cache.
 
 use crate::page::Page;
 use fnv::FnvBuildHasher;
 use std::collections::hash_map::IntoValues;
 use std::sync::Arc;
 
-#[expect(clippy::disallowed_types, reason = "the hasher has no random seed, and iteration order does not matter")]
+#[expect(
+    clippy::disallowed_types,
+    reason = "the hasher has no random seed, and iteration order does not matter"
+)]
 type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 
 /// A full cache admits one in this many offered leaf pages.
@@ -23,19 +32,23 @@ pub(crate) struct Cache {
     old: Pages,
     young_bytes: usize,
     retired: IntoValues<u64, Arc<Page>>,
-    /// The most recent leaf page that was not admitted. It is kept because the next read may be for an adjacent key.
+    /// The most recent leaf page that was not admitted. It is kept because the next read may be for
+    /// an adjacent key.
     last_rejected: Option<Arc<Page>>,
     offers: u64,
 }
 
 impl Cache {
     pub fn new(budget: usize) -> Cache {
-        let (young, old, retired) = (Pages::default(), Pages::default(), Pages::default().into_values());
+        let (young, old, retired) =
+            (Pages::default(), Pages::default(), Pages::default().into_values());
         Cache { budget, young, old, young_bytes: 0, retired, last_rejected: None, offers: 0 }
     }
 
     pub fn find(&mut self, id: u64) -> Option<Arc<Page>> {
-        if let Some(page) = self.young.get(&id).or(self.last_rejected.as_ref().filter(|page| page.id == id)) {
+        if let Some(page) =
+            self.young.get(&id).or(self.last_rejected.as_ref().filter(|page| page.id == id))
+        {
             return Some(page.clone());
         }
         let page = self.old.remove(&id)?;
@@ -56,14 +69,21 @@ impl Cache {
         }
         if self.young_bytes > self.budget / 2 {
             self.young_bytes = 0;
-            self.retired = std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_values();
+            self.retired =
+                std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_values();
         }
     }
 
-    /// Like [`Cache::insert`], but may reject a leaf page that is unlikely to be read again. Pages with overflow are always admitted, because the reader may abandon a large read and retry it on another thread.
+    /// Like [`Cache::insert`], but may reject a leaf page that is unlikely to be read again. Pages
+    /// with overflow are always admitted, because the reader may abandon a large read and retry it
+    /// on another thread.
     pub fn offer(&mut self, page: Arc<Page>) {
         self.offers += 1;
-        if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(ADMISSION_INTERVAL) {
+        if self.old.is_empty()
+            || !page.is_leaf()
+            || page.overflow > 0
+            || self.offers.is_multiple_of(ADMISSION_INTERVAL)
+        {
             return self.insert(page);
         }
         self.last_rejected = Some(page);
@@ -124,10 +144,14 @@ mod tests {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
         let rounds = (0..100).position(|_| count_misses(&mut cache, 0..48) == 0);
-        // Each round admits 1/8 of the remaining pages, so about 8 × (1 + 1/2 + … + 1/48) = 36 rounds are expected.
+        // Each round admits 1/8 of the remaining pages, so about 8 × (1 + 1/2 + … + 1/48) = 36
+        // rounds are expected.
         assert!(rounds.is_some_and(|rounds| rounds <= 40), "{rounds:?}");
         count_misses(&mut cache, 2000..2400);
-        assert!(count_misses(&mut cache, 0..48) <= 1, "all but one hot page must survive cold reads of twice the cache size");
+        assert!(
+            count_misses(&mut cache, 0..48) <= 1,
+            "all but one hot page must survive cold reads of twice the cache size"
+        );
     }
 
     #[test]

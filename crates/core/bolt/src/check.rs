@@ -21,7 +21,8 @@ pub(crate) fn reachable(db: &Inner, meta: &Meta) -> Result<Vec<(u64, u64)>, Erro
     Ok(walk.used.into_iter().collect())
 }
 
-/// Returns the extents that are reachable from the older `meta` but are not in `used`, the current tree's extents. Unreadable pages are skipped, because they may have been overwritten.
+/// Returns the extents that are reachable from the older `meta` but are not in `used`, the current
+/// tree's extents. Unreadable pages are skipped, because they may have been overwritten.
 pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let mut extents = BTreeMap::new();
     let mut stack = vec![meta.root];
@@ -34,19 +35,24 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
         let Ok(page) = db.page_for_scan(id, meta.hwm) else { continue };
         let len = 1 + u64::from(page.overflow);
         let overlaps_used = used.get(at).is_some_and(|(start, _)| *start < id + len);
-        let overlaps_found = extents.range(..id + len).next_back().is_some_and(|(start, n): (&u64, &u64)| start + n > id);
+        let overlaps_found = extents
+            .range(..id + len)
+            .next_back()
+            .is_some_and(|(start, n): (&u64, &u64)| start + n > id);
         if overlaps_used || overlaps_found {
             continue;
         }
         extents.insert(id, len);
         match page.is_leaf() {
             false => stack.extend((0..page.count()).map(|i| page.child(i))),
-            true => stack.extend((0..page.count()).filter(|i| page.flags(*i) & BUCKET_FLAG != 0).filter_map(|i| {
-                match parse_bucket(page.id, &page.value(i)).ok()?.0 {
-                    Root::Page(root) => Some(root),
-                    Root::Inline(_) => None,
-                }
-            })),
+            true => stack.extend(
+                (0..page.count()).filter(|i| page.flags(*i) & BUCKET_FLAG != 0).filter_map(|i| {
+                    match parse_bucket(page.id, &page.value(i)).ok()?.0 {
+                        Root::Page(root) => Some(root),
+                        Root::Inline(_) => None,
+                    }
+                }),
+            ),
         }
     }
     extents.into_iter().collect()
@@ -54,9 +60,19 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
 
 impl Walk<'_> {
     /// Checks the page at `id`, whose keys must lie in `[low, high)`, and everything below it.
-    fn tree(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, depth: usize) -> Result<(), Error> {
+    fn tree(
+        &mut self,
+        id: u64,
+        low: Option<&[u8]>,
+        high: Option<&[u8]>,
+        depth: usize,
+    ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"));
+            return Err(Error::corrupt(
+                id,
+                0,
+                "the tree is too deep and probably contains a cycle",
+            ));
         }
         let page = self.db.page_for_scan(id, self.hwm)?;
         self.claim(&page)?;
@@ -101,16 +117,25 @@ impl Walk<'_> {
 fn check_bounds(page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<(), Error> {
     let Some(last) = page.count().checked_sub(1) else { return Ok(()) };
     if low.is_some_and(|low| page.key_slice(0) < low) {
-        return Err(Error::corrupt(page.id, 0, "first key is less than the page's key in the parent branch"));
+        return Err(Error::corrupt(
+            page.id,
+            0,
+            "first key is less than the page's key in the parent branch",
+        ));
     }
     if high.is_some_and(|high| page.key_slice(last) >= high) {
-        return Err(Error::corrupt(page.id, 0, "last key is not less than the next key in the parent branch"));
+        return Err(Error::corrupt(
+            page.id,
+            0,
+            "last key is not less than the next key in the parent branch",
+        ));
     }
     Ok(())
 }
 
 impl Db {
-    /// Verifies every page of the last commit, and checks that each page below the high-water mark is either in use or free.
+    /// Verifies every page of the last commit, and checks that each page below the high-water mark
+    /// is either in use or free.
     pub fn check(&self) -> Result<(), Error> {
         let view = self.view();
         let (meta, free) = {
@@ -121,7 +146,10 @@ impl Db {
         drop(view);
         // A read-only handle has no freelist, so only the tree can be checked.
         if !self.0.options.read_only && used + free + 2 != meta.hwm {
-            let reason = format!("page count mismatch: {used} in use and {free} free, but the high-water mark is {}", meta.hwm);
+            let reason = format!(
+                "page count mismatch: {used} in use and {free} free, but the high-water mark is {}",
+                meta.hwm
+            );
             return Err(Error::corrupt(0, 0, reason));
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::cache::Cache;
-use crate::check::{reachable_only_from, reachable};
+use crate::check::{reachable, reachable_only_from};
 use crate::freelist::Freelist;
 use crate::page::{self, ELEMENT, FREELIST, HEADER, LEAF, Meta, NO_FREELIST, Page};
 use crate::sync::{Mutex, MutexGuard};
@@ -18,26 +18,36 @@ use std::sync::Arc;
 /// Size of a page header plus the meta fields, in bytes.
 const META_BYTES: usize = 80;
 
-/// Page size including overflow, in bytes, above which the overflow count is checked against the page's elements before reading. Otherwise one corrupted count could cause an allocation as large as the database.
+/// Page size including overflow, in bytes, above which the overflow count is checked against the
+/// page's elements before reading. Otherwise one corrupted count could cause an allocation as large
+/// as the database.
 const UNCHECKED_BYTES: usize = 1 << 20;
 
 /// Options for opening a database.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Page size for a new file, in bytes. Must be a power of two; the default is 4096. An existing file keeps its page size.
+    /// Page size for a new file, in bytes. Must be a power of two; the default is 4096. An existing
+    /// file keeps its page size.
     pub page_size: Option<u32>,
     /// Maximum size of the page cache, in bytes.
     pub cache_bytes: usize,
     pub read_only: bool,
     /// Skips syncs. Intended for files that are discarded after a crash.
     pub no_sync: bool,
-    /// Skips the file lock. Intended for rereading a file that this process has locked through another handle and is not writing.
+    /// Skips the file lock. Intended for rereading a file that this process has locked through
+    /// another handle and is not writing.
     pub unlocked: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { page_size: None, cache_bytes: 64 << 20, read_only: false, no_sync: false, unlocked: false }
+        Options {
+            page_size: None,
+            cache_bytes: 64 << 20,
+            read_only: false,
+            no_sync: false,
+            unlocked: false,
+        }
     }
 }
 
@@ -62,7 +72,8 @@ pub(crate) struct State {
     pub free: Freelist,
     /// Number of open views per transaction ID.
     pub views: BTreeMap<u64, usize>,
-    /// Length of the file prefix that is known to be allocated on disk, in bytes. The rest may be sparse.
+    /// Length of the file prefix that is known to be allocated on disk, in bytes. The rest may be
+    /// sparse.
     pub reserved: u64,
     pub writing: bool,
     pub poisoned: bool,
@@ -75,20 +86,26 @@ impl std::fmt::Debug for Db {
 }
 
 impl Db {
-    /// Opens the database and locks it until the handle is dropped. Initializes the file if it is missing, empty or was only partially created. The opened state is durable on return.
+    /// Opens the database and locks it until the handle is dropped. Initializes the file if it is
+    /// missing, empty or was only partially created. The opened state is durable on return.
     ///
     /// # Errors
-    /// Fails if the file is locked by another process, is not a database or is corrupted, and on I/O errors.
+    /// Fails if the file is locked by another process, is not a database or is corrupted, and on
+    /// I/O errors.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Db, Error> {
         let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
-        let file = disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
+        let file =
+            disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
         let lock = if options.read_only { LockKind::FlockShared } else { LockKind::FlockExclusive };
         if !options.unlocked && !file.try_lock(lock).map_err(Error::io("lock the database file"))? {
             return Err(Error::Locked { path: path.to_path_buf() });
         }
         if is_new(&*file, &options)? {
             if options.read_only {
-                return Err(Error::NotADatabase { path: path.to_path_buf(), reason: "the file is empty".into() });
+                return Err(Error::NotADatabase {
+                    path: path.to_path_buf(),
+                    reason: "the file is empty".into(),
+                });
             }
             create(&*file, &options)?;
         }
@@ -97,11 +114,24 @@ impl Db {
             sync_on_open(&disk, &*file, path, meta.page_size)?;
         }
         let reserved = meta.hwm * u64::from(meta.page_size);
-        let state =
-            State { meta, free: Freelist::default(), views: BTreeMap::new(), reserved, writing: false, poisoned: false };
+        let state = State {
+            meta,
+            free: Freelist::default(),
+            views: BTreeMap::new(),
+            reserved,
+            writing: false,
+            poisoned: false,
+        };
         let cache = Mutex::new(Cache::new(options.cache_bytes));
         let page_size = meta.page_size as usize;
-        let inner = Inner { file, path: path.to_path_buf(), page_size, options, state: Mutex::new(state), cache };
+        let inner = Inner {
+            file,
+            path: path.to_path_buf(),
+            page_size,
+            options,
+            state: Mutex::new(state),
+            cache,
+        };
         let db = Db(Arc::new(inner));
         if !db.0.options.read_only {
             db.rebuild_freelist(&meta, prev_meta.as_ref())?;
@@ -109,7 +139,9 @@ impl Db {
         Ok(db)
     }
 
-    /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted freelist is ignored and its pages are freed, because the next commit does not write one. Pages used only by `prev_meta` stay pending until that meta page is overwritten.
+    /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted
+    /// freelist is ignored and its pages are freed, because the next commit does not write one.
+    /// Pages used only by `prev_meta` stay pending until that meta page is overwritten.
     fn rebuild_freelist(&self, meta: &Meta, prev_meta: Option<&Meta>) -> Result<(), Error> {
         let used = reachable(&self.0, meta)?;
         let stored = match meta.freelist {
@@ -117,10 +149,16 @@ impl Db {
             id => id..id + self.0.extent_len(id, FREELIST, meta.hwm)?,
         };
         if used.iter().any(|&(start, len)| start < stored.end && stored.start < start + len) {
-            return Err(Error::corrupt(stored.start, 0, "the stored freelist overlaps pages in use"));
+            return Err(Error::corrupt(
+                stored.start,
+                0,
+                "the stored freelist overlaps pages in use",
+            ));
         }
-        let is_disjoint = |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
-        let mut pending = prev_meta.map_or(Vec::new(), |prev_meta| reachable_only_from(&self.0, prev_meta, &used));
+        let is_disjoint =
+            |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
+        let mut pending = prev_meta
+            .map_or(Vec::new(), |prev_meta| reachable_only_from(&self.0, prev_meta, &used));
         pending.retain(|extent| is_disjoint(extent) && extent.0 + extent.1 <= meta.hwm);
         let mut taken: Vec<(u64, u64)> = used.into_iter().chain(pending.iter().copied()).collect();
         taken.sort_unstable();
@@ -132,7 +170,8 @@ impl Db {
         }
         pending.into_iter().for_each(|(start, len)| free.add_pending(meta.txid, start, len));
         if !stored.is_empty() {
-            // The current meta page references the stored freelist, so its pages must be kept until a newer meta page is durable.
+            // The current meta page references the stored freelist, so its pages must be kept until
+            // a newer meta page is durable.
             free.add_pending(meta.txid + 1, stored.start, stored.end - stored.start);
         }
         self.0.state().free = free;
@@ -147,7 +186,8 @@ impl Db {
     /// Starts a write transaction.
     ///
     /// # Errors
-    /// Fails if the database is read-only, another write transaction is open, or an earlier commit failed.
+    /// Fails if the database is read-only, another write transaction is open, or an earlier commit
+    /// failed.
     pub fn begin(&self) -> Result<WriteTx, Error> {
         if self.0.options.read_only {
             return Err(Error::Misuse("the database is open read-only"));
@@ -189,9 +229,11 @@ fn new_page_size(options: &Options) -> u32 {
     options.page_size.unwrap_or(4096)
 }
 
-/// Returns whether the file is uninitialized: it is empty, or a crash interrupted [`create`] before it wrote a meta page.
+/// Returns whether the file is uninitialized: it is empty, or a crash interrupted [`create`] before
+/// it wrote a meta page.
 fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
-    let (len, page) = (file.len().map_err(Error::io("stat the database file"))?, new_page_size(options));
+    let (len, page) =
+        (file.len().map_err(Error::io("stat the database file"))?, new_page_size(options));
     if len == 0 || !(2 * u64::from(page)..=4 * u64::from(page)).contains(&len) {
         return Ok(len == 0);
     }
@@ -200,10 +242,18 @@ fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
     Ok(n == metas.len() && metas.iter().all(|b| *b == 0))
 }
 
-/// Makes the opened file and its directory entry durable. A killed process may have left an unsynced commit, and building on it could overwrite pages that the last durable meta page still needs.
+/// Makes the opened file and its directory entry durable. A killed process may have left an
+/// unsynced commit, and building on it could overwrite pages that the last durable meta page still
+/// needs.
 ///
-/// The meta pages are rewritten first, because after a failed sync the kernel marks them clean and never writes them. All other pages were synced before a meta page referenced them.
-fn sync_on_open(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32) -> Result<(), Error> {
+/// The meta pages are rewritten first, because after a failed sync the kernel marks them clean and
+/// never writes them. All other pages were synced before a meta page referenced them.
+fn sync_on_open(
+    disk: &SharedDisk,
+    file: &dyn File,
+    path: &Path,
+    page_size: u32,
+) -> Result<(), Error> {
     for at in [0, u64::from(page_size)] {
         let mut meta = [0; META_BYTES];
         let n = file.read_at(&mut meta, at).map_err(Error::io("read a meta page"))?;
@@ -220,7 +270,8 @@ fn sync_on_open(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32)
     disk.sync_dir(parent).map_err(Error::io("sync the database's directory"))
 }
 
-/// Initializes a new database file. The tree is synced before the meta pages, so a valid meta page implies a complete tree.
+/// Initializes a new database file. The tree is synced before the meta pages, so a valid meta page
+/// implies a complete tree.
 fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
     let size = new_page_size(options);
     if !size.is_power_of_two() || !(1024..=65_536).contains(&size) {
@@ -246,7 +297,8 @@ fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the valid meta page with the higher transaction ID, and the other one if it is also valid. If the first is invalid, probes for the second at each possible page size.
+/// Returns the valid meta page with the higher transaction ID, and the other one if it is also
+/// valid. If the first is invalid, probes for the second at each possible page size.
 fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Error> {
     let len = file.len().map_err(Error::io("stat the database file"))?;
     let read = |at: u64| {
@@ -273,7 +325,9 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
         (Ok(a), Ok(b)) if b.txid > a.txid => Ok((b, Some(a))),
         (Ok(a), Ok(b)) => Ok((a, Some(b))),
         (Ok(m), Err(_)) | (Err(_), Ok(m)) => Ok((m, None)),
-        (Err(reason), Err(_)) => Err(Error::NotADatabase { path: path.to_path_buf(), reason: reason.into() }),
+        (Err(reason), Err(_)) => {
+            Err(Error::NotADatabase { path: path.to_path_buf(), reason: reason.into() })
+        }
     }?;
     if meta.hwm * u64::from(meta.page_size) > len {
         let reason = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
@@ -295,7 +349,8 @@ impl Inner {
         self.cache().invalidate(page);
     }
 
-    /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must lie below the high-water mark `hwm`.
+    /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must
+    /// lie below the high-water mark `hwm`.
     pub fn page(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
@@ -332,7 +387,9 @@ impl Inner {
                 self.cache().offer(page.clone());
                 Ok(page)
             }
-            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => Err(Error::NotInMemory),
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => {
+                Err(Error::NotInMemory)
+            }
             Err(e) => Err(e),
         }
     }
@@ -368,9 +425,14 @@ impl Inner {
         read_to(self.page_size, &mut bytes)?;
         let (_, count, overflow) = page::check_header(id, &bytes)?;
         if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages extend past the high-water mark")));
+            return Err(Error::corrupt(
+                id,
+                12,
+                format!("{overflow} overflow pages extend past the high-water mark"),
+            ));
         }
-        let (len, elements_end) = (self.page_size * (1 + overflow as usize), HEADER + count * ELEMENT);
+        let (len, elements_end) =
+            (self.page_size * (1 + overflow as usize), HEADER + count * ELEMENT);
         if elements_end > len {
             return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
         }
@@ -382,7 +444,8 @@ impl Inner {
         Ok(bytes.into())
     }
 
-    /// Returns the length in pages of the extent at `id`, after checking that it has the expected `flags`.
+    /// Returns the length in pages of the extent at `id`, after checking that it has the expected
+    /// `flags`.
     pub fn extent_len(&self, id: u64, flags: u16, hwm: u64) -> Result<u64, Error> {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
@@ -395,7 +458,11 @@ impl Inner {
             return Err(Error::corrupt(id, 8, format!("flags are {found:#x}, not {flags:#x}")));
         }
         if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages extend past the high-water mark")));
+            return Err(Error::corrupt(
+                id,
+                12,
+                format!("{overflow} overflow pages extend past the high-water mark"),
+            ));
         }
         Ok(1 + u64::from(overflow))
     }

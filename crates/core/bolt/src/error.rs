@@ -26,9 +26,12 @@ pub enum Error {
     },
     /// The caller requested an invalid operation.
     Misuse(&'static str),
-    /// The disk is full, and the commit needs `bytes` more bytes. The transaction is rolled back and the database remains usable: a smaller transaction may fit, and this one can be retried once there is free space.
+    /// The disk is full, and the commit needs `bytes` more bytes. The transaction is rolled back
+    /// and the database remains usable: a smaller transaction may fit, and this one can be retried
+    /// once there is free space.
     ///
-    /// Pages freed by a commit become reusable after one more commit. An empty commit is enough, and succeeds on a full disk unless an old view pins all free pages.
+    /// Pages freed by a commit become reusable after one more commit. An empty commit is enough,
+    /// and succeeds on a full disk unless an old view pins all free pages.
     NoSpace {
         bytes: u64,
     },
@@ -47,8 +50,12 @@ impl Error {
         move |source| Error::Io { op, source }
     }
 
-    /// Like `io`, but maps a full disk to the recoverable `NoSpace`. Only for writes to new or free pages, where a failure does no harm.
-    pub(crate) fn no_space_or_io(op: &'static str, bytes: u64) -> impl FnOnce(std::io::Error) -> Error {
+    /// Like `io`, but maps a full disk to the recoverable `NoSpace`. Only for writes to new or free
+    /// pages, where a failure does no harm.
+    pub(crate) fn no_space_or_io(
+        op: &'static str,
+        bytes: u64,
+    ) -> impl FnOnce(std::io::Error) -> Error {
         move |source| match disk::is_full(&source) {
             true => Error::NoSpace { bytes },
             false => Error::Io { op, source },
@@ -60,20 +67,38 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Error::Corrupt { page, offset, reason } => {
-                write!(f, "database file is corrupt: page {page}, offset {offset}: {reason}; restore it from a snapshot")
+                write!(
+                    f,
+                    "database file is corrupt: page {page}, offset {offset}: {reason}; restore it \
+                     from a snapshot"
+                )
             }
             Error::NotADatabase { path, reason } => {
-                write!(f, "{} is not a valid database file ({reason}); restore it from a snapshot", path.display())
+                write!(
+                    f,
+                    "{} is not a valid database file ({reason}); restore it from a snapshot",
+                    path.display()
+                )
             }
             Error::Locked { path } => {
-                write!(f, "{} is locked: another process has it open; stop that process first", path.display())
+                write!(
+                    f,
+                    "{} is locked: another process has it open; stop that process first",
+                    path.display()
+                )
             }
             Error::Io { op, source } => write!(f, "{op}: {source}"),
             Error::Misuse(reason) => f.write_str(reason),
             Error::NoSpace { bytes } => {
-                write!(f, "not enough disk space to grow the database file by {bytes} bytes; free some space")
+                write!(
+                    f,
+                    "not enough disk space to grow the database file by {bytes} bytes; free some \
+                     space"
+                )
             }
-            Error::Poisoned => f.write_str("an earlier commit failed; the database must be reopened"),
+            Error::Poisoned => {
+                f.write_str("an earlier commit failed; the database must be reopened")
+            }
             Error::NotInMemory => f.write_str("page is not cached; reading it would block"),
         }
     }

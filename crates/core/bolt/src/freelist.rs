@@ -5,11 +5,13 @@
 //!          ◄─ commit ────              pages that it freed become pending
 //!          ◄─ rollback ──              its allocations are undone
 //! ```
-//! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged outside the database lock.
+//! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged
+//! outside the database lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents are always merged.
+/// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents
+/// are always merged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extents {
     by_start: BTreeMap<u64, u64>,
@@ -30,11 +32,13 @@ pub(crate) struct Freelist {
     extents: Extents,
     /// Pages that cannot be reused yet, keyed by the ID of the transaction that freed them.
     pending: BTreeMap<u64, Freed>,
-    /// Total number of free and pending pages, including those that a write transaction currently owns.
+    /// Total number of free and pending pages, including those that a write transaction currently
+    /// owns.
     pages: u64,
 }
 
-/// The free extents owned by the write transaction, with a record of the pages it allocated and freed.
+/// The free extents owned by the write transaction, with a record of the pages it allocated and
+/// freed.
 #[derive(Debug, Default)]
 pub(crate) struct TxFreelist {
     extents: Extents,
@@ -67,7 +71,8 @@ impl Extents {
         self.by_len.remove(&(len, start));
     }
 
-    /// Allocates `n` pages from the smallest extent that fits, preferring the lowest page ID among equal sizes.
+    /// Allocates `n` pages from the smallest extent that fits, preferring the lowest page ID among
+    /// equal sizes.
     fn allocate(&mut self, n: u64) -> Option<u64> {
         let &(len, start) = self.by_len.range((n, 0)..).next()?;
         self.remove(start, len);
@@ -78,7 +83,8 @@ impl Extents {
 
 impl Freed {
     fn push(&mut self, start: u64, len: u64) {
-        // Merge consecutive extents, because a compaction frees thousands of pages in order, and releasing them individually takes milliseconds.
+        // Merge consecutive extents, because a compaction frees thousands of pages in order, and
+        // releasing them individually takes milliseconds.
         match self.extents.last_mut() {
             Some((before, n)) if *before + *n == start => *n += len,
             _ => self.extents.push((start, len)),
@@ -110,13 +116,18 @@ impl Freelist {
         self.pages += len;
     }
 
-    /// Moves the free extents to a new write transaction. Also returns the pages freed by transactions up to `oldest`, for `TxFreelist::release`. No open view may be older than `oldest`.
+    /// Moves the free extents to a new write transaction. Also returns the pages freed by
+    /// transactions up to `oldest`, for `TxFreelist::release`. No open view may be older than
+    /// `oldest`.
     pub fn begin(&mut self, oldest: u64) -> (TxFreelist, Vec<Freed>) {
         let mut released = Vec::new();
         while let Some(first) = self.pending.first_entry().filter(|first| *first.key() <= oldest) {
             released.push(first.remove());
         }
-        (TxFreelist { extents: std::mem::take(&mut self.extents), ..TxFreelist::default() }, released)
+        (
+            TxFreelist { extents: std::mem::take(&mut self.extents), ..TxFreelist::default() },
+            released,
+        )
     }
 
     /// Applies the allocations and frees of transaction `txid`, which must be durable.
@@ -125,7 +136,8 @@ impl Freelist {
         self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = tx_free.extents;
         let pending = self.pending.entry(txid).or_default();
-        // An entry for `txid` already exists only on the first commit, for the pages of a persisted freelist.
+        // An entry for `txid` already exists only on the first commit, for the pages of a persisted
+        // freelist.
         let before = std::mem::replace(pending, tx_free.freed);
         before.extents.into_iter().for_each(|(start, len)| pending.push(start, len));
     }
@@ -150,7 +162,8 @@ impl TxFreelist {
         Some(start)
     }
 
-    /// Frees pages that the previous commit still references. They become pending when this transaction commits.
+    /// Frees pages that the previous commit still references. They become pending when this
+    /// transaction commits.
     pub fn free_later(&mut self, start: u64, len: u64) {
         self.freed.push(start, len);
     }
@@ -190,7 +203,10 @@ mod tests {
         free.add_pending(5, 20, 1);
         free.add_pending(6, 30, 2);
         let mut tx_free = begin(&mut free, 4);
-        assert_eq!((tx_free.allocate(1), free.pages(), free.pinned(4), free.pinned(5)), (None, 3, 3, 2));
+        assert_eq!(
+            (tx_free.allocate(1), free.pages(), free.pinned(4), free.pinned(5)),
+            (None, 3, 3, 2)
+        );
         tx_free.free_later(40, 3);
         free.commit(6, tx_free);
         assert_eq!((free.pages(), free.pinned(4), free.pinned(5), free.pinned(6)), (6, 6, 5, 0));
@@ -198,7 +214,10 @@ mod tests {
         assert_eq!((tx_free.allocate(1), tx_free.allocate(1)), (Some(20), None));
         free.commit(7, tx_free);
         let mut tx_free = begin(&mut free, 6);
-        assert_eq!((free.pages(), tx_free.allocate(3), tx_free.allocate(2)), (5, Some(40), Some(30)));
+        assert_eq!(
+            (free.pages(), tx_free.allocate(3), tx_free.allocate(2)),
+            (5, Some(40), Some(30))
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The storage backend: an implementation of bbolt's file format (version 2) that does not use `mmap`.
+//! The storage backend: an implementation of bbolt's file format (version 2) that does not use
+//! `mmap`.
 //!
 //! ```text
 //! page 0, 1   meta pages: the valid one with the higher txid is current
@@ -7,32 +8,36 @@
 //! ```
 //!
 //! Invariants:
-//! * There is one writer. A commit writes new pages, syncs, writes one meta page and syncs again. The other meta page remains as a fallback.
+//! * There is one writer. A commit writes new pages, syncs, writes one meta page and syncs again.
+//!   The other meta page remains as a fallback.
 //! * A page freed by transaction `t` is reused only when no open view is older than `t`.
 //! * As in Go etcd, the freelist is not persisted. It is rebuilt on open by walking the tree.
-//! * All data read from the file is validated. [`Error::Corrupt`] gives the page, the offset in the page and the problem.
-//! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead of a signal.
+//! * All data read from the file is validated. [`Error::Corrupt`] gives the page, the offset in the
+//!   page and the problem.
+//! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead
+//!   of a signal.
 
 mod cache;
 mod check;
 mod db;
 mod error;
 mod freelist;
-mod snapshot;
 mod node;
 mod page;
 mod reverse;
+mod snapshot;
 mod sync;
 mod tx;
 mod view;
 
 pub use db::{Db, Options};
 pub use error::Error;
-pub use snapshot::DbSnapshot;
-pub use node::{Fill, SweepFilter, SweepAction};
+pub use node::{Fill, SweepAction, SweepFilter};
 pub use reverse::RangeRev;
+pub use snapshot::DbSnapshot;
 pub use tx::WriteTx;
-pub use view::{ScanReader, Range, View};
+pub use view::{Range, ScanReader, View};
 
-/// Callback that background work invokes after each small step, with the number of bytes processed. It may block to yield to foreground requests.
+/// Callback that background work invokes after each small step, with the number of bytes processed.
+/// It may block to yield to foreground requests.
 pub type YieldHook<'a> = &'a dyn Fn(usize);

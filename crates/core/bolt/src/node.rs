@@ -1,4 +1,5 @@
-//! Nodes: the mutable, in-memory form of B+tree pages. Only modified pages are decoded. A commit merges underfull nodes, splits oversized ones and writes every node to new pages.
+//! Nodes: the mutable, in-memory form of B+tree pages. Only modified pages are decoded. A commit
+//! merges underfull nodes, splits oversized ones and writes every node to new pages.
 
 use crate::page::{self, BRANCH, ELEMENT, HEADER, LEAF, Page};
 use crate::tx::Pages;
@@ -75,7 +76,9 @@ impl Node {
                     .map(|i| Item { key: page.key(i), value: page.value(i), flags: page.flags(i) })
                     .collect(),
             ),
-            false => Kind::Branch((0..page.count()).map(|i| (page.key(i), Child::Page(page.child(i)))).collect()),
+            false => Kind::Branch(
+                (0..page.count()).map(|i| (page.key(i), Child::Page(page.child(i)))).collect(),
+            ),
         };
         Node { kind, unbalanced: false }
     }
@@ -144,7 +147,9 @@ impl Node {
         for _ in 0..DEPTH_MAX {
             match &mut node.kind {
                 Kind::Leaf(items) => {
-                    let Ok(at) = items.binary_search_by(|i| i.key.as_ref().cmp(key)) else { return Ok(false) };
+                    let Ok(at) = items.binary_search_by(|i| i.key.as_ref().cmp(key)) else {
+                        return Ok(false);
+                    };
                     items.remove(at);
                     node.unbalanced = true;
                     return Ok(true);
@@ -160,14 +165,24 @@ impl Node {
     }
 
     /// Sweeps the subtree of this node. See [`Child::sweep`].
-    fn sweep(&mut self, pages: &mut Pages, from: &[u8], filter: SweepFilter<'_>, depth: usize) -> Result<bool, Error> {
+    fn sweep(
+        &mut self,
+        pages: &mut Pages,
+        from: &[u8],
+        filter: SweepFilter<'_>,
+        depth: usize,
+    ) -> Result<bool, Error> {
         if depth > DEPTH_MAX {
             return Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"));
         }
         let mut stopped = false;
         match &mut self.kind {
             Kind::Leaf(items) => items.retain(|item| {
-                let action = if stopped || item.key < from { SweepAction::Keep } else { filter(&item.key, &item.value) };
+                let action = if stopped || item.key < from {
+                    SweepAction::Keep
+                } else {
+                    filter(&item.key, &item.value)
+                };
                 stopped |= action == SweepAction::Stop;
                 self.unbalanced |= action == SweepAction::Delete;
                 action != SweepAction::Delete
@@ -210,7 +225,8 @@ impl Node {
         if !self.unbalanced {
             return Ok(());
         }
-        // Rebalance all children first, because a merge adopts a sibling's children without revisiting them.
+        // Rebalance all children first, because a merge adopts a sibling's children without
+        // revisiting them.
         for (_, child) in children.iter_mut() {
             if let Child::Node(node) = child {
                 node.rebalance(pages, yield_hook)?;
@@ -228,22 +244,33 @@ impl Node {
         Ok(())
     }
 
-    /// Allocates contiguous pages for the node and queues it to be written at commit. Its children must already have pages.
+    /// Allocates contiguous pages for the node and queues it to be written at commit. Its children
+    /// must already have pages.
     pub fn write(self, pages: &mut Pages) -> u64 {
         let id = pages.allocate(self.size().div_ceil(pages.page_size()) as u64);
         pages.write(id, self);
         id
     }
 
-    /// Splits and writes the node and its modified descendants. Returns the first key and page ID of each resulting node, or nothing if the node is empty.
-    pub fn spill(self, pages: &mut Pages, fill: Fill, yield_hook: YieldHook<'_>) -> Result<Vec<(Bytes, u64)>, Error> {
+    /// Splits and writes the node and its modified descendants. Returns the first key and page ID
+    /// of each resulting node, or nothing if the node is empty.
+    pub fn spill(
+        self,
+        pages: &mut Pages,
+        fill: Fill,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<Vec<(Bytes, u64)>, Error> {
         let size = pages.page_size();
         let splits = match self.kind {
             Kind::Leaf(items) => {
-                let lens: Vec<usize> = items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).collect();
+                let lens: Vec<usize> =
+                    items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).collect();
                 let mut items = items.into_iter();
                 let counts = split(&lens, size, fill);
-                counts.into_iter().map(|n| Kind::Leaf(items.by_ref().take(n).collect())).collect::<Vec<_>>()
+                counts
+                    .into_iter()
+                    .map(|n| Kind::Leaf(items.by_ref().take(n).collect()))
+                    .collect::<Vec<_>>()
             }
             Kind::Branch(children) => {
                 let mut spilled = Vec::with_capacity(children.len());
@@ -252,14 +279,18 @@ impl Node {
                         Child::Page(id) => spilled.push((key, Child::Page(id))),
                         Child::Node(node) => {
                             let parts = node.spill(pages, fill, yield_hook)?;
-                            spilled.extend(parts.into_iter().map(|(key, id)| (key, Child::Page(id))));
+                            spilled
+                                .extend(parts.into_iter().map(|(key, id)| (key, Child::Page(id))));
                         }
                     }
                 }
                 let lens: Vec<usize> = spilled.iter().map(|(key, _)| ELEMENT + key.len()).collect();
                 let mut spilled = spilled.into_iter();
                 let counts = split(&lens, size, fill);
-                counts.into_iter().map(|n| Kind::Branch(spilled.by_ref().take(n).collect())).collect()
+                counts
+                    .into_iter()
+                    .map(|n| Kind::Branch(spilled.by_ref().take(n).collect()))
+                    .collect()
             }
         };
         let mut written = Vec::with_capacity(splits.len());
@@ -273,7 +304,8 @@ impl Node {
         Ok(written)
     }
 
-    /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits the padding.
+    /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits
+    /// the padding.
     pub fn encode(&self, id: u64, page_size: usize) -> Result<Vec<u8>, Error> {
         let len = self.size();
         let pages = len.div_ceil(page_size);
@@ -291,7 +323,12 @@ impl Node {
                     put_words(
                         &mut out,
                         at,
-                        [item.flags, (data - at) as u32, item.key.len() as u32, item.value.len() as u32],
+                        [
+                            item.flags,
+                            (data - at) as u32,
+                            item.key.len() as u32,
+                            item.value.len() as u32,
+                        ],
                     );
                     out[data..data + item.key.len()].copy_from_slice(&item.key);
                     data += item.key.len();
@@ -305,7 +342,16 @@ impl Node {
                         return Err(Error::Misuse("a child was not written before its parent"));
                     };
                     let at = HEADER + i * ELEMENT;
-                    put_words(&mut out, at, [(data - at) as u32, key.len() as u32, *child as u32, (*child >> 32) as u32]);
+                    put_words(
+                        &mut out,
+                        at,
+                        [
+                            (data - at) as u32,
+                            key.len() as u32,
+                            *child as u32,
+                            (*child >> 32) as u32,
+                        ],
+                    );
                     out[data..data + key.len()].copy_from_slice(key);
                     data += key.len();
                 }
@@ -316,8 +362,15 @@ impl Node {
 }
 
 impl Child {
-    /// Deletes the pairs selected by `filter`, starting at key `from`. Returns whether the filter stopped the sweep. A page is rewritten only if something in its subtree is deleted.
-    pub fn sweep(&mut self, pages: &mut Pages, from: &[u8], filter: SweepFilter<'_>, depth: usize) -> Result<bool, Error> {
+    /// Deletes the pairs selected by `filter`, starting at key `from`. Returns whether the filter
+    /// stopped the sweep. A page is rewritten only if something in its subtree is deleted.
+    pub fn sweep(
+        &mut self,
+        pages: &mut Pages,
+        from: &[u8],
+        filter: SweepFilter<'_>,
+        depth: usize,
+    ) -> Result<bool, Error> {
         let page = match self {
             Child::Node(node) => return node.sweep(pages, from, filter, depth),
             Child::Page(id) => pages.read(*id)?,
@@ -332,7 +385,11 @@ impl Child {
     }
 }
 
-fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+fn merge_small(
+    children: &mut Vec<(Bytes, Child)>,
+    pages: &mut Pages,
+    yield_hook: YieldHook<'_>,
+) -> Result<(), Error> {
     let mut at = 0;
     while at < children.len() {
         yield_hook(pages.page_size() / 4);
@@ -340,7 +397,9 @@ fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, yield_hook
             Child::Node(node) if node.len() == 0 => {
                 children.remove(at);
             }
-            Child::Node(node) if node.unbalanced && node.is_small(pages.page_size()) && children.len() > 1 => {
+            Child::Node(node)
+                if node.unbalanced && node.is_small(pages.page_size()) && children.len() > 1 =>
+            {
                 let left = at.saturating_sub(1);
                 load(&mut children[left].1, pages)?;
                 load(&mut children[left + 1].1, pages)?;
@@ -366,7 +425,8 @@ pub(crate) fn child_index(children: &[(Bytes, Child)], key: &[u8]) -> usize {
     children.partition_point(|(k, _)| k.as_ref() <= key).saturating_sub(1)
 }
 
-/// Returns the child as a mutable node. If it must be decoded, its page is freed, because the commit writes it to a new page.
+/// Returns the child as a mutable node. If it must be decoded, its page is freed, because the
+/// commit writes it to a new page.
 pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mut Node, Error> {
     if let Child::Page(id) = child {
         *child = Child::Node(Box::new(pages.take(*id)?));
@@ -377,7 +437,8 @@ pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mu
     }
 }
 
-/// Returns the number of elements for each page of a split. Each page gets at least two elements and is filled according to `fill`.
+/// Returns the number of elements for each page of a split. Each page gets at least two elements
+/// and is filled according to `fill`.
 fn split(lens: &[usize], page_size: usize, fill: Fill) -> Vec<usize> {
     const KEYS_MIN: usize = 2;
     let mut counts = Vec::new();

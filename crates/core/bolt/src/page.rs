@@ -1,4 +1,5 @@
-//! The on-disk page format. Pages are validated once, when they are read. All integers are little-endian.
+//! The on-disk page format. Pages are validated once, when they are read. All integers are
+//! little-endian.
 //!
 //! ```text
 //! header   id u64 | flags u16 | count u16 | overflow u32
@@ -38,7 +39,8 @@ pub(crate) fn u64_at(b: &[u8], at: usize) -> u64 {
     u64::from(u32_at(b, at)) | u64::from(u32_at(b, at + 4)) << 32
 }
 
-/// Highest transaction ID accepted from a file, so that incrementing it cannot overflow. Reaching it would take a century at one commit per nanosecond.
+/// Highest transaction ID accepted from a file, so that incrementing it cannot overflow. Reaching
+/// it would take a century at one commit per nanosecond.
 const TXID_MAX: u64 = 1 << 62;
 
 /// A meta page's content.
@@ -79,7 +81,11 @@ impl Meta {
         if !sane {
             return Err("page size is out of range");
         }
-        if meta.hwm < 3 || meta.hwm > u64::MAX / u64::from(meta.page_size) || meta.root >= meta.hwm || meta.root < 2 {
+        if meta.hwm < 3
+            || meta.hwm > u64::MAX / u64::from(meta.page_size)
+            || meta.root >= meta.hwm
+            || meta.root < 2
+        {
             return Err("root or high-water mark is out of range");
         }
         if meta.txid > TXID_MAX {
@@ -95,7 +101,13 @@ impl Meta {
         b[16..20].copy_from_slice(&MAGIC.to_le_bytes());
         b[20..24].copy_from_slice(&VERSION.to_le_bytes());
         b[24..28].copy_from_slice(&self.page_size.to_le_bytes());
-        for (at, v) in [(32, self.root), (40, self.sequence), (48, self.freelist), (56, self.hwm), (64, self.txid)] {
+        for (at, v) in [
+            (32, self.root),
+            (40, self.sequence),
+            (48, self.freelist),
+            (56, self.hwm),
+            (64, self.txid),
+        ] {
             b[at..at + 8].copy_from_slice(&v.to_le_bytes());
         }
         let sum = fnv1a(&b[16..72]);
@@ -128,7 +140,8 @@ pub(crate) struct Page {
     bytes: Bytes,
 }
 
-/// Checks that the header belongs to page `id`, and returns its flags, element count and overflow count.
+/// Checks that the header belongs to page `id`, and returns its flags, element count and overflow
+/// count.
 pub(crate) fn check_header(id: u64, b: &[u8]) -> Result<(u16, usize, u32), Error> {
     if b.len() < HEADER {
         return Err(Error::corrupt(id, 0, "page is shorter than its header"));
@@ -143,11 +156,14 @@ fn is_leaf(id: u64, flags: u16) -> Result<bool, Error> {
     match flags {
         LEAF => Ok(true),
         BRANCH => Ok(false),
-        other => Err(Error::corrupt(id, 8, format!("flags {other:#x} are neither branch nor leaf"))),
+        other => {
+            Err(Error::corrupt(id, 8, format!("flags {other:#x} are neither branch nor leaf")))
+        }
     }
 }
 
-/// Returns the key offset, key length and value length of element `i`. Their sums cannot overflow, because the fields have 32 bits and `usize` has 64.
+/// Returns the key offset, key length and value length of element `i`. Their sums cannot overflow,
+/// because the fields have 32 bits and `usize` has 64.
 fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     let at = HEADER + i * ELEMENT;
     let word = |n: usize| u32_at(b, at + 4 * n) as usize;
@@ -157,7 +173,8 @@ fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     }
 }
 
-/// Compares keys lexicographically. Avoids calling `memcmp` when the first eight bytes differ, as they usually do for revision keys.
+/// Compares keys lexicographically. Avoids calling `memcmp` when the first eight bytes differ, as
+/// they usually do for revision keys.
 fn compare(a: &[u8], b: &[u8]) -> Ordering {
     match a.first_chunk().zip(b.first_chunk()) {
         Some((x, y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
@@ -165,13 +182,16 @@ fn compare(a: &[u8], b: &[u8]) -> Ordering {
     }
 }
 
-/// Rejects an overflow count that is larger than the elements require. `b` needs to contain only the page header and the element headers.
+/// Rejects an overflow count that is larger than the elements require. `b` needs to contain only
+/// the page header and the element headers.
 ///
-/// One extra page is allowed when the data fills the last page exactly, because old bbolt versions allocated one.
+/// One extra page is allowed when the data fills the last page exactly, because old bbolt versions
+/// allocated one.
 pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), Error> {
     let (flags, count, overflow) = check_header(id, b)?;
     let leaf = is_leaf(id, flags)?;
-    let ends = (0..count).map(|i| extent(b, leaf, i)).map(|(start, klen, vlen)| start + klen + vlen);
+    let ends =
+        (0..count).map(|i| extent(b, leaf, i)).map(|(start, klen, vlen)| start + klen + vlen);
     let end = ends.max().unwrap_or(HEADER);
     match overflow as usize > end / page_size {
         true => Err(Error::corrupt(id, 12, format!("{overflow} overflow pages for {end} bytes"))),
@@ -180,7 +200,8 @@ pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), 
 }
 
 impl Page {
-    /// Parses and validates a page with its overflow pages, or the page of an inline bucket (`id` 0).
+    /// Parses and validates a page with its overflow pages, or the page of an inline bucket (`id`
+    /// 0).
     pub fn parse(id: u64, bytes: Bytes) -> Result<Page, Error> {
         let (flags, count, overflow) = check_header(id, &bytes)?;
         let page = Page { id, overflow, leaf: is_leaf(id, flags)?, count, bytes };
@@ -200,11 +221,19 @@ impl Page {
             let at = HEADER + i * ELEMENT;
             let (start, klen, vlen) = self.extent(i);
             if start + klen + vlen > self.bytes.len() {
-                return Err(Error::corrupt(self.id, at, format!("element {i} points outside the page")));
+                return Err(Error::corrupt(
+                    self.id,
+                    at,
+                    format!("element {i} points outside the page"),
+                ));
             }
             let key = &self.bytes[start..start + klen];
             if prev.replace(key).is_some_and(|prev| compare(prev, key).is_ge()) {
-                return Err(Error::corrupt(self.id, at, format!("key {i} is not greater than the previous key")));
+                return Err(Error::corrupt(
+                    self.id,
+                    at,
+                    format!("key {i} is not greater than the previous key"),
+                ));
             }
         }
         Ok(())
@@ -282,7 +311,9 @@ mod tests {
     #[test]
     fn overflow_check_accepts_only_counts_that_bbolt_writes() {
         const SIZE: usize = 4096;
-        for (value, pages) in [(0, 1), (SIZE, 2), (2 * SIZE, 3), (3 * SIZE - 34, 3), (3 * SIZE - 33, 4)] {
+        for (value, pages) in
+            [(0, 1), (SIZE, 2), (2 * SIZE, 3), (3 * SIZE - 34, 3), (3 * SIZE - 33, 4)]
+        {
             let item = Item { key: "k".into(), value: vec![0; value].into(), flags: 0 };
             let node = Node { kind: Kind::Leaf(vec![item]), unbalanced: false };
             let mut page = node.encode(7, SIZE).unwrap();

@@ -20,7 +20,12 @@ pub struct RangeRev {
 }
 
 impl RangeRev {
-    pub(crate) fn new(view: View, root: Option<Root>, start: Bound<&[u8]>, end: Bound<&[u8]>) -> RangeRev {
+    pub(crate) fn new(
+        view: View,
+        root: Option<Root>,
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> RangeRev {
         let (start, end) = (start.map(<[u8]>::to_vec), end.map(<[u8]>::to_vec));
         RangeRev { view, root, start, end, stack: Vec::new(), failed: false }
     }
@@ -56,15 +61,22 @@ impl RangeRev {
         }
     }
 
-    /// Pushes the path to the last pair under `page` onto the stack. The end bound applies only if `seek` is set, which is on the first descent.
+    /// Pushes the path to the last pair under `page` onto the stack. The end bound applies only if
+    /// `seek` is set, which is on the first descent.
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"));
+                return Err(Error::corrupt(
+                    page.id,
+                    0,
+                    "the tree is too deep and probably contains a cycle",
+                ));
             }
             let remaining = match (&self.end, seek) {
                 (Bound::Unbounded, _) | (_, false) => page.count(),
-                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => page.child_index(key) + 1,
+                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
+                    page.child_index(key) + 1
+                }
                 (Bound::Included(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
                 (Bound::Excluded(key), true) => page.search(key).unwrap_or_else(|i| i),
             };

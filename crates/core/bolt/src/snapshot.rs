@@ -1,4 +1,6 @@
-//! Database snapshots: a view exposed as the bytes of a database file, for sending to a client or peer. A snapshot initially reads the view's pages. If a slow transfer pins too many pages, the unsent part can be spilled to a temporary file.
+//! Database snapshots: a view exposed as the bytes of a database file, for sending to a client or
+//! peer. A snapshot initially reads the view's pages. If a slow transfer pins too many pages, the
+//! unsent part can be spilled to a temporary file.
 //!
 //! ```text
 //! Pages (a view) ── spill_to ──► Copy (an unlinked file)
@@ -26,13 +28,17 @@ pub struct DbSnapshot {
 
 enum Source {
     Pages(View),
-    /// A temporary file with the snapshot's bytes from the given offset onward. Earlier bytes are no longer available.
+    /// A temporary file with the snapshot's bytes from the given offset onward. Earlier bytes are
+    /// no longer available.
     Copy(Box<dyn File>, u64),
 }
 
 impl std::fmt::Debug for DbSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DbSnapshot").field("len", &self.len).field("copied", &self.is_spilled()).finish_non_exhaustive()
+        f.debug_struct("DbSnapshot")
+            .field("len", &self.len)
+            .field("copied", &self.is_spilled())
+            .finish_non_exhaustive()
     }
 }
 
@@ -60,7 +66,8 @@ impl DbSnapshot {
         matches!(self.source, Source::Copy(..))
     }
 
-    /// Returns the number of bytes in the database file that would become reusable if this snapshot and all older views were dropped.
+    /// Returns the number of bytes in the database file that would become reusable if this snapshot
+    /// and all older views were dropped.
     pub fn pinned_bytes(&self) -> u64 {
         match &self.source {
             Source::Pages(view) => view.pinned_bytes(),
@@ -71,12 +78,14 @@ impl DbSnapshot {
     /// Fills `buf` with the snapshot's bytes at `offset`.
     ///
     /// # Errors
-    /// Fails on I/O errors, if the range extends past the end, or if it starts before the part copied by `spill_to`.
+    /// Fails on I/O errors, if the range extends past the end, or if it starts before the part
+    /// copied by `spill_to`.
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
         if offset.saturating_add(buf.len() as u64) > self.len {
             return Err(Error::Misuse("read past the end of a database snapshot"));
         }
-        let in_head = (self.head.len() as u64).saturating_sub(offset).min(buf.len() as u64) as usize;
+        let in_head =
+            (self.head.len() as u64).saturating_sub(offset).min(buf.len() as u64) as usize;
         let (first, rest) = buf.split_at_mut(in_head);
         if in_head > 0 {
             let at = offset as usize;
@@ -85,19 +94,30 @@ impl DbSnapshot {
         let offset = offset + in_head as u64;
         match &self.source {
             Source::Pages(view) => view.read_raw(rest, offset),
-            Source::Copy(_, from) if offset < *from => Err(Error::Misuse("read before the spilled part of a database snapshot")),
-            Source::Copy(file, from) => {
-                file.read_exact_at(rest, offset - from).map_err(Error::io("read the snapshot spill file"))
+            Source::Copy(_, from) if offset < *from => {
+                Err(Error::Misuse("read before the spilled part of a database snapshot"))
             }
+            Source::Copy(file, from) => file
+                .read_exact_at(rest, offset - from)
+                .map_err(Error::io("read the snapshot spill file")),
         }
     }
 
-    /// Copies the bytes from offset `from` onward to a new file at `path`, which is unlinked immediately, and releases the view's pages.
+    /// Copies the bytes from offset `from` onward to a new file at `path`, which is unlinked
+    /// immediately, and releases the view's pages.
     ///
     /// # Errors
     /// Fails on I/O errors, including a full disk. The snapshot is then unchanged.
-    pub fn spill_to(&mut self, disk: &dyn Disk, path: &Path, from: u64, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let file = disk.open(path, OpenOptions::create_new().mode(0o600)).map_err(Error::io("create the snapshot spill file"))?;
+    pub fn spill_to(
+        &mut self,
+        disk: &dyn Disk,
+        path: &Path,
+        from: u64,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
+        let file = disk
+            .open(path, OpenOptions::create_new().mode(0o600))
+            .map_err(Error::io("create the snapshot spill file"))?;
         disk.remove_file(path).map_err(Error::io("unlink the snapshot spill file"))?;
         self.for_each_chunk(from, &mut |chunk, at| {
             file.write_at(chunk, at - from).map_err(Error::io("write the snapshot spill file"))?;

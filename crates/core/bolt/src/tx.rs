@@ -2,10 +2,10 @@
 
 use crate::db::Inner;
 use crate::freelist::TxFreelist;
-use crate::node::{Child, Fill, Item, SweepFilter, Kind, Node};
+use crate::node::{Child, Fill, Item, Kind, Node, SweepFilter};
 use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
-use crate::{Db, Error, Options, YieldHook, View};
+use crate::{Db, Error, Options, View, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::BTreeMap;
@@ -19,23 +19,30 @@ const VALUE_MAX: usize = (1 << 31) - 2;
 /// The database file doubles in size up to this many bytes, and then grows in steps of this size.
 const GROWTH_MAX: u64 = 16 << 20;
 
-/// Maximum number of keys and bytes per transaction when copying a database, because a transaction is held in memory. Both limits are needed: each key has a fixed overhead, and one value can exceed a megabyte.
+/// Maximum number of keys and bytes per transaction when copying a database, because a transaction
+/// is held in memory. Both limits are needed: each key has a fixed overhead, and one value can
+/// exceed a megabyte.
 const COPY_KEYS: usize = 10_000;
 const COPY_BYTES: usize = 16 << 20;
 
-/// Tracks the pages that a transaction allocates, frees and writes. Dropping it without a commit rolls back.
+/// Tracks the pages that a transaction allocates, frees and writes. Dropping it without a commit
+/// rolls back.
 pub(crate) struct Pages {
     db: Arc<Inner>,
     hwm: u64,
     free: TxFreelist,
-    /// Nodes to write, by page ID. Each is encoded only when written, to avoid holding a second copy of all changes in memory.
+    /// Nodes to write, by page ID. Each is encoded only when written, to avoid holding a second
+    /// copy of all changes in memory.
     dirty: BTreeMap<u64, Node>,
     committed: bool,
 }
 
-/// Number of bytes that a large commit writes between intermediate syncs. These syncs are not needed for durability. They bound WAL sync latency, because a sync waits for all data queued on the device before it.
+/// Number of bytes that a large commit writes between intermediate syncs. These syncs are not
+/// needed for durability. They bound WAL sync latency, because a sync waits for all data queued on
+/// the device before it.
 const SYNC_EVERY: usize = 256 << 10;
-/// Buffered pages are written once they reach this many bytes. A commit cannot yield during a write, and a 256 KiB write takes 1 ms in a VM whose kernel must fault in memory from the host.
+/// Buffered pages are written once they reach this many bytes. A commit cannot yield during a
+/// write, and a 256 KiB write takes 1 ms in a VM whose kernel must fault in memory from the host.
 const WRITE_MAX: usize = 32 << 10;
 
 impl Pages {
@@ -43,7 +50,8 @@ impl Pages {
         self.db.page_size
     }
 
-    /// Allocates `n` contiguous pages from the freelist, or else at the high-water mark. Returns the ID of the first.
+    /// Allocates `n` contiguous pages from the freelist, or else at the high-water mark. Returns
+    /// the ID of the first.
     pub fn allocate(&mut self, n: u64) -> u64 {
         self.free.allocate(n).unwrap_or_else(|| {
             let id = self.hwm;
@@ -74,7 +82,8 @@ impl Pages {
 
     pub fn free(&mut self, page: &Page) {
         if page.is_leaf() {
-            // Only older views can still read this page. Evict it so that writes do not fill the cache with stale pages.
+            // Only older views can still read this page. Evict it so that writes do not fill the
+            // cache with stale pages.
             self.db.invalidate(page.id);
         }
         self.free.free_later(page.id, 1 + u64::from(page.overflow));
@@ -89,7 +98,11 @@ impl Pages {
 
     fn free_tree(&mut self, id: u64, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"));
+            return Err(Error::corrupt(
+                id,
+                0,
+                "the tree is too deep and probably contains a cycle",
+            ));
         }
         if let Kind::Branch(children) = self.take(id)?.kind {
             for (_, child) in children {
@@ -155,14 +168,17 @@ impl WriteTx {
             state.writing = true;
             let newest = state.meta.txid;
             let oldest = state.views.keys().next().copied().unwrap_or(newest);
-            // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt, do not reuse the pages of its tree until it is overwritten.
+            // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt,
+            // do not reuse the pages of its tree until it is overwritten.
             let oldest = oldest.min(newest.saturating_sub(1));
             let oldest = if failpoint::mutant!("pagesTakenFromViews") { newest } else { oldest };
             (state.meta, state.free.begin(oldest))
         };
-        let mut pages = Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
+        let mut pages =
+            Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
         pages.free.release(released);
-        // The root bucket is small (etcd has ten buckets), so every transaction decodes and rewrites it.
+        // The root bucket is small (etcd has ten buckets), so every transaction decodes and
+        // rewrites it.
         let root = pages.take(meta.root)?;
         Ok(WriteTx { db, _base: base, meta, pages, root, buckets: BTreeMap::new() })
     }
@@ -186,18 +202,25 @@ impl WriteTx {
     /// Creates the bucket if it is absent.
     pub fn create_bucket(&mut self, name: &[u8]) -> Result<(), Error> {
         check_key(name)?;
-        if self.buckets.contains_key(name) || find(&mut self.root, &mut self.pages, name)?.is_some() {
+        if self.buckets.contains_key(name) || find(&mut self.root, &mut self.pages, name)?.is_some()
+        {
             return Ok(());
         }
-        let bucket =
-            Bucket { root: Child::Node(Box::new(Node::empty())), sequence: 0, fill: Fill::Half, changed: true };
+        let bucket = Bucket {
+            root: Child::Node(Box::new(Node::empty())),
+            sequence: 0,
+            fill: Fill::Half,
+            changed: true,
+        };
         self.buckets.insert(Bytes::copy_from_slice(name), bucket);
         Ok(())
     }
 
     /// Deletes the bucket and its contents, and returns whether it existed.
     pub fn delete_bucket(&mut self, name: &[u8]) -> Result<bool, Error> {
-        if !self.buckets.contains_key(name) && find(&mut self.root, &mut self.pages, name)?.is_none() {
+        if !self.buckets.contains_key(name)
+            && find(&mut self.root, &mut self.pages, name)?.is_none()
+        {
             return Ok(false);
         }
         self.bucket(name)?;
@@ -212,13 +235,21 @@ impl WriteTx {
             Child::Page(id) => self.pages.free_tree(id, 0),
             Child::Node(node) => match node.kind {
                 Kind::Leaf(_) => Ok(()),
-                Kind::Branch(children) => children.into_iter().try_for_each(|(_, child)| self.free_child(child)),
+                Kind::Branch(children) => {
+                    children.into_iter().try_for_each(|(_, child)| self.free_child(child))
+                }
             },
         }
     }
 
     /// Inserts or replaces a key in `bucket`.
-    pub fn put(&mut self, bucket: &[u8], key: Bytes, value: Bytes, fill: Fill) -> Result<(), Error> {
+    pub fn put(
+        &mut self,
+        bucket: &[u8],
+        key: Bytes,
+        value: Bytes,
+        fill: Fill,
+    ) -> Result<(), Error> {
         check_key(&key)?;
         if value.len() > VALUE_MAX {
             return Err(Error::Misuse("a value is too large"));
@@ -259,8 +290,15 @@ impl WriteTx {
         root.delete(&mut self.pages, key)
     }
 
-    /// Passes each pair from key `from` onward to `filter` in ascending order, and deletes those it selects. Partially emptied pages stay in memory until the commit, which merges underfull pages and splits them according to [`Fill::Append`].
-    pub fn sweep(&mut self, bucket: &[u8], from: &[u8], filter: SweepFilter<'_>) -> Result<(), Error> {
+    /// Passes each pair from key `from` onward to `filter` in ascending order, and deletes those it
+    /// selects. Partially emptied pages stay in memory until the commit, which merges underfull
+    /// pages and splits them according to [`Fill::Append`].
+    pub fn sweep(
+        &mut self,
+        bucket: &[u8],
+        from: &[u8],
+        filter: SweepFilter<'_>,
+    ) -> Result<(), Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
         bucket.fill = Fill::Append;
@@ -271,7 +309,8 @@ impl WriteTx {
     /// Commits the transaction durably. On error, the file still contains the previous state.
     ///
     /// # Errors
-    /// After `Error::NoSpace`, the transaction is rolled back and can be retried. After any other error, the database must be reopened.
+    /// After `Error::NoSpace`, the transaction is rolled back and can be retried. After any other
+    /// error, the database must be reopened.
     pub fn commit(self) -> Result<(), Error> {
         self.commit_throttled(&|_| ())
     }
@@ -299,12 +338,19 @@ impl WriteTx {
             Child::Page(id) => id,
             Child::Node(node) => node.write(&mut self.pages),
         };
-        let meta = Meta { root, freelist: NO_FREELIST, hwm: self.pages.hwm, txid: self.meta.txid + 1, ..self.meta };
+        let meta = Meta {
+            root,
+            freelist: NO_FREELIST,
+            hwm: self.pages.hwm,
+            txid: self.meta.txid + 1,
+            ..self.meta
+        };
         self.write_pages(&meta, yield_hook)?;
         Ok(meta)
     }
 
-    /// Writes the bucket's tree and returns the bucket header, followed by the inline page if the bucket is small.
+    /// Writes the bucket's tree and returns the bucket header, followed by the inline page if the
+    /// bucket is small.
     fn spill_bucket(&mut self, bucket: Bucket, yield_hook: YieldHook<'_>) -> Result<Bytes, Error> {
         let header = |root: u64| {
             let mut value = root.to_le_bytes().to_vec();
@@ -360,16 +406,25 @@ impl WriteTx {
         if !failpoint::mutant!("pagesSyncSkipped") {
             self.sync()?;
         }
-        failpoint::point!("beforeWriteMetaError", |v| return Err(Error::io("write a meta page")(injected(&v))));
+        failpoint::point!("beforeWriteMetaError", |v| return Err(Error::io("write a meta page")(
+            injected(&v)
+        )));
         let slot = meta.txid % 2;
-        self.db.file.write_at(&meta.encode(slot), slot * size).map_err(Error::io("write a meta page"))?;
+        self.db
+            .file
+            .write_at(&meta.encode(slot), slot * size)
+            .map_err(Error::io("write a meta page"))?;
         failpoint::point!("beforeSyncMetaPage");
         if failpoint::mutant!("metaSyncSkipped") { Ok(()) } else { self.sync() }
     }
 
-    /// Writes pages that no meta page references yet. A full disk is detected here if the file system cannot preallocate, or needs new space for overwrites as btrfs does.
+    /// Writes pages that no meta page references yet. A full disk is detected here if the file
+    /// system cannot preallocate, or needs new space for overwrites as btrfs does.
     fn write_run(&self, run: &[u8], at: u64) -> Result<(), Error> {
-        self.db.file.write_at(run, at).map_err(Error::no_space_or_io("write pages", run.len() as u64))
+        self.db
+            .file
+            .write_at(run, at)
+            .map_err(Error::no_space_or_io("write pages", run.len() as u64))
     }
 
     fn sync(&self) -> Result<(), Error> {
@@ -379,16 +434,22 @@ impl WriteTx {
         }
     }
 
-    /// Preallocates the first `needed` bytes of the file, so that a full disk is detected before anything is written.
+    /// Preallocates the first `needed` bytes of the file, so that a full disk is detected before
+    /// anything is written.
     fn reserve(&self, needed: u64) -> Result<(), Error> {
         let reserved = self.db.state().reserved;
         if needed <= reserved {
             return Ok(());
         }
-        failpoint::point!("lackOfDiskSpace", |v| return Err(Error::io("grow the database file")(injected(&v))));
-        failpoint::point!("resizeFileError", |v| return Err(Error::io("grow the database file")(injected(&v))));
+        failpoint::point!("lackOfDiskSpace", |v| return Err(Error::io("grow the database file")(
+            injected(&v)
+        )));
+        failpoint::point!("resizeFileError", |v| return Err(Error::io("grow the database file")(
+            injected(&v)
+        )));
         let len = self.db.file.len().map_err(Error::io("stat the database file"))?;
-        let preferred = if needed <= len { len.min(grown_size(needed)) } else { grown_size(needed) };
+        let preferred =
+            if needed <= len { len.min(grown_size(needed)) } else { grown_size(needed) };
         for target in [preferred, needed] {
             match self.db.file.allocate(target) {
                 Ok(()) => {
@@ -444,12 +505,20 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
     Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
 }
 
-/// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or an unwritten leaf node that needs no split.
-fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, yield_hook: YieldHook<'_>) -> Result<Child, Error> {
+/// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or
+/// an unwritten leaf node that needs no split.
+fn spill_tree(
+    mut node: Node,
+    pages: &mut Pages,
+    fill: Fill,
+    yield_hook: YieldHook<'_>,
+) -> Result<Child, Error> {
     node.rebalance(pages, yield_hook)?;
     loop {
         match &mut node.kind {
-            Kind::Branch(children) if children.is_empty() => return Ok(Child::Node(Box::new(Node::empty()))),
+            Kind::Branch(children) if children.is_empty() => {
+                return Ok(Child::Node(Box::new(Node::empty())));
+            }
             Kind::Branch(children) if children.len() == 1 => match children.remove(0).1 {
                 Child::Page(id) => return Ok(Child::Page(id)),
                 Child::Node(child) => {
@@ -478,16 +547,20 @@ fn fits_in_page(items: &[Item], page_size: usize) -> bool {
     HEADER + items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum::<usize>() < page_size
 }
 
-/// Returns whether a bucket can be stored inline. As in bbolt, it must be a leaf without sub-buckets that takes at most a quarter of a page.
+/// Returns whether a bucket can be stored inline. As in bbolt, it must be a leaf without
+/// sub-buckets that takes at most a quarter of a page.
 fn fits_inline(node: &Node, page_size: usize) -> bool {
     match &node.kind {
-        Kind::Leaf(items) => node.size() <= page_size / 4 && items.iter().all(|i| i.flags & BUCKET_FLAG == 0),
+        Kind::Leaf(items) => {
+            node.size() <= page_size / 4 && items.iter().all(|i| i.flags & BUCKET_FLAG == 0)
+        }
         Kind::Branch(_) => false,
     }
 }
 
 impl Db {
-    /// Copies all buckets to `target` in key order with densely packed pages. This implements defrag. The target is durable on return.
+    /// Copies all buckets to `target` in key order with densely packed pages. This implements
+    /// defrag. The target is durable on return.
     pub fn copy_to(&self, target: &Db, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let view = self.view();
         for name in view.buckets()? {
@@ -498,7 +571,9 @@ impl Db {
             let mut range = view.range(&name, Bound::Unbounded, Bound::Unbounded)?;
             while let Some((key, value, flags)) = range.advance()? {
                 if flags & BUCKET_FLAG != 0 {
-                    return Err(Error::Misuse("copying nested buckets is not supported; etcd does not create them"));
+                    return Err(Error::Misuse(
+                        "copying nested buckets is not supported; etcd does not create them",
+                    ));
                 }
                 keys += 1;
                 bytes += key.len() + value.len();
@@ -512,11 +587,13 @@ impl Db {
             }
             tx.commit_throttled(yield_hook)?;
         }
-        // Commit once more so that both meta pages describe the complete copy. Otherwise, falling back to the older meta page would expose a partial copy.
+        // Commit once more so that both meta pages describe the complete copy. Otherwise, falling
+        // back to the older meta page would expose a partial copy.
         target.begin()?.commit_throttled(yield_hook)
     }
 
-    /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The file is durable and closed on return.
+    /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The
+    /// file is durable and closed on return.
     pub fn compact_to(&self, disk: SharedDisk, path: &Path) -> Result<(), Error> {
         if disk.exists(path).map_err(Error::io("stat the target file"))? {
             return Err(Error::Misuse("the target file exists"));

@@ -2,15 +2,16 @@
 
 use crate::Error;
 use crate::db::Inner;
-use crate::snapshot::DbSnapshot;
 use crate::page::{BUCKET_FLAG, Meta, Page, u64_at};
 use crate::reverse::RangeRev;
+use crate::snapshot::DbSnapshot;
 use bytes::Bytes;
 use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
-/// Maximum B+tree depth. A deeper tree must contain a cycle, because 2^32 elements need far fewer levels.
+/// Maximum B+tree depth. A deeper tree must contain a cycle, because 2^32 elements need far fewer
+/// levels.
 pub(crate) const DEPTH_MAX: usize = 64;
 
 /// An immutable view of one commit. Its pages are not reused until the last clone is dropped.
@@ -21,7 +22,8 @@ struct ViewInner {
     db: Arc<Inner>,
     meta: Meta,
     free_pages: u64,
-    /// Bucket roots by name, loaded on first use. They are cached because there are few and every lookup needs one.
+    /// Bucket roots by name, loaded on first use. They are cached because there are few and every
+    /// lookup needs one.
     roots: OnceLock<Vec<(Bytes, Root)>>,
 }
 
@@ -60,7 +62,8 @@ pub(crate) enum Root {
     Inline(Arc<Page>),
 }
 
-/// Parses a 16-byte bucket header, which is followed by an inline page if the root page ID is 0. Returns the root and the sequence number.
+/// Parses a 16-byte bucket header, which is followed by an inline page if the root page ID is 0.
+/// Returns the root and the sequence number.
 pub(crate) fn parse_bucket(page: u64, value: &Bytes) -> Result<(Root, u64), Error> {
     if value.len() < 16 {
         return Err(Error::corrupt(page, 0, "bucket header is shorter than 16 bytes"));
@@ -164,7 +167,8 @@ impl View {
 
     fn read_roots(&self) -> Result<Vec<(Bytes, Root)>, Error> {
         let root = self.0.meta.root;
-        let mut range = Range::new(self.clone(), Some(Root::Page(root)), Bound::Unbounded, Bound::Unbounded);
+        let mut range =
+            Range::new(self.clone(), Some(Root::Page(root)), Bound::Unbounded, Bound::Unbounded);
         let mut roots = Vec::new();
         while let Some((key, value, flags)) = range.advance()? {
             if flags & BUCKET_FLAG != 0 {
@@ -196,19 +200,31 @@ impl View {
         }
     }
 
-    /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`], it does not cache leaf pages.
+    /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`],
+    /// it does not cache leaf pages.
     pub fn scan_reader(&self, bucket: &[u8]) -> Result<ScanReader<'_>, Error> {
         Ok(ScanReader { view: self, root: self.bucket(bucket)?, leaf: None })
     }
 
-    /// Iterates over the bucket's pairs within the bounds in ascending order. The iterator is empty if the bucket does not exist.
-    pub fn range(&self, bucket: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Range, Error> {
+    /// Iterates over the bucket's pairs within the bounds in ascending order. The iterator is empty
+    /// if the bucket does not exist.
+    pub fn range(
+        &self,
+        bucket: &[u8],
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<Range, Error> {
         let root = self.bucket(bucket)?.cloned();
         Ok(Range::new(self.clone(), root, start, end))
     }
 
     /// Iterates over the bucket's pairs within the bounds in descending order.
-    pub fn range_rev(&self, bucket: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<RangeRev, Error> {
+    pub fn range_rev(
+        &self,
+        bucket: &[u8],
+        start: Bound<&[u8]>,
+        end: Bound<&[u8]>,
+    ) -> Result<RangeRev, Error> {
         let root = self.bucket(bucket)?.cloned();
         Ok(RangeRev::new(self.clone(), root, start, end))
     }
@@ -222,14 +238,19 @@ impl View {
     pub fn sequence(&self, name: &[u8]) -> Result<Option<u64>, Error> {
         let root = self.0.meta.root;
         match self.find(&Root::Page(root), name, View::page)? {
-            Some((value, flags)) if flags & BUCKET_FLAG != 0 => Ok(Some(parse_bucket(root, &value)?.1)),
+            Some((value, flags)) if flags & BUCKET_FLAG != 0 => {
+                Ok(Some(parse_bucket(root, &value)?.1))
+            }
             _ => Ok(None),
         }
     }
 
-    /// Streams the database as bbolt's `Tx.WriteTo` does: two metas, then all pages below the high-water mark.
+    /// Streams the database as bbolt's `Tx.WriteTo` does: two metas, then all pages below the
+    /// high-water mark.
     pub fn write_to(&self, out: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
-        self.db_snapshot().for_each_chunk(0, &mut |chunk, _| out(chunk).map_err(Error::io("write a database snapshot")))
+        self.db_snapshot().for_each_chunk(0, &mut |chunk, _| {
+            out(chunk).map_err(Error::io("write a database snapshot"))
+        })
     }
 
     /// Returns the pair with the greatest key in the bucket.
@@ -237,7 +258,8 @@ impl View {
         self.range_rev(bucket, Bound::Unbounded, Bound::Unbounded)?.next().transpose()
     }
 
-    /// Returns a database snapshot of this view, with the same bytes that bbolt's `Tx.WriteTo` writes.
+    /// Returns a database snapshot of this view, with the same bytes that bbolt's `Tx.WriteTo`
+    /// writes.
     pub fn db_snapshot(&self) -> DbSnapshot {
         DbSnapshot::new(self.clone())
     }
@@ -246,7 +268,8 @@ impl View {
         self.0.meta
     }
 
-    /// Returns the size in bytes of the pages that later transactions freed but that this view and older ones still pin.
+    /// Returns the size in bytes of the pages that later transactions freed but that this view and
+    /// older ones still pin.
     pub(crate) fn pinned_bytes(&self) -> u64 {
         let pages = self.0.db.state().free.pinned(self.0.meta.txid);
         pages * self.0.db.page_size as u64
@@ -258,7 +281,8 @@ impl View {
     }
 }
 
-/// Looks up keys in a bucket without adding leaf pages to the cache. Created by `View::scan_reader`.
+/// Looks up keys in a bucket without adding leaf pages to the cache. Created by
+/// `View::scan_reader`.
 #[derive(Debug)]
 pub struct ScanReader<'a> {
     view: &'a View,
@@ -296,7 +320,14 @@ fn owned_bound(bound: Bound<&[u8]>) -> Bound<Vec<u8>> {
 
 impl Range {
     fn new(view: View, root: Option<Root>, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Range {
-        Range { view, root, start: owned_bound(start), end: owned_bound(end), stack: Vec::new(), failed: false }
+        Range {
+            view,
+            root,
+            start: owned_bound(start),
+            end: owned_bound(end),
+            stack: Vec::new(),
+            failed: false,
+        }
     }
 
     /// Returns the next key, value and element flags.
@@ -331,15 +362,22 @@ impl Range {
         }
     }
 
-    /// Pushes the path to the first pair under `page` onto the stack. The start bound applies only if `seek` is set, which is on the first descent.
+    /// Pushes the path to the first pair under `page` onto the stack. The start bound applies only
+    /// if `seek` is set, which is on the first descent.
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"));
+                return Err(Error::corrupt(
+                    page.id,
+                    0,
+                    "the tree is too deep and probably contains a cycle",
+                ));
             }
             let from = match (&self.start, seek) {
                 (Bound::Unbounded, _) | (_, false) => 0,
-                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => page.child_index(key),
+                (Bound::Included(key) | Bound::Excluded(key), true) if !page.is_leaf() => {
+                    page.child_index(key)
+                }
                 (Bound::Included(key), true) => page.search(key).unwrap_or_else(|i| i),
                 (Bound::Excluded(key), true) => page.search(key).map_or_else(|i| i, |i| i + 1),
             };

@@ -1,4 +1,5 @@
-//! Full-disk tests: a commit that does not fit fails without losing data, and smaller commits still succeed.
+//! Full-disk tests: a commit that does not fit fails without losing data, and smaller commits still
+//! succeed.
 
 use bolt::{Db, Error, Fill, Options};
 use bytes::Bytes;
@@ -94,7 +95,11 @@ fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
     assert_eq!(file_len(&disk) as u64, db.size(), "the file must grow only by the required amount");
     disk.inject(Fault::Heal);
     put(&db, 12_000..13_000, b'z').unwrap();
-    assert_eq!(file_len(&disk), 32 << 20, "the file must grow in full steps once space is available");
+    assert_eq!(
+        file_len(&disk),
+        32 << 20,
+        "the file must grow in full steps once space is available"
+    );
 }
 
 #[test]
@@ -112,7 +117,8 @@ fn empty_commit_succeeds_on_full_disk_and_releases_freed_pages() {
     for _ in 0..20 {
         db.begin().unwrap().commit().unwrap();
     }
-    // Delete in small batches, because each modified leaf needs a new page before its old one is freed.
+    // Delete in small batches, because each modified leaf needs a new page before its old one is
+    // freed.
     for from in (0..200).step_by(2) {
         delete(&db, from..from + 2).unwrap();
     }

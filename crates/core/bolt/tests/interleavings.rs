@@ -1,4 +1,5 @@
-//! Checks under many thread interleavings that concurrent commits never change what a view sees (docs/TESTING.md).
+//! Checks under many thread interleavings that concurrent commits never change what a view sees
+//! (docs/TESTING.md).
 
 use bolt::{Db, Fill, Options};
 use bytes::Bytes;
@@ -27,7 +28,8 @@ fn commit(db: &Db, n: u64) {
     tx.commit().unwrap();
 }
 
-/// Opens views and reads each one twice, checking that it returns the values of its commit. `first` is the transaction ID of commit 0.
+/// Opens views and reads each one twice, checking that it returns the values of its commit. `first`
+/// is the transaction ID of commit 0.
 fn check_views(db: &Db, first: u64) {
     for _ in 0..VIEWS_PER_READER {
         let view = db.view();
@@ -46,7 +48,8 @@ fn check_views(db: &Db, first: u64) {
 
 fn scenario() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
-    let options = Options { page_size: Some(1024), cache_bytes: 0, no_sync: true, ..Options::default() };
+    let options =
+        Options { page_size: Some(1024), cache_bytes: 0, no_sync: true, ..Options::default() };
     let db = Db::open(disk.shared(), Path::new("/db"), options).unwrap();
     commit(&db, 0);
     let first = db.view().txid();
@@ -69,7 +72,8 @@ fn scenario() {
     assert_eq!(db.size(), size, "pages pinned by dropped views were not released");
 }
 
-/// Runs the scenario under `iterations` thread schedules derived from `seed`, counting them in `started`.
+/// Runs the scenario under `iterations` thread schedules derived from `seed`, counting them in
+/// `started`.
 fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;

@@ -1,4 +1,5 @@
-//! Checks that a corrupted latest meta page falls back to the previous one with its tree intact. This must hold even if another commit had started, with or without a reopen before it.
+//! Checks that a corrupted latest meta page falls back to the previous one with its tree intact.
+//! This must hold even if another commit had started, with or without a reopen before it.
 
 use bolt::{Db, Fill, Options};
 use disk::{Crash, SimDisk, SimOptions};
@@ -13,7 +14,11 @@ const KEYS: u64 = 300;
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn open(disk: &SimDisk) -> Result<Db, bolt::Error> {
-    Db::open(disk.shared(), Path::new(PATH), Options { page_size: Some(PAGE as u32), ..Options::default() })
+    Db::open(
+        disk.shared(),
+        Path::new(PATH),
+        Options { page_size: Some(PAGE as u32), ..Options::default() },
+    )
 }
 
 /// Updates or deletes a third of the keys, so that pages are freed and reused.
@@ -46,7 +51,8 @@ fn txid_of(disk: &SimDisk, slot: u64) -> u64 {
     u64::from_le_bytes(file[at..at + 8].try_into().unwrap())
 }
 
-/// Runs several commits, crashes the next one after `operations` disk operations, corrupts the latest meta page and verifies the fallback. Returns whether the crash interrupted the commit.
+/// Runs several commits, crashes the next one after `operations` disk operations, corrupts the
+/// latest meta page and verifies the fallback. Returns whether the crash interrupted the commit.
 fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut states = BTreeMap::new();
@@ -74,7 +80,11 @@ fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
     db.check().unwrap();
     let (found, expected) = (content(&db), &states[&a.min(b)]);
     let sizes = (found.len(), expected.len());
-    assert!(found == *expected, "contents differ after a crash at operation {operations} (reopened: {reopened}); found and expected key counts: {sizes:?}");
+    assert!(
+        found == *expected,
+        "contents differ after a crash at operation {operations} (reopened: {reopened}); found \
+         and expected key counts: {sizes:?}"
+    );
     interrupted
 }
 
@@ -92,14 +102,24 @@ fn copy_is_complete_under_either_meta_page() {
         let copy = Db::open(disk.shared(), path, Options::default()).unwrap();
         copy.check().unwrap();
         let found = content(&copy);
-        assert!(found == state, "with meta page {slot} corrupted, found {} of {} keys", found.len(), state.len());
+        assert!(
+            found == state,
+            "with meta page {slot} corrupted, found {} of {} keys",
+            found.len(),
+            state.len()
+        );
     }
 }
 
 #[test]
 fn corrupted_meta_page_falls_back_to_intact_previous_tree() {
     for reopened in [false, true] {
-        let interrupted = (0..).take_while(|operations| check_fallback_after_crash(*operations, reopened)).count();
-        assert!(interrupted > 2, "expected a commit to take more than {interrupted} disk operations");
+        let interrupted = (0..)
+            .take_while(|operations| check_fallback_after_crash(*operations, reopened))
+            .count();
+        assert!(
+            interrupted > 2,
+            "expected a commit to take more than {interrupted} disk operations"
+        );
     }
 }

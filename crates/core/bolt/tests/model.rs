@@ -1,4 +1,5 @@
-//! Compares the backend with an in-memory map under random transactions, long-lived views and a crash at every disk operation.
+//! Compares the backend with an in-memory map under random transactions, long-lived views and a
+//! crash at every disk operation.
 
 use bolt::{Db, Fill, Options, SweepAction, View};
 use bytes::Bytes;
@@ -25,10 +26,12 @@ fn options(page_size: u32) -> Options {
 }
 
 fn open(disk: &SharedDisk, page_size: u32) -> Db {
-    Db::open(disk.clone(), Path::new("/db"), options(page_size)).expect("failed to open the database")
+    Db::open(disk.clone(), Path::new("/db"), options(page_size))
+        .expect("failed to open the database")
 }
 
-/// Applies one random transaction to the database and to a copy of `map`. Returns the updated map and the transaction's result.
+/// Applies one random transaction to the database and to a copy of `map`. Returns the updated map
+/// and the transaction's result.
 fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
     let mut next = map.clone();
     let result = (|| {
@@ -61,15 +64,18 @@ fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error
     (next, result)
 }
 
-/// Sweeps part of the `key` bucket, deleting a random share of the pairs, and checks that the filter sees exactly the expected pairs.
+/// Sweeps part of the `key` bucket, deleting a random share of the pairs, and checks that the
+/// filter sees exactly the expected pairs.
 fn sweep(
     tx: &mut bolt::WriteTx,
     map: &mut BTreeMap<Bytes, Bytes>,
     from: Bytes,
     rng: &mut Rng,
 ) -> Result<(), bolt::Error> {
-    let (count, share) = (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
-    let pairs: Vec<_> = map.range(from.clone()..).take(count + 1).map(|(k, v)| (k.clone(), v.clone())).collect();
+    let (count, share) =
+        (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
+    let pairs: Vec<_> =
+        map.range(from.clone()..).take(count + 1).map(|(k, v)| (k.clone(), v.clone())).collect();
     let mut visited = 0;
     tx.sweep(b"key", &from, &mut |key, value| {
         assert_eq!((key, value), (&pairs[visited].0[..], &pairs[visited].1[..]));
@@ -89,10 +95,15 @@ fn content(view: &View) -> Map {
     names
         .into_iter()
         .map(|name| {
-            let pairs: BTreeMap<_, _> =
-                view.range(&name, Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect();
+            let pairs: BTreeMap<_, _> = view
+                .range(&name, Bound::Unbounded, Bound::Unbounded)
+                .unwrap()
+                .map(Result::unwrap)
+                .collect();
             let mut reader = view.scan_reader(&name).unwrap();
-            for key in pairs.keys().step_by(3).flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()]) {
+            for key in
+                pairs.keys().step_by(3).flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()])
+            {
                 assert_eq!(reader.get(&key).unwrap().as_ref(), pairs.get(&key[..]));
             }
             (name, pairs)
@@ -121,8 +132,11 @@ fn random_transactions_match_model_for_all_page_sizes() {
                 .unwrap()
                 .map(|p| p.unwrap().0)
                 .collect();
-            let expected: Vec<_> =
-                map[&b"key"[..]].keys().filter(|k| **k > from && k.as_ref() <= &b"0500"[..]).cloned().collect();
+            let expected: Vec<_> = map[&b"key"[..]]
+                .keys()
+                .filter(|k| **k > from && k.as_ref() <= &b"0500"[..])
+                .cloned()
+                .collect();
             assert_eq!(some, expected);
             let mut back: Vec<_> = view
                 .range_rev(b"key", Bound::Excluded(&from), Bound::Included(b"0500"))
@@ -131,7 +145,10 @@ fn random_transactions_match_model_for_all_page_sizes() {
                 .collect();
             back.reverse();
             assert_eq!(back, expected);
-            assert_eq!(view.last(b"key").unwrap().map(|p| p.0), map[&b"key"[..]].keys().next_back().cloned());
+            assert_eq!(
+                view.last(b"key").unwrap().map(|p| p.0),
+                map[&b"key"[..]].keys().next_back().cloned()
+            );
             held.push((view, map.clone()));
             if held.len() > 5 {
                 let (view, before) = held.remove(rng.below(5) as usize);
@@ -172,7 +189,8 @@ fn crash_at_any_operation_recovers_last_or_in_flight_commit() {
             }
             let crashed = sim.crashed();
             sim.reboot(crash);
-            let db = Db::open(disk.clone(), Path::new("/db"), options(4096)).expect("the database must open after any crash");
+            let db = Db::open(disk.clone(), Path::new("/db"), options(4096))
+                .expect("the database must open after any crash");
             let found = content(&db.view());
             assert!(found == map || Some(&found) == in_flight.as_ref(), "{crash:?} at {at}");
             db.check().unwrap();
@@ -185,19 +203,22 @@ fn crash_at_any_operation_recovers_last_or_in_flight_commit() {
     }
 }
 
-/// The process is killed and restarts, then the power fails. The state that it saw after the restart must be durable.
+/// The process is killed and restarts, then the power fails. The state that it saw after the
+/// restart must be durable.
 #[test]
 fn kill_then_power_loss_loses_no_commit() {
     check_fault_then_power_loss(36, SimDisk::crash_after);
 }
 
-/// After a failed sync, the restarted process reads cached data that the kernel will never write back.
+/// After a failed sync, the restarted process reads cached data that the kernel will never write
+/// back.
 #[test]
 fn failed_sync_then_power_loss_loses_no_commit() {
     check_fault_then_power_loss(16, |sim, after| sim.inject(disk::Fault::Sync { after }));
 }
 
-/// Injects the fault `first` at each operation below `first_max`, restarts the process, simulates a power loss and checks that no commit is lost.
+/// Injects the fault `first` at each operation below `first_max`, restarts the process, simulates a
+/// power loss and checks that no commit is lost.
 fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
     for (failed_at, power_loss_at) in (0..first_max).flat_map(|k| (0..12).map(move |t| (k, t))) {
         let sim = SimDisk::new(SimOptions { seed: failed_at, capacity: u64::MAX });
@@ -212,7 +233,10 @@ fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
             }
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
                 let found = content(&db.view());
-                durable = states.iter().position(|s| *s == found).expect("the recovered state must be a committed or in-flight state");
+                durable = states
+                    .iter()
+                    .position(|s| *s == found)
+                    .expect("the recovered state must be a committed or in-flight state");
                 loop {
                     let (next, result) = random_txn(&db, &states[durable], &mut rng);
                     states.truncate(durable + 1);
@@ -226,10 +250,15 @@ fn check_fault_then_power_loss(first_max: u64, first: impl Fn(&SimDisk, u64)) {
             sim.crash_now();
             sim.reboot(crash);
         }
-        let db = Db::open(disk, Path::new("/db"), options(4096)).expect("the database must open after any crash");
+        let db = Db::open(disk, Path::new("/db"), options(4096))
+            .expect("the database must open after any crash");
         db.check().unwrap();
         let found = content(&db.view());
-        assert!(states[durable..].contains(&found), "lost a commit: fault at operation {failed_at}, power loss {power_loss_at} operations later");
+        assert!(
+            states[durable..].contains(&found),
+            "lost a commit: fault at operation {failed_at}, power loss {power_loss_at} operations \
+             later"
+        );
     }
 }
 
@@ -248,7 +277,11 @@ fn bit_flips_never_panic() {
     let (mut refused, mut read) = (0, 0);
     for offset in 0..size {
         sim.corrupt(Path::new("/db"), offset, 1 << (offset % 8));
-        match Db::open(disk.clone(), Path::new("/db"), Options { read_only: offset % 2 == 0, ..options(1024) }) {
+        match Db::open(
+            disk.clone(),
+            Path::new("/db"),
+            Options { read_only: offset % 2 == 0, ..options(1024) },
+        ) {
             Ok(db) => {
                 read += 1;
                 let view = db.view();
@@ -284,7 +317,8 @@ fn second_open_fails_with_locked() {
     assert!(matches!(second, Err(bolt::Error::Locked { .. })));
 }
 
-/// Builds deep trees from small pages and long keys, then deletes key ranges so that whole levels are merged away.
+/// Builds deep trees from small pages and long keys, then deletes key ranges so that whole levels
+/// are merged away.
 #[test]
 fn deep_trees_grow_and_shrink() {
     for seed in 1..6 {
@@ -308,12 +342,17 @@ fn deep_trees_grow_and_shrink() {
                 assert_eq!(tx.get(b"key", &key).unwrap().as_ref(), map.get(&key));
             }
             if rng.below(3) == 0 {
-                sweep(&mut tx, &mut map, format!("{:0100}", rng.below(3000)).into(), &mut rng).unwrap();
+                sweep(&mut tx, &mut map, format!("{:0100}", rng.below(3000)).into(), &mut rng)
+                    .unwrap();
             }
             tx.commit().unwrap();
             db.check().unwrap();
-            let found: BTreeMap<_, _> =
-                db.view().range(b"key", Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect();
+            let found: BTreeMap<_, _> = db
+                .view()
+                .range(b"key", Bound::Unbounded, Bound::Unbounded)
+                .unwrap()
+                .map(Result::unwrap)
+                .collect();
             assert!(found == map, "seed {seed}");
         }
     }
@@ -325,13 +364,21 @@ fn sweep_rewrites_only_modified_pages() {
     let db = open(&sim.shared(), 4096);
     let mut tx = db.begin().unwrap();
     tx.create_bucket(b"key").unwrap();
-    (0..10_000).for_each(|n| tx.put(b"key", format!("{n:05}").into(), vec![7; 300].into(), Fill::Append).unwrap());
+    (0..10_000).for_each(|n| {
+        tx.put(b"key", format!("{n:05}").into(), vec![7; 300].into(), Fill::Append).unwrap()
+    });
     tx.commit().unwrap();
     let before = db.size();
     let mut tx = db.begin().unwrap();
-    tx.sweep(b"key", b"", &mut |key, _| if key == b"05000" { SweepAction::Delete } else { SweepAction::Keep }).unwrap();
+    tx.sweep(b"key", b"", &mut |key, _| {
+        if key == b"05000" { SweepAction::Delete } else { SweepAction::Keep }
+    })
+    .unwrap();
     tx.commit().unwrap();
-    assert!(db.size() - before <= 4 * 4096, "expected at most 4 new pages: a leaf, two branches and the root bucket");
+    assert!(
+        db.size() - before <= 4 * 4096,
+        "expected at most 4 new pages: a leaf, two branches and the root bucket"
+    );
     assert_eq!(content(&db.view())[&b"key"[..]].len(), 9999);
 }
 
@@ -406,7 +453,9 @@ fn aborted_transactions_have_no_effect() {
         }
         let (next, result) = random_txn(&db, &map, &mut rng);
         match result {
-            Err(bolt::Error::NoSpace { .. }) if full => assert_eq!((db.size(), db.in_use_bytes()), sizes),
+            Err(bolt::Error::NoSpace { .. }) if full => {
+                assert_eq!((db.size(), db.in_use_bytes()), sizes)
+            }
             result => map = result.map(|()| next).unwrap(),
         }
         db.check().unwrap();
@@ -440,7 +489,9 @@ fn excessive_overflow_count_is_rejected() {
         // Add 512 to the page's overflow count.
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
         match Db::open(disk.clone(), Path::new("/db"), options(4096)) {
-            Err(bolt::Error::Corrupt { page, offset: 12, reason }) if reason.contains("overflow pages for") => {
+            Err(bolt::Error::Corrupt { page, offset: 12, reason })
+                if reason.contains("overflow pages for") =>
+            {
                 assert_eq!(page, id);
                 refused += 1;
             }
@@ -468,7 +519,10 @@ fn truncated_file_is_rejected() {
     let file = disk.open(Path::new("/db"), disk::OpenOptions::write()).unwrap();
     for len in (1..size).rev().step_by(7) {
         file.set_len(len).unwrap();
-        assert!(Db::open(disk.clone(), Path::new("/db"), options(1024)).is_err(), "{len} of {size}");
+        assert!(
+            Db::open(disk.clone(), Path::new("/db"), options(1024)).is_err(),
+            "{len} of {size}"
+        );
     }
 }
 
@@ -501,7 +555,8 @@ fn rewrite(db: &Db, n: usize, byte: u8) {
 
 #[test]
 fn snapshot_pins_pages_until_spilled() {
-    let disk: SharedDisk = std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
+    let disk: SharedDisk =
+        std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
     let db = open(&disk, 4096);
     rewrite(&db, 500, b'a');
     let expected = content(&db.view());
@@ -511,7 +566,10 @@ fn snapshot_pins_pages_until_spilled() {
         rewrite(&db, 500, *byte);
     }
     let held = snapshot.pinned_bytes();
-    assert!(held > 4 * 500 * 1000, "all overwritten pages must be pinned, but only {held} bytes are");
+    assert!(
+        held > 4 * 500 * 1000,
+        "all overwritten pages must be pinned, but only {held} bytes are"
+    );
     let grown = db.size();
 
     let copy = Path::new("/copy");
@@ -534,12 +592,16 @@ fn snapshot_pins_pages_until_spilled() {
     sent.write_at(&[first, rest].concat(), 0).unwrap();
     let sent = Db::open(disk.clone(), Path::new("/sent"), options(4096)).unwrap();
     assert!(content(&sent.view()) == expected, "spilling must not change the snapshot's contents");
-    assert!(snapshot.read_at(&mut [0], from - 1).is_err() && snapshot.read_at(&mut [0], snapshot.len()).is_err());
+    assert!(
+        snapshot.read_at(&mut [0], from - 1).is_err()
+            && snapshot.read_at(&mut [0], snapshot.len()).is_err()
+    );
 }
 
 #[test]
 fn failed_spill_leaves_snapshot_readable() {
-    let disk: SharedDisk = std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
+    let disk: SharedDisk =
+        std::sync::Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
     let db = open(&disk, 4096);
     rewrite(&db, 50, b'a');
     let mut snapshot = db.view().db_snapshot();

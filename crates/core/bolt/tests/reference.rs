@@ -1,4 +1,5 @@
-//! Runs `bbolt check` on files written by this crate. Requires the reference binaries (`OXETCD_REFERENCE`).
+//! Runs `bbolt check` on files written by this crate. Requires the reference binaries
+//! (`OXETCD_REFERENCE`).
 
 #![allow(clippy::disallowed_methods, reason = "the reference tools read real files")]
 
@@ -42,14 +43,22 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
 #[test]
 fn written_files_pass_bbolt_check() {
     let Some(reference) = std::env::var_os("OXETCD_REFERENCE") else {
-        // Write to stderr directly, because the test harness hides `println!` output of passing tests.
-        drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"));
+        // Write to stderr directly, because the test harness hides `println!` output of passing
+        // tests.
+        drop(writeln!(
+            std::io::stderr(),
+            "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"
+        ));
         return;
     };
     for (seed, page_size) in [(1, 4096), (2, 4096), (3, 16_384), (4, 65_536)] {
         let path = std::env::temp_dir().join(format!("oxetcd-bolt-{}-{seed}", std::process::id()));
         churn(&path, page_size, seed);
-        let out = Command::new(Path::new(&reference).join("tools/bbolt")).arg("check").arg(&path).output().unwrap();
+        let out = Command::new(Path::new(&reference).join("tools/bbolt"))
+            .arg("check")
+            .arg(&path)
+            .output()
+            .unwrap();
         std::fs::remove_file(&path).unwrap();
         assert!(out.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&out.stdout));
     }

@@ -1,12 +1,17 @@
 //! File system abstraction used by the WAL and the backend.
 //!
-//! [`RealDisk`] uses Linux system calls. [`SimDisk`] keeps files in memory and models what a crash can lose: unsynced data, unsynced directory entries, and parts of a torn write. All platform-specific calls are in this crate, so the storage code needs neither `std::fs` nor system calls.
+//! [`RealDisk`] uses Linux system calls. [`SimDisk`] keeps files in memory and models what a crash
+//! can lose: unsynced data, unsynced directory entries, and parts of a torn write. All
+//! platform-specific calls are in this crate, so the storage code needs neither `std::fs` nor
+//! system calls.
 //!
 //! The durability rules are those that etcd relies on (POSIX on ext4 or xfs):
 //!
 //! - Written data and a changed file length are durable after [`File::sync_data`].
-//! - Creating, renaming or removing a file is durable after [`Disk::sync_dir`] on the parent directory.
-//! - A rename within one directory is atomic: a crash before the sync undoes it completely or not at all.
+//! - Creating, renaming or removing a file is durable after [`Disk::sync_dir`] on the parent
+//!   directory.
+//! - A rename within one directory is atomic: a crash before the sync undoes it completely or not
+//!   at all.
 
 #[allow(clippy::disallowed_methods, reason = "implements the Disk trait with real files")]
 mod real;
@@ -74,7 +79,8 @@ pub struct Metadata {
     pub mode: u32,
 }
 
-/// Kind of advisory file lock. Locks of different kinds do not conflict, so each file must use the same kind as in Go etcd.
+/// Kind of advisory file lock. Locks of different kinds do not conflict, so each file must use the
+/// same kind as in Go etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
     /// Open file description write lock on the whole file (`F_OFD_SETLK`). Used for WAL segments.
@@ -89,7 +95,8 @@ pub enum LockKind {
 pub trait File: Send + Sync {
     /// Reads at most `buf.len()` bytes at `offset`; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Fills `buf` from `offset` without blocking on the device. Returns `false` if the data is not in the kernel's page cache or the platform does not support non-blocking reads.
+    /// Fills `buf` from `offset` without blocking on the device. Returns `false` if the data is not
+    /// in the kernel's page cache or the platform does not support non-blocking reads.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
     /// Writes all of `buf` at `offset`, growing the file if needed.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
@@ -101,11 +108,15 @@ pub trait File: Send + Sync {
     fn len(&self) -> io::Result<u64>;
     /// Truncates or extends (with zeros) to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Preallocates `[0, len)` and extends the file to `len` bytes with zeros. Falls back to `set_len` if the file system does not support preallocation. On failure, the file may have been partially extended.
+    /// Preallocates `[0, len)` and extends the file to `len` bytes with zeros. Falls back to
+    /// `set_len` if the file system does not support preallocation. On failure, the file may have
+    /// been partially extended.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Deallocates `[offset, offset + len)`, which then reads as zeros. Fails with `Unsupported` if the file system cannot punch holes.
+    /// Deallocates `[offset, offset + len)`, which then reads as zeros. Fails with `Unsupported` if
+    /// the file system cannot punch holes.
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Writes zeros to `[offset, offset + len)` in a way that keeps later small writes to the range cheap.
+    /// Writes zeros to `[offset, offset + len)` in a way that keeps later small writes to the range
+    /// cheap.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Advises the kernel to drop the file's clean pages from the page cache.
     fn evict(&self);
@@ -132,22 +143,26 @@ pub trait File: Send + Sync {
     }
 }
 
-/// Path-based file system operations. Paths are used as given; a `Disk` has no working directory of its own.
+/// Path-based file system operations. Paths are used as given; a `Disk` has no working directory of
+/// its own.
 pub trait Disk: Send + Sync {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>>;
     /// Returns the metadata of `path`, or a `NotFound` error if it does not exist.
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
-    /// Returns the sorted entry names of a directory. Skips names that are not UTF-8, which etcd never creates.
+    /// Returns the sorted entry names of a directory. Skips names that are not UTF-8, which etcd
+    /// never creates.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Creates the directory and its missing parents with permission bits `mode`, durably.
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()>;
-    /// Renames a file or directory, replacing any existing file at `to`. A rename within one directory is atomic across a crash.
+    /// Renames a file or directory, replacing any existing file at `to`. A rename within one
+    /// directory is atomic across a crash.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Makes creations, renames and removals in the directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Returns the number of bytes available to an unprivileged user on the file system that contains `path`.
+    /// Returns the number of bytes available to an unprivileged user on the file system that
+    /// contains `path`.
     fn available(&self, path: &Path) -> io::Result<u64>;
 
     /// Returns whether a file or directory exists at `path`.
@@ -164,7 +179,8 @@ pub trait Disk: Send + Sync {
         let file = self.open(path, OpenOptions::read())?;
         let len = file.len()?;
         if len > limit {
-            let text = format!("{} is {len} bytes long, more than the limit of {limit}", path.display());
+            let text =
+                format!("{} is {len} bytes long, more than the limit of {limit}", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];

@@ -21,7 +21,8 @@ impl RealDisk {
         Arc::new(RealDisk { no_sync: false })
     }
 
-    /// Returns a disk that skips every sync (`--unsafe-no-fsync`). A machine crash can then lose data.
+    /// Returns a disk that skips every sync (`--unsafe-no-fsync`). A machine crash can then lose
+    /// data.
     pub fn without_sync() -> SharedDisk {
         Arc::new(RealDisk { no_sync: true })
     }
@@ -58,13 +59,18 @@ impl Disk for RealDisk {
     }
 
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()> {
-        let missing = path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect::<Vec<_>>();
+        let missing = path
+            .ancestors()
+            .take_while(|p| !p.as_os_str().is_empty() && !p.exists())
+            .collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
         for created in missing.into_iter().rev() {
             // The parent of a bare file name is the empty path, which system calls reject.
-            let parent = created.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            let parent =
+                created.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             match self.sync_dir(parent) {
-                // Permissions can allow creating entries in a directory without allowing it to be opened for a sync.
+                // Permissions can allow creating entries in a directory without allowing it to be
+                // opened for a sync.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
                 result => result?,
             }
@@ -112,10 +118,18 @@ impl File for RealFile {
 
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
         let len = buf.len();
-        match rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
+        match rustix::io::preadv2(
+            &self.0,
+            &mut [io::IoSliceMut::new(buf)],
+            offset,
+            ReadWriteFlags::NOWAIT,
+        ) {
             Ok(n) => Ok(n == len),
-            // The data is not in the page cache, or the kernel or file system does not support `RWF_NOWAIT`.
-            Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
+            // The data is not in the page cache, or the kernel or file system does not support
+            // `RWF_NOWAIT`.
+            Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+                Ok(false)
+            }
             Err(e) => Err(e.into()),
         }
     }
@@ -141,15 +155,21 @@ impl File for RealFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        // Start at the first hole, because xfs requires free space even for ranges that are already allocated. The seek fails on an empty file, which has no hole.
+        // Start at the first hole, because xfs requires free space even for ranges that are already
+        // allocated. The seek fails on an empty file, which has no hole.
         let from = rustix::fs::seek(&self.0, SeekFrom::Hole(0)).unwrap_or(0);
         if from >= len {
             return Ok(());
         }
-        match retry_on_eintr(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
+        match retry_on_eintr(|| {
+            rustix::fs::fallocate(&self.0, FallocateFlags::empty(), from, len - from)
+        }) {
             Ok(()) => Ok(()),
-            // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps being interrupted.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) if self.len()? < len => self.set_len(len),
+            // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps
+            // being interrupted.
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) if self.len()? < len => {
+                self.set_len(len)
+            }
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
         }
@@ -158,13 +178,16 @@ impl File for RealFile {
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         retry_on_eintr(|| rustix::fs::fallocate(&self.0, flags, offset, len)).map_err(|e| match e {
-            rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS => io::ErrorKind::Unsupported.into(),
+            rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS => {
+                io::ErrorKind::Unsupported.into()
+            }
             other => other.into(),
         })
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        // Write in small chunks, because Linux sizes page cache folios to the write, and each later write or sync walks all blocks of its folio.
+        // Write in small chunks, because Linux sizes page cache folios to the write, and each later
+        // write or sync walks all blocks of its folio.
         static ZEROS: [u8; 16 << 10] = [0; _];
         let end = offset + len;
         let chunk = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
@@ -172,7 +195,8 @@ impl File for RealFile {
     }
 
     fn evict(&self) {
-        // Best effort: the kernel does not report whether it evicted anything, and it keeps partially dirty folios.
+        // Best effort: the kernel does not report whether it evicted anything, and it keeps
+        // partially dirty folios.
         let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 
@@ -187,16 +211,20 @@ impl File for RealFile {
     fn unlock(&self, kind: LockKind) -> io::Result<()> {
         match kind {
             LockKind::OfdExclusive => ofd_lock(&self.0, libc::F_UNLCK).map(drop),
-            LockKind::FlockExclusive | LockKind::FlockShared => flock(&self.0, FlockOperation::Unlock).map(drop),
+            LockKind::FlockExclusive | LockKind::FlockShared => {
+                flock(&self.0, FlockOperation::Unlock).map(drop)
+            }
         }
     }
 }
 
-/// Maximum number of attempts for a system call that fails with `EINTR`. CPU profiling sends 100 signals per second, and some file systems abort the call on each one.
+/// Maximum number of attempts for a system call that fails with `EINTR`. CPU profiling sends 100
+/// signals per second, and some file systems abort the call on each one.
 const MAX_EINTR_ATTEMPTS: usize = 100;
 
 fn retry_on_eintr(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
-    let result = (0..MAX_EINTR_ATTEMPTS).map(|_| call()).find(|result| !matches!(result, Err(Errno::INTR)));
+    let result =
+        (0..MAX_EINTR_ATTEMPTS).map(|_| call()).find(|result| !matches!(result, Err(Errno::INTR)));
     result.unwrap_or(Err(Errno::INTR))
 }
 
@@ -208,12 +236,16 @@ fn flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
     }
 }
 
-/// Returns whether `file`, which must be open for writing, is the only open handle to the file in any process on this machine. Handles on a host that shares the directory with this virtual machine are not detected.
+/// Returns whether `file`, which must be open for writing, is the only open handle to the file in
+/// any process on this machine. Handles on a host that shares the directory with this virtual
+/// machine are not detected.
 ///
 /// # Errors
 /// Fails if the file system does not support file leases.
 pub fn is_only_open_handle(file: &fs::File) -> io::Result<bool> {
-    // Linux grants a write lease only if no other handle is open. If the file is opened during the brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the default SIGIO would terminate the process.
+    // Linux grants a write lease only if no other handle is open. If the file is opened during the
+    // brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the
+    // default SIGIO would terminate the process.
     fcntl_int(file, F_SETSIG, libc::SIGURG)?;
     match fcntl_int(file, libc::F_SETLEASE, libc::F_WRLCK) {
         Ok(()) => fcntl_int(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
@@ -222,19 +254,23 @@ pub fn is_only_open_handle(file: &fs::File) -> io::Result<bool> {
     }
 }
 
-/// Value from Linux's `asm-generic/fcntl.h`, the same on all architectures. The `libc` crate defines it only for some targets.
+/// Value from Linux's `asm-generic/fcntl.h`, the same on all architectures. The `libc` crate
+/// defines it only for some targets.
 const F_SETSIG: libc::c_int = 10;
 
 /// Calls `fcntl` with an integer argument.
 fn fcntl_int(file: &fs::File, cmd: libc::c_int, arg: libc::c_int) -> io::Result<()> {
-    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and no pointer is passed.
+    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and no pointer
+    // is passed.
     match unsafe { libc::fcntl(file.as_raw_fd(), cmd, arg) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Sets or releases an open file description lock, which Go etcd's `fileutil` uses for WAL segments and `rustix` does not wrap. Like Go etcd, falls back to `flock` on kernels without such locks, as in some sandboxes.
+/// Sets or releases an open file description lock, which Go etcd's `fileutil` uses for WAL segments
+/// and `rustix` does not wrap. Like Go etcd, falls back to `flock` on kernels without such locks,
+/// as in some sandboxes.
 fn ofd_lock(file: &fs::File, kind: libc::c_int) -> io::Result<bool> {
     let lock = libc::flock {
         l_type: kind as libc::c_short,
@@ -243,7 +279,8 @@ fn ofd_lock(file: &fs::File, kind: libc::c_int) -> io::Result<bool> {
         l_len: 0,
         l_pid: 0,
     };
-    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
+    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is
+    // a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
     if result == 0 {
         return Ok(true);

@@ -1,6 +1,9 @@
 //! An in-memory disk that simulates data loss in a crash.
 //!
-//! File contents and directory entries each have two versions: the one visible to the process and the one that was synced. [`SimDisk::reboot`] uses a [`Crash`] mode to decide which unsynced changes survive. Mutating operations are counted, so a test can crash at each of them. Results are deterministic for a given seed.
+//! File contents and directory entries each have two versions: the one visible to the process and
+//! the one that was synced. [`SimDisk::reboot`] uses a [`Crash`] mode to decide which unsynced
+//! changes survive. Mutating operations are counted, so a test can crash at each of them. Results
+//! are deterministic for a given seed.
 
 use crate::{Disk, File, LockKind, Metadata, OpenOptions, SharedDisk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,17 +39,20 @@ pub enum Crash {
 /// A failure to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Fails one sync after `after` successful ones. As on Linux, the unwritten pages are then marked clean: reads still return the new data, but later syncs do not persist it.
+    /// Fails one sync after `after` successful ones. As on Linux, the unwritten pages are then
+    /// marked clean: reads still return the new data, but later syncs do not persist it.
     Sync { after: u64 },
     /// Fails one write after `after` successful ones.
     Write { after: u64 },
-    /// Fails one write with `StorageFull` after `after` successful ones, even in preallocated space, as btrfs and zfs can.
+    /// Fails one write with `StorageFull` after `after` successful ones, even in preallocated
+    /// space, as btrfs and zfs can.
     FullWrite { after: u64 },
     /// Reads of this file that cover the offset fail.
     Read { path: PathBuf, offset: u64 },
     /// Simulates an empty page cache: every non-blocking read returns `false`.
     ColdCache,
-    /// Makes `File::evict` take effect, which discards cached data that a failed sync did not persist.
+    /// Makes `File::evict` take effect, which discards cached data that a failed sync did not
+    /// persist.
     Evict,
     /// Limits the remaining free space to this many bytes.
     Full(u64),
@@ -76,7 +82,8 @@ enum Node {
 struct State {
     names: BTreeMap<PathBuf, Node>,
     synced_names: BTreeMap<PathBuf, Node>,
-    /// Unsynced `(from, to)` renames of files within a directory. A crash undoes each rename completely or not at all.
+    /// Unsynced `(from, to)` renames of files within a directory. A crash undoes each rename
+    /// completely or not at all.
     renamed: Vec<(PathBuf, PathBuf)>,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
@@ -139,7 +146,8 @@ impl SimDisk {
         self.state().operations
     }
 
-    /// Schedules a crash: after `n` more mutating operations, every operation fails until [`SimDisk::reboot`].
+    /// Schedules a crash: after `n` more mutating operations, every operation fails until
+    /// [`SimDisk::reboot`].
     pub fn crash_after(&self, n: u64) {
         let mut state = self.state();
         state.crash_at = Some(state.operations + n);
@@ -181,7 +189,8 @@ impl SimDisk {
         }
     }
 
-    /// XORs one byte in both the cached and the synced contents of a file. Returns `false` if the byte does not exist.
+    /// XORs one byte in both the cached and the synced contents of a file. Returns `false` if the
+    /// byte does not exist.
     pub fn corrupt(&self, path: &Path, offset: u64, xor: u8) -> bool {
         let mut s = self.state();
         let Some(Node::File(id)) = s.names.get(path).copied() else { return false };
@@ -204,18 +213,26 @@ impl SimDisk {
         }
     }
 
-    /// Returns the offset of the first byte whose write was lost by a failed sync. Reads return the new value, but the disk keeps the old one, regardless of later syncs, until the page is written again.
+    /// Returns the offset of the first byte whose write was lost by a failed sync. Reads return the
+    /// new value, but the disk keeps the old one, regardless of later syncs, until the page is
+    /// written again.
     pub fn first_lost_write(&self, path: &Path) -> Option<u64> {
         let s = self.state();
         let Node::File(id) = s.names.get(path)? else { return None };
         let Inode { current, synced, failed_pages, .. } = s.inodes.get(id)?;
-        let mut bytes = failed_pages.iter().flat_map(|page| page * PAGE..current.len().min((page + 1) * PAGE));
+        let mut bytes =
+            failed_pages.iter().flat_map(|page| page * PAGE..current.len().min((page + 1) * PAGE));
         bytes.find(|at| current[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
     }
 
     /// Returns the paths of all files.
     pub fn list(&self) -> Vec<PathBuf> {
-        self.state().names.iter().filter(|(_, n)| **n != Node::Dir).map(|(p, _)| p.clone()).collect()
+        self.state()
+            .names
+            .iter()
+            .filter(|(_, n)| **n != Node::Dir)
+            .map(|(p, _)| p.clone())
+            .collect()
     }
 }
 
@@ -251,9 +268,12 @@ impl Inode {
 
     fn fail_to_sync(&mut self) {
         let bytes = |content: &[u8], page: usize| {
-            content.get(page * PAGE..).map_or(Vec::new(), |rest| rest[..PAGE.min(rest.len())].to_vec())
+            content
+                .get(page * PAGE..)
+                .map_or(Vec::new(), |rest| rest[..PAGE.min(rest.len())].to_vec())
         };
-        let dirty = pages(0..self.current.len()).filter(|page| bytes(&self.current, *page) != bytes(&self.synced, *page));
+        let dirty = pages(0..self.current.len())
+            .filter(|page| bytes(&self.current, *page) != bytes(&self.synced, *page));
         self.failed_pages.extend(dirty.collect::<Vec<_>>());
     }
 }
@@ -263,7 +283,10 @@ fn crashed() -> io::Error {
 }
 
 fn not_found(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{}: no such file or directory", path.display()))
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("{}: no such file or directory", path.display()),
+    )
 }
 
 /// Removes entries whose parent directory no longer exists.
@@ -289,7 +312,10 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        let named = self.names.values().filter_map(|n| if let Node::File(id) = n { self.inodes.get(id) } else { None });
+        let named = self
+            .names
+            .values()
+            .filter_map(|n| if let Node::File(id) = n { self.inodes.get(id) } else { None });
         named.map(|i| i.current.len() as u64).sum()
     }
 
@@ -368,7 +394,8 @@ impl State {
     }
 
     fn reboot_random(&mut self) {
-        let mut paths: Vec<PathBuf> = self.names.keys().chain(self.synced_names.keys()).cloned().collect();
+        let mut paths: Vec<PathBuf> =
+            self.names.keys().chain(self.synced_names.keys()).cloned().collect();
         let mut names = self.synced_names.clone();
         for (from, to) in self.unsynced_renames() {
             if self.random_bool()
@@ -379,7 +406,8 @@ impl State {
             paths.retain(|path| *path != from && *path != to);
         }
         for path in paths {
-            let (current, synced) = (self.names.get(&path).copied(), self.synced_names.get(&path).copied());
+            let (current, synced) =
+                (self.names.get(&path).copied(), self.synced_names.get(&path).copied());
             if current != synced && self.random_bool() {
                 match current {
                     Some(node) => drop(names.insert(path, node)),
@@ -394,17 +422,24 @@ impl State {
         }
     }
 
-    /// Returns the unsynced renames whose source was durable and whose source and target names have not been reused since.
+    /// Returns the unsynced renames whose source was durable and whose source and target names have
+    /// not been reused since.
     fn unsynced_renames(&self) -> Vec<(PathBuf, PathBuf)> {
         let is_move = |(from, to): &&(PathBuf, PathBuf)| {
             let moved = self.synced_names.get(from);
-            let once = self.renamed.iter().filter(|(a, b)| [a, b].iter().any(|p| [from, to].contains(p))).count() == 1;
+            let once = self
+                .renamed
+                .iter()
+                .filter(|(a, b)| [a, b].iter().any(|p| [from, to].contains(p)))
+                .count()
+                == 1;
             once && moved.is_some() && self.names.get(to) == moved && !self.names.contains_key(from)
         };
         self.renamed.iter().filter(is_move).cloned().collect()
     }
 
-    /// Simulates torn writes by randomly keeping or discarding each unsynced sector and an unsynced length change.
+    /// Simulates torn writes by randomly keeping or discarding each unsynced sector and an unsynced
+    /// length change.
     fn tear(&mut self, id: u64) {
         let Some(inode) = self.inodes.get(&id).cloned() else { return };
         if inode.current == inode.synced {
@@ -432,8 +467,12 @@ impl Disk for SimDisk {
         let mut s = self.state();
         s.check_not_crashed()?;
         let inode = match s.names.get(path).copied() {
-            Some(Node::Dir) => return Err(io::Error::other(format!("{} is a directory", path.display()))),
-            Some(Node::File(_)) if options.create_new => return Err(io::ErrorKind::AlreadyExists.into()),
+            Some(Node::Dir) => {
+                return Err(io::Error::other(format!("{} is a directory", path.display())));
+            }
+            Some(Node::File(_)) if options.create_new => {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
             Some(Node::File(id)) => id,
             None if options.create || options.create_new => {
                 s.parent_is_dir(path)?;
@@ -486,8 +525,11 @@ impl Disk for SimDisk {
     fn create_dir_all(&self, path: &Path, _mode: u32) -> io::Result<()> {
         let mut s = self.state();
         s.check_not_crashed()?;
-        let missing: Vec<PathBuf> =
-            path.ancestors().take_while(|p| !s.names.contains_key(*p)).map(Path::to_path_buf).collect();
+        let missing: Vec<PathBuf> = path
+            .ancestors()
+            .take_while(|p| !s.names.contains_key(*p))
+            .map(Path::to_path_buf)
+            .collect();
         for dir in missing.into_iter().rev() {
             s.mutate()?;
             s.names.insert(dir.clone(), Node::Dir);
@@ -507,17 +549,23 @@ impl Disk for SimDisk {
         if node != Node::Dir && from.parent() == to.parent() {
             s.renamed.push((from.to_path_buf(), to.to_path_buf()));
         }
-        let inside: Vec<PathBuf> = s.names.keys().filter(|p| p.starts_with(from)).cloned().collect();
+        let inside: Vec<PathBuf> =
+            s.names.keys().filter(|p| p.starts_with(from)).cloned().collect();
         for path in inside {
             let moved = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
             if let Some(node) = s.names.remove(&path) {
                 s.names.insert(moved, node);
             }
         }
-        // A directory's entries, synced or not, move with it, because ext4 journals only the renamed entry.
+        // A directory's entries, synced or not, move with it, because ext4 journals only the
+        // renamed entry.
         if node == Node::Dir {
-            let inside: Vec<PathBuf> =
-                s.synced_names.keys().filter(|p| p.starts_with(from) && *p != from).cloned().collect();
+            let inside: Vec<PathBuf> = s
+                .synced_names
+                .keys()
+                .filter(|p| p.starts_with(from) && *p != from)
+                .cloned()
+                .collect();
             for path in inside {
                 let moved = to.join(path.strip_prefix(from).map_err(io::Error::other)?);
                 if let Some(node) = s.synced_names.get(&path).copied() {
@@ -564,9 +612,11 @@ impl Disk for SimDisk {
         let inside = |p: &Path| p.parent() == Some(path);
         s.renamed.retain(|(from, _)| !inside(from));
         s.synced_names.retain(|p, _| !inside(p));
-        let names: Vec<_> = s.names.iter().filter(|(p, _)| inside(p)).map(|(p, n)| (p.clone(), *n)).collect();
+        let names: Vec<_> =
+            s.names.iter().filter(|(p, _)| inside(p)).map(|(p, n)| (p.clone(), *n)).collect();
         s.synced_names.extend(names);
-        // On every file system that etcd runs on, syncing a directory also makes it and its ancestors durable.
+        // On every file system that etcd runs on, syncing a directory also makes it and its
+        // ancestors durable.
         for dir in path.ancestors() {
             s.synced_names.insert(dir.to_path_buf(), Node::Dir);
         }
@@ -821,7 +871,11 @@ mod tests {
         sim.reboot(Crash::Lose);
         assert_eq!(sim.first_lost_write(path), None);
         let contents = sim.read_whole(path).unwrap();
-        assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| contents[at]), [1, 3, 2, 1], "a page that is dirtied again must be persisted in full");
+        assert_eq!(
+            [0, PAGE, PAGE + 1, 2 * PAGE].map(|at| contents[at]),
+            [1, 3, 2, 1],
+            "a page that is dirtied again must be persisted in full"
+        );
     }
 
     /// ext4, xfs, btrfs and zfs all commit a rename as one atomic change.
@@ -870,13 +924,17 @@ mod tests {
     #[test]
     fn locks_exclude_other_handles_of_the_same_kind_only() {
         let temp_dir = std::env::temp_dir().join(format!("oxetcd-disk-{}", std::process::id()));
-        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)] {
+        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)]
+        {
             disk.create_dir_all(&dir, 0o700).unwrap();
             let a = disk.open(&dir.join("f"), OpenOptions::create()).unwrap();
             let b = disk.open(&dir.join("f"), OpenOptions::write()).unwrap();
             assert!(a.try_lock(LockKind::FlockExclusive).unwrap());
             assert!(!b.try_lock(LockKind::FlockShared).unwrap());
-            assert!(b.try_lock(LockKind::OfdExclusive).unwrap() && !a.try_lock(LockKind::OfdExclusive).unwrap());
+            assert!(
+                b.try_lock(LockKind::OfdExclusive).unwrap()
+                    && !a.try_lock(LockKind::OfdExclusive).unwrap()
+            );
             drop(a);
             assert!(b.try_lock(LockKind::FlockExclusive).unwrap());
             disk.remove_dir_all(&dir).unwrap();
@@ -886,7 +944,8 @@ mod tests {
     #[test]
     fn real_and_simulated_disks_behave_the_same() {
         let temp_dir = std::env::temp_dir().join(format!("oxetcd-port-{}", std::process::id()));
-        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)] {
+        for (disk, dir) in [(disk().1, PathBuf::from("/d")), (crate::RealDisk::shared(), temp_dir)]
+        {
             disk.create_dir_all(&dir.join("x/y"), 0o700).unwrap();
             let file = disk.open(&dir.join("x/f"), OpenOptions::create_new()).unwrap();
             let again = disk.open(&dir.join("x/f"), OpenOptions::create_new()).err().unwrap();
@@ -903,7 +962,9 @@ mod tests {
             assert_eq!(buf, [0, b'a', b'b', b'c', 9, 9, 9, 9]);
             disk.rename(&dir.join("x"), &dir.join("z")).unwrap();
             assert_eq!(disk.read_dir(&dir.join("z")).unwrap(), ["f", "y"]);
-            assert!(!disk.exists(&dir.join("x/f")).unwrap() && disk.exists(&dir.join("z/f")).unwrap());
+            assert!(
+                !disk.exists(&dir.join("x/f")).unwrap() && disk.exists(&dir.join("z/f")).unwrap()
+            );
             disk.sync_dir(&dir).unwrap();
             disk.remove_dir_all(&dir).unwrap();
         }

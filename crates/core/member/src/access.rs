@@ -1,6 +1,9 @@
 //! Authorization checks that run before a request is proposed or a read is served.
 //!
-//! `required_access` maps each request type to its requirement. The match is exhaustive, so a new request type does not compile without one. The checks mirror Go etcd's `v3_server.go` and `v3rpc`. They use the latest applied state, or for reads the state that is read. Checks at apply time are in `store::auth`.
+//! `required_access` maps each request type to its requirement. The match is exhaustive, so a new
+//! request type does not compile without one. The checks mirror Go etcd's `v3_server.go` and
+//! `v3rpc`. They use the latest applied state, or for reads the state that is read. Checks at apply
+//! time are in `store::auth`.
 
 use crate::{Request, Response};
 use api::Error;
@@ -8,12 +11,13 @@ use api::pb::etcdserverpb as pb;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
-use store::auth::{Auth, Claim, AccessType};
+use store::auth::{AccessType, Auth, Claim};
 
 /// The identity on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
-    /// This member, or a peer that forwards a request it has already authorized. Has root permissions.
+    /// This member, or a peer that forwards a request it has already authorized. Has root
+    /// permissions.
     Member,
     /// A client without credentials.
     #[default]
@@ -34,9 +38,11 @@ pub struct Client {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub name: String,
-    /// The auth revision at which the JWT was signed. `None` for simple tokens and client certificates, which always use the current auth revision.
+    /// The auth revision at which the JWT was signed. `None` for simple tokens and client
+    /// certificates, which always use the current auth revision.
     pub revision: Option<u64>,
-    /// The auth revision at which the user logged in with a password; `None` for a client certificate.
+    /// The auth revision at which the user logged in with a password; `None` for a client
+    /// certificate.
     pub login_revision: Option<u64>,
 }
 
@@ -45,7 +51,8 @@ pub struct User {
 pub enum RequiredAccess {
     /// No check, because the caller is logging in and has only a name and a password.
     Nothing,
-    /// Credentials must be valid if present. Permissions are checked when the raft entry is applied.
+    /// Credentials must be valid if present. Permissions are checked when the raft entry is
+    /// applied.
     AtApply,
     /// Read permission on the requested keys, checked against the state that serves the read.
     Keys,
@@ -81,7 +88,9 @@ pub fn required_access(request: &Request) -> RequiredAccess {
         Request::LeaseLeases(_) => RequiredAccess::AllLeasesReader,
         Request::Status(_) => RequiredAccess::User,
         Request::MemberList(_) => RequiredAccess::UserAtRead,
-        Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => RequiredAccess::User,
+        Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => {
+            RequiredAccess::User
+        }
         Request::Alarm(_)
         | Request::Compact(_)
         | Request::Defragment(_)
@@ -115,10 +124,12 @@ pub fn required_access(request: &Request) -> RequiredAccess {
 }
 
 impl Principal {
-    /// Returns the user name and auth revision to authorize with. Both are empty while auth is disabled.
+    /// Returns the user name and auth revision to authorize with. Both are empty while auth is
+    /// disabled.
     ///
     /// # Errors
-    /// The credentials are invalid, or their user was deleted or given a new password after logging in.
+    /// The credentials are invalid, or their user was deleted or given a new password after logging
+    /// in.
     pub fn claim(&self, auth: &Auth) -> Result<Claim, Error> {
         if !auth.is_enabled() {
             return Ok(Claim::default());
@@ -127,19 +138,27 @@ impl Principal {
             Principal::Member => Ok(auth.root_claim()),
             Principal::Anonymous => Ok(Claim::default()),
             Principal::Client(client) => {
-                let User { name, revision, login_revision } = client.user.as_ref().map_err(Error::clone)?;
+                let User { name, revision, login_revision } =
+                    client.user.as_ref().map_err(Error::clone)?;
                 if login_revision.is_some_and(|login| auth.is_login_revoked(name, login)) {
-                    // The errors that Go etcd returns when such a JWT or simple token is used on a key.
-                    return Err(if revision.is_some() { Error::AuthOldRevision } else { Error::InvalidAuthToken });
+                    // The errors that Go etcd returns when such a JWT or simple token is used on a
+                    // key.
+                    return Err(if revision.is_some() {
+                        Error::AuthOldRevision
+                    } else {
+                        Error::InvalidAuthToken
+                    });
                 }
                 Ok(Claim { user: name.clone(), revision: revision.unwrap_or(auth.revision()) })
             }
         }
     }
 
-    /// Returns the principal for the rest of a stream or long wait that has already been authorized.
+    /// Returns the principal for the rest of a stream or long wait that has already been
+    /// authorized.
     ///
-    /// It is checked against the user's current permissions. Unlike a JWT, unrelated auth changes do not invalidate it.
+    /// It is checked against the user's current permissions. Unlike a JWT, unrelated auth changes
+    /// do not invalidate it.
     #[must_use]
     pub fn long_lived(&self) -> Principal {
         let Principal::Client(client) = self else { return self.clone() };
@@ -155,7 +174,8 @@ impl Principal {
         }
     }
 
-    /// Returns the caller's identity, or `UserEmpty` if auth is enabled and the caller is anonymous.
+    /// Returns the caller's identity, or `UserEmpty` if auth is enabled and the caller is
+    /// anonymous.
     pub(crate) fn require_user(&self, auth: &Auth) -> Result<Claim, Error> {
         let claim = self.claim(auth)?;
         match self {
@@ -170,16 +190,24 @@ const MAX_CACHED_CHECKS: usize = 4096;
 
 /// Cache of lease permission checks, valid for one applied index.
 ///
-/// A check visits every key of the lease. Without the cache, a lease with 100,000 keys that is renewed 1,000 times per second would monopolize the core thread.
+/// A check visits every key of the lease. Without the cache, a lease with 100,000 keys that is
+/// renewed 1,000 times per second would monopolize the core thread.
 #[derive(Debug, Default)]
 pub struct LeaseAccessCache {
     index: u64,
-    /// Check results, keyed by user, auth revision, lease ID (0 for all leases) and whether write access is required.
+    /// Check results, keyed by user, auth revision, lease ID (0 for all leases) and whether write
+    /// access is required.
     results: BTreeMap<(String, u64, i64, bool), Result<(), Error>>,
 }
 
 impl LeaseAccessCache {
-    fn check(&mut self, applied: &Applied, claim: &Claim, lease: i64, access: AccessType) -> Result<(), Error> {
+    fn check(
+        &mut self,
+        applied: &Applied,
+        claim: &Claim,
+        lease: i64,
+        access: AccessType,
+    ) -> Result<(), Error> {
         if self.index != applied.index() || self.results.len() >= MAX_CACHED_CHECKS {
             *self = LeaseAccessCache { index: applied.index(), results: BTreeMap::new() };
         }
@@ -192,25 +220,36 @@ impl LeaseAccessCache {
     }
 }
 
-/// Runs the authorization checks that precede all other validation. Requests that are authorized at a later stage pass.
+/// Runs the authorization checks that precede all other validation. Requests that are authorized at
+/// a later stage pass.
 ///
 /// # Errors
 /// The credentials are missing or invalid, or permission is denied.
-pub fn check_admission(principal: &Principal, request: &Request, applied: &Applied, cache: &mut LeaseAccessCache) -> Result<(), Error> {
+pub fn check_admission(
+    principal: &Principal,
+    request: &Request,
+    applied: &Applied,
+    cache: &mut LeaseAccessCache,
+) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
         return Ok(());
     }
     match required_access(request) {
-        RequiredAccess::Nothing | RequiredAccess::AtApply | RequiredAccess::Keys | RequiredAccess::UserAtRead | RequiredAccess::UserAfterQuota | RequiredAccess::LeaseWriter => {
-            Ok(())
-        }
+        RequiredAccess::Nothing
+        | RequiredAccess::AtApply
+        | RequiredAccess::Keys
+        | RequiredAccess::UserAtRead
+        | RequiredAccess::UserAfterQuota
+        | RequiredAccess::LeaseWriter => Ok(()),
         RequiredAccess::User => principal.require_user(auth).map(drop),
         RequiredAccess::LeaseReader => {
             let claim = principal.require_user(auth)?;
             match request {
                 // No lease has ID 0, which the cache uses to mean all leases.
-                Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => cache.check(applied, &claim, r.id, AccessType::Read),
+                Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => {
+                    cache.check(applied, &claim, r.id, AccessType::Read)
+                }
                 _ => Ok(()),
             }
         }
@@ -235,7 +274,12 @@ pub fn check_user(principal: &Principal, applied: &Applied) -> Result<(), Error>
 ///
 /// # Errors
 /// The credentials are missing or invalid, or permission is denied.
-pub fn check_renewal(principal: &Principal, lease: i64, applied: &Applied, cache: &mut LeaseAccessCache) -> Result<(), Error> {
+pub fn check_renewal(
+    principal: &Principal,
+    lease: i64,
+    applied: &Applied,
+    cache: &mut LeaseAccessCache,
+) -> Result<(), Error> {
     if !applied.auth().is_enabled() {
         return Ok(());
     }
@@ -246,30 +290,41 @@ pub fn check_renewal(principal: &Principal, lease: i64, applied: &Applied, cache
 
 /// Checks that the caller may run this read against `applied`.
 ///
-/// The caller's auth revision must equal that of `applied`. A newer one is rejected too, because the read would return older state than the client has already seen.
+/// The caller's auth revision must equal that of `applied`. A newer one is rejected too, because
+/// the read would return older state than the client has already seen.
 ///
 /// # Errors
 /// The credentials are missing, invalid or from another auth revision, or permission is denied.
-pub fn check_read(principal: &Principal, request: &Request, applied: &Applied) -> Result<(), Error> {
+pub fn check_read(
+    principal: &Principal,
+    request: &Request,
+    applied: &Applied,
+) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
         return Ok(());
     }
     match (required_access(request), request) {
         (RequiredAccess::UserAtRead, _) => return principal.require_user(auth).map(drop),
-        (RequiredAccess::Keys, Request::Range(r)) => applied.check_range(&principal.claim(auth)?, r)?,
+        (RequiredAccess::Keys, Request::Range(r)) => {
+            applied.check_range(&principal.claim(auth)?, r)?
+        }
         (RequiredAccess::Keys, Request::Txn(r)) => applied.check_txn(&principal.claim(auth)?, r)?,
         _ => return Ok(()),
     }
     check_revision(&principal.claim(auth)?, auth)
 }
 
-/// Checks that the client may see the leader's response to a forwarded request. The leader authorized this member, not the client. `auth_revision` is the auth revision at which the request was admitted.
+/// Checks that the client may see the leader's response to a forwarded request. The leader
+/// authorized this member, not the client. `auth_revision` is the auth revision at which the
+/// request was admitted.
 ///
-/// The lease keys in the response are checked again, because the leader may know of keys that this member has not applied yet. Go etcd returns such keys unchecked.
+/// The lease keys in the response are checked again, because the leader may know of keys that this
+/// member has not applied yet. Go etcd returns such keys unchecked.
 ///
 /// # Errors
-/// The response lists lease keys, and either the auth revision has changed or the client may not read them.
+/// The response lists lease keys, and either the auth revision has changed or the client may not
+/// read them.
 pub fn check_forwarded(
     principal: &Principal,
     request: &Request,
@@ -278,7 +333,11 @@ pub fn check_forwarded(
     applied: &Applied,
 ) -> Result<(), Error> {
     let auth = applied.auth();
-    let (Request::LeaseTimeToLive(request), Response::LeaseTimeToLive(response)) = (request, response) else { return Ok(()) };
+    let (Request::LeaseTimeToLive(request), Response::LeaseTimeToLive(response)) =
+        (request, response)
+    else {
+        return Ok(());
+    };
     if !request.keys || !auth.is_enabled() || failpoint::mutant!("forwardedKeysUnchecked") {
         return Ok(());
     }
@@ -288,7 +347,9 @@ pub fn check_forwarded(
     let claim = principal.claim(auth)?;
     match auth.check_admin(&claim) {
         Ok(()) => Ok(()),
-        Err(_) => response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read)),
+        Err(_) => {
+            response.keys.iter().try_for_each(|key| auth.check(&claim, key, &[], AccessType::Read))
+        }
     }
 }
 
@@ -306,13 +367,20 @@ fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
 /// Checks that the caller may create this watch. An empty key means the smallest possible key.
 ///
 /// # Errors
-/// `InvalidAuthToken`, `AuthOldRevision` or `UserEmpty`. Any other failure is reported as `PermissionDenied`.
-pub fn check_watch(principal: &Principal, r: &pb::WatchCreateRequest, applied: &Applied) -> Result<(), Error> {
+/// `InvalidAuthToken`, `AuthOldRevision` or `UserEmpty`. Any other failure is reported as
+/// `PermissionDenied`.
+pub fn check_watch(
+    principal: &Principal,
+    r: &pb::WatchCreateRequest,
+    applied: &Applied,
+) -> Result<(), Error> {
     if failpoint::mutant!("watchPermissionForgotten") {
         return Ok(());
     }
     let key: &[u8] = if r.key.is_empty() { &[0] } else { &r.key };
-    let allowed = principal.claim(applied.auth()).and_then(|c| applied.auth().check(&c, key, &r.range_end, AccessType::Read));
+    let allowed = principal
+        .claim(applied.auth())
+        .and_then(|c| applied.auth().check(&c, key, &r.range_end, AccessType::Read));
     allowed.map_err(|e| match e {
         Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => e,
         _ => Error::PermissionDenied,

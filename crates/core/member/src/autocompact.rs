@@ -1,8 +1,13 @@
-//! Automatic compaction (etcd `v3compactor`): decides when and at which revision the leader compacts.
+//! Automatic compaction (etcd `v3compactor`): decides when and at which revision the leader
+//! compacts.
 //!
-//! In periodic mode, the revision is sampled every `min(period, 1h) / 10`. After the first `period`, the store is compacted every `min(period, 1h)` to the revision sampled `period` ago. If that fails or the revision is already compacted, the next sample retries. Followers also sample, so that a new leader has a history.
+//! In periodic mode, the revision is sampled every `min(period, 1h) / 10`. After the first
+//! `period`, the store is compacted every `min(period, 1h)` to the revision sampled `period` ago.
+//! If that fails or the revision is already compacted, the next sample retries. Followers also
+//! sample, so that a new leader has a history.
 //!
-//! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is positive and has changed.
+//! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is
+//! positive and has changed.
 
 use std::collections::VecDeque;
 
@@ -24,9 +29,11 @@ pub enum Policy {
 pub struct AutoCompactor {
     policy: Policy,
     next_ms: u64,
-    /// Time of the last successful compaction, or of startup. Periodic mode measures its wait from here.
+    /// Time of the last successful compaction, or of startup. Periodic mode measures its wait from
+    /// here.
     last_ms: u64,
-    /// Whether a compaction has been attempted. The first attempt waits for the whole retention period.
+    /// Whether a compaction has been attempted. The first attempt waits for the whole retention
+    /// period.
     tried: bool,
     samples: VecDeque<i64>,
     compacted_revision: i64,
@@ -34,21 +41,30 @@ pub struct AutoCompactor {
 
 impl AutoCompactor {
     pub fn new(policy: Policy, now_ms: u64) -> AutoCompactor {
-        let mut compactor =
-            AutoCompactor { policy, next_ms: now_ms, last_ms: now_ms, tried: false, samples: VecDeque::new(), compacted_revision: 0 };
+        let mut compactor = AutoCompactor {
+            policy,
+            next_ms: now_ms,
+            last_ms: now_ms,
+            tried: false,
+            samples: VecDeque::new(),
+            compacted_revision: 0,
+        };
         if let Policy::Revision { .. } = policy {
             compactor.next_ms = now_ms + REVISION_INTERVAL_MS;
         }
         compactor
     }
 
-    /// Returns the revision to compact to, if a compaction is due. Call periodically, and report success with [`Self::compacted`].
+    /// Returns the revision to compact to, if a compaction is due. Call periodically, and report
+    /// success with [`Self::compacted`].
     pub fn poll(&mut self, now_ms: u64, revision: i64, leader: bool) -> Option<i64> {
         if now_ms < self.next_ms {
             return None;
         }
         match self.policy {
-            Policy::Periodic { period_ms } => self.poll_periodic(now_ms, period_ms, revision, leader),
+            Policy::Periodic { period_ms } => {
+                self.poll_periodic(now_ms, period_ms, revision, leader)
+            }
             Policy::Revision { retention } => {
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
                 let target = revision - retention;
@@ -57,8 +73,15 @@ impl AutoCompactor {
         }
     }
 
-    /// Polls in periodic mode. As in Go etcd, the target is chosen before the current revision is sampled, so that at least a whole period of history is kept.
-    fn poll_periodic(&mut self, now_ms: u64, period_ms: u64, revision: i64, leader: bool) -> Option<i64> {
+    /// Polls in periodic mode. As in Go etcd, the target is chosen before the current revision is
+    /// sampled, so that at least a whole period of history is kept.
+    fn poll_periodic(
+        &mut self,
+        now_ms: u64,
+        period_ms: u64,
+        revision: i64,
+        leader: bool,
+    ) -> Option<i64> {
         let interval = (period_ms.min(HOUR_MS) / 10).max(1);
         self.next_ms = now_ms + interval;
         let target = self.samples.front().copied();
@@ -68,7 +91,9 @@ impl AutoCompactor {
             self.samples.pop_front();
         }
         let wait = if self.tried { period_ms.min(HOUR_MS) } else { period_ms };
-        let target = target.filter(|target| leader && now_ms - self.last_ms >= wait && *target != self.compacted_revision)?;
+        let target = target.filter(|target| {
+            leader && now_ms - self.last_ms >= wait && *target != self.compacted_revision
+        })?;
         self.tried = true;
         Some(target)
     }
@@ -102,8 +127,10 @@ mod tests {
     #[test]
     fn failed_periodic_compaction_retries_at_next_sample() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
-        let tries: Vec<u64> =
-            (0..13).map(|s| s * 100).filter(|&now| c.poll(now, now as i64 + 5, true).is_some()).collect();
+        let tries: Vec<u64> = (0..13)
+            .map(|s| s * 100)
+            .filter(|&now| c.poll(now, now as i64 + 5, true).is_some())
+            .collect();
         assert_eq!(tries, [1000, 1100, 1200]);
     }
 

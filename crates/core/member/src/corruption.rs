@@ -1,6 +1,8 @@
-//! Compares the KV hashes of members to identify corrupt ones (etcd `corrupt.go`). The driver schedules the checks and fetches the hashes.
+//! Compares the KV hashes of members to identify corrupt ones (etcd `corrupt.go`). The runtime
+//! schedules the checks and fetches the hashes.
 //!
-//! Hashes are compared only if both the revision and the compact revision match. Otherwise two healthy members may hash different records.
+//! Hashes are compared only if both the revision and the compact revision match. Otherwise two
+//! healthy members may hash different records.
 
 use std::collections::BTreeMap;
 use store::KvHash;
@@ -19,28 +21,34 @@ pub struct PeerHash {
 pub enum HashComparison {
     /// All peers have the same hash as this member.
     Same,
-    /// Some peers did not respond or have a different compact revision. An older compaction may still be comparable.
+    /// Some peers did not respond or have a different compact revision. An older compaction may
+    /// still be comparable.
     Unknown,
-    /// IDs of the members whose hash differs from the majority's, or just 0 if there is no majority.
+    /// IDs of the members whose hash differs from the majority's, or just 0 if there is no
+    /// majority.
     Corrupt(Vec<u64>),
 }
 
-/// Returns the peers that have a different hash at the same compact revision. Used by the corruption check at startup.
+/// Returns the peers that have a different hash at the same compact revision. Used by the
+/// corruption check at startup.
 pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<u64, PeerHash>) -> Vec<u64> {
-    let differs = |peer: &PeerHash| peer.hash != own.hash && peer.compact_revision == own.compact_revision;
+    let differs =
+        |peer: &PeerHash| peer.hash != own.hash && peer.compact_revision == own.compact_revision;
     peers.iter().filter(|(_, peer)| differs(peer)).map(|(id, _)| *id).collect()
 }
 
 /// Returns the first member that the leader's periodic check finds corrupt, and the reason.
 ///
-/// `before` is the leader's hash when the peers were queried. `after` and `newest` are its hash and revision after a subsequent linearizable read, when no peer's response can be ahead of it.
+/// `before` is the leader's hash when the peers were queried. `after` and `newest` are its hash and
+/// revision after a subsequent linearizable read, when no peer's response can be ahead of it.
 pub fn find_corrupt_member(
     own: u64,
     before: KvHash,
     (after, newest): (KvHash, i64),
     peers: &BTreeMap<u64, PeerHash>,
 ) -> Option<(u64, &'static str)> {
-    let same_revisions = |a: KvHash, b: KvHash| (a.revision, a.compact_revision) == (b.revision, b.compact_revision);
+    let same_revisions =
+        |a: KvHash, b: KvHash| (a.revision, a.compact_revision) == (b.revision, b.compact_revision);
     if same_revisions(before, after) && before.hash != after.hash {
         return Some((own, "found hash mismatch"));
     }
@@ -58,10 +66,18 @@ pub fn find_corrupt_member(
     })
 }
 
-/// Compares the members' hashes of one compaction. `peers` has an entry for every other member, which is `None` if that member did not respond.
-pub fn compare_compaction(own: u64, hash: KvHash, peers: &BTreeMap<u64, Option<PeerHash>>) -> HashComparison {
-    let comparable = |peer: &Option<PeerHash>| peer.filter(|peer| peer.compact_revision == hash.compact_revision);
-    let known: Vec<(u64, u32)> = peers.iter().filter_map(|(id, peer)| Some((*id, comparable(peer)?.hash))).collect();
+/// Compares the members' hashes of one compaction. `peers` has an entry for every other member,
+/// which is `None` if that member did not respond.
+pub fn compare_compaction(
+    own: u64,
+    hash: KvHash,
+    peers: &BTreeMap<u64, Option<PeerHash>>,
+) -> HashComparison {
+    let comparable = |peer: &Option<PeerHash>| {
+        peer.filter(|peer| peer.compact_revision == hash.compact_revision)
+    };
+    let known: Vec<(u64, u32)> =
+        peers.iter().filter_map(|(id, peer)| Some((*id, comparable(peer)?.hash))).collect();
     let mut by_hash = BTreeMap::from([(hash.hash, vec![own])]);
     for (id, hash) in &known {
         by_hash.entry(*hash).or_default().push(*id);
@@ -72,8 +88,12 @@ pub fn compare_compaction(own: u64, hash: KvHash, peers: &BTreeMap<u64, Option<P
     }
     let members = peers.len() + 1;
     let quorum = members / 2 + 1;
-    let majority = by_hash.iter().find(|(_, members)| members.len() >= quorum).map(|(hash, _)| *hash);
-    let others = by_hash.into_iter().filter(|(hash, _)| Some(*hash) != majority).flat_map(|(_, members)| members);
+    let majority =
+        by_hash.iter().find(|(_, members)| members.len() >= quorum).map(|(hash, _)| *hash);
+    let others = by_hash
+        .into_iter()
+        .filter(|(hash, _)| Some(*hash) != majority)
+        .flat_map(|(_, members)| members);
     match majority {
         Some(_) => HashComparison::Corrupt(others.collect()),
         None => HashComparison::Corrupt(vec![0]),
@@ -105,15 +125,33 @@ mod tests {
     fn periodic_check_flags_peers_that_are_ahead_or_mismatched() {
         let healthy = peer(7, 9, 3);
         let find = |after: KvHash, newest, second: PeerHash| {
-            find_corrupt_member(OWN, own(7, 9, 3), (after, newest), &[(2, healthy), (3, second)].into()).map(|(id, _)| id)
+            find_corrupt_member(
+                OWN,
+                own(7, 9, 3),
+                (after, newest),
+                &[(2, healthy), (3, second)].into(),
+            )
+            .map(|(id, _)| id)
         };
         let after = own(7, 9, 3);
         assert_eq!(find(after, 9, healthy), None);
-        assert_eq!(find(own(6, 9, 3), 9, healthy), Some(OWN), "the leader's own hash changed at the same revision");
+        assert_eq!(
+            find(own(6, 9, 3), 9, healthy),
+            Some(OWN),
+            "the leader's own hash changed at the same revision"
+        );
         assert_eq!(find(own(6, 10, 3), 10, healthy), None, "the leader's revision advanced");
         assert_eq!(find(after, 9, peer(7, 10, 3)), Some(3), "the peer is ahead of the leader");
-        assert_eq!(find(after, 9, peer(1, 9, 4)), Some(3), "the peer compacted further than the leader");
-        assert_eq!(find(own(5, 9, 4), 9, peer(1, 9, 4)), None, "the leader compacted during the check");
+        assert_eq!(
+            find(after, 9, peer(1, 9, 4)),
+            Some(3),
+            "the peer compacted further than the leader"
+        );
+        assert_eq!(
+            find(own(5, 9, 4), 9, peer(1, 9, 4)),
+            None,
+            "the leader compacted during the check"
+        );
         assert_eq!(find(after, 9, peer(8, 9, 3)), Some(3), "the peer's hash differs");
         assert_eq!(find(after, 9, peer(8, 9, 2)), None, "the peer has an older compact revision");
     }
@@ -121,18 +159,28 @@ mod tests {
     #[test]
     fn compaction_hash_minority_is_corrupt() {
         let hash = own(7, 9, 3);
-        let compare =
-            |peers: &[(u64, Option<PeerHash>)]| compare_compaction(OWN, hash, &peers.iter().copied().collect());
-        let (same, other, third) = (Some(peer(7, 20, 3)), Some(peer(8, 20, 3)), Some(peer(9, 20, 3)));
+        let compare = |peers: &[(u64, Option<PeerHash>)]| {
+            compare_compaction(OWN, hash, &peers.iter().copied().collect())
+        };
+        let (same, other, third) =
+            (Some(peer(7, 20, 3)), Some(peer(8, 20, 3)), Some(peer(9, 20, 3)));
         let other_compaction = Some(peer(8, 20, 4));
         assert_eq!(compare(&[]), HashComparison::Same);
         assert_eq!(compare(&[(2, same), (3, same)]), HashComparison::Same);
         assert_eq!(compare(&[(2, same), (3, None)]), HashComparison::Unknown);
         assert_eq!(compare(&[(2, same), (3, other_compaction)]), HashComparison::Unknown);
         assert_eq!(compare(&[(2, same), (3, other)]), HashComparison::Corrupt(vec![3]));
-        assert_eq!(compare(&[(2, other), (3, other)]), HashComparison::Corrupt(vec![OWN]), "the leader is in the minority");
+        assert_eq!(
+            compare(&[(2, other), (3, other)]),
+            HashComparison::Corrupt(vec![OWN]),
+            "the leader is in the minority"
+        );
         assert_eq!(compare(&[(2, third), (3, other)]), HashComparison::Corrupt(vec![0]));
-        assert_eq!(compare(&[(2, other), (3, None)]), HashComparison::Corrupt(vec![0]), "neither hash has a majority");
+        assert_eq!(
+            compare(&[(2, other), (3, None)]),
+            HashComparison::Corrupt(vec![0]),
+            "neither hash has a majority"
+        );
         assert_eq!(compare(&[(2, other)]), HashComparison::Corrupt(vec![0]));
     }
 }

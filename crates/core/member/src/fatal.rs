@@ -1,4 +1,5 @@
-//! Unrecoverable errors: disk failure, corruption or a violated invariant. They stop the member and are never retried.
+//! Unrecoverable errors: disk failure, corruption or a violated invariant. They stop the member and
+//! are never retried.
 
 /// An error that stops the member. The message gives the cause and, if there is one, the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]

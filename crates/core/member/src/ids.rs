@@ -1,9 +1,11 @@
-//! Generates request IDs that are unique across the cluster without coordination (etcd `pkg/idutil`).
+//! Generates request IDs that are unique across the cluster without coordination (etcd
+//! `pkg/idutil`).
 //!
 //! ```text
 //! | 63..48 low 16 bits of the member id | 47..8 low 40 bits of the start time, ms | 7..0 counter |
 //! ```
-//! Each ID increments the low 48 bits. A restart uses a new start time, so IDs repeat only if the previous process averaged more than 2^8 IDs per millisecond.
+//! Each ID increments the low 48 bits. A restart uses a new start time, so IDs repeat only if the
+//! previous process averaged more than 2^8 IDs per millisecond.
 
 /// Generates request and lease IDs.
 #[derive(Clone, Debug)]
@@ -16,7 +18,8 @@ const SUFFIX_BITS: u32 = 48;
 const SUFFIX_MASK: u64 = (1 << SUFFIX_BITS) - 1;
 
 impl IdGenerator {
-    /// Creates an ID generator. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
+    /// Creates an ID generator. `now_ms` is the wall-clock time in milliseconds since the Unix
+    /// epoch.
     pub fn new(member_id: u64, now_ms: u64) -> IdGenerator {
         let suffix = (now_ms & ((1 << 40) - 1)) << 8;
         IdGenerator { prefix: (member_id & 0xffff) << SUFFIX_BITS, suffix }

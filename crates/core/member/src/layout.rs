@@ -1,4 +1,5 @@
-//! The layout of the data directory, and write probes that report an unusable directory before any file is opened.
+//! The layout of the data directory, and write probes that report an unusable directory before any
+//! file is opened.
 //!
 //! ```text
 //! DATA/                       0700
@@ -36,10 +37,13 @@ impl Layout {
     /// A directory is unusable. The message names it, using Go etcd's text.
     pub fn prepare(&self, disk: &SharedDisk) -> Result<Vec<String>, Fatal> {
         let mut warnings = Vec::new();
-        if disk.exists(&self.data.join("proxy")).map_err(|e| access_error("data", &self.data, &e))? {
+        if disk
+            .exists(&self.data.join("proxy"))
+            .map_err(|e| access_error("data", &self.data, &e))?
+        {
             return Err(Fatal::new(format!(
-                "{} holds data of the v2 http proxy, which has already been deprecated in 3.6: remove the directory \
-                 'proxy' or choose another --data-dir",
+                "{} holds data of the v2 http proxy, which has already been deprecated in 3.6: \
+                 remove the directory 'proxy' or choose another --data-dir",
                 self.data.display()
             )));
         }
@@ -48,11 +52,12 @@ impl Layout {
         touch_dir(disk, &self.snap).map_err(|e| access_error("snapshot", &self.snap, &e))?;
         disk.sync_dir(&self.member).map_err(|e| access_error("member", &self.member, &e))?;
         disk.sync_dir(&self.data).map_err(|e| access_error("data", &self.data, &e))?;
-        let mode = disk.metadata(&self.data).map_err(|e| access_error("data", &self.data, &e))?.mode;
+        let mode =
+            disk.metadata(&self.data).map_err(|e| access_error("data", &self.data, &e))?.mode;
         if mode & 0o777 != 0o700 {
             warnings.push(format!(
-                "check file permission: directory {:?} exist, but the permission is {:o}. The recommended permission \
-                 is 700 to prevent possible unprivileged access to the data",
+                "check file permission: directory {:?} exist, but the permission is {:o}. The \
+                 recommended permission is 700 to prevent possible unprivileged access to the data",
                 self.data, mode
             ));
         }
@@ -68,7 +73,8 @@ fn access_error(which: &str, dir: &Path, e: &io::Error) -> Fatal {
 fn touch_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir, 0o700)?;
     let probe = dir.join(".touch");
-    let with_path = |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", probe.display()));
+    let with_path =
+        |e: io::Error| io::Error::new(e.kind(), format!("cannot write {}: {e}", probe.display()));
     disk.open(&probe, OpenOptions::create()).map_err(with_path)?;
     disk.remove_file(&probe).map_err(with_path)
 }

@@ -1,4 +1,5 @@
-//! The deterministic core of an etcd member. It uses no async runtime, clock or environment: requests, the current time and the disk are inputs, and replies and jobs are outputs.
+//! The deterministic core of an etcd member. It uses no async runtime, clock or environment:
+//! requests, the current time and the disk are inputs, and replies and jobs are outputs.
 //!
 //! ```text
 //! Call ─► Member ── WalTask ──────────► WalWriter ─► wal       Member owns raft, lease timers, pending requests
@@ -7,9 +8,12 @@
 //!           └── Output: Reply · Read · Published · Flush · Snapshot …
 //! ```
 //!
-//! The caller that supplies the inputs and carries out the outputs is the *driver*: the production runtime or the simulator.
+//! The caller that supplies the inputs and carries out the outputs is the *runtime*: the production
+//! runtime or the simulator.
 //!
-//! In a single-member cluster, `Member`, `WalWriter` and apply run on one thread, and all requests that arrive during one WAL sync share the next one. Reads, backend flushes and watches run on other threads, against an immutable [`store::Applied`].
+//! In a single-member cluster, `Member`, `WalWriter` and apply run on one thread, and all requests
+//! that arrive during one WAL sync share the next one. Reads, backend flushes and watches run on
+//! other threads, against an immutable [`store::Applied`].
 
 pub mod access;
 mod autocompact;
@@ -17,12 +21,12 @@ pub mod corruption;
 mod fatal;
 mod ids;
 mod layout;
-mod wal_writer;
 pub mod member;
 pub mod read;
 mod request;
 mod tokens;
 pub mod v2;
+mod wal_writer;
 mod watch_access;
 
 pub use access::Principal;
@@ -30,8 +34,8 @@ pub use autocompact::{AutoCompactor, Policy};
 pub use fatal::Fatal;
 pub use ids::IdGenerator;
 pub use layout::Layout;
-pub use wal_writer::{WalTask, WalWriter, WalSynced};
 pub use member::{Member, Output};
 pub use request::{Request, Response};
 pub use tokens::{TokenChange, Tokens, index as token_index};
+pub use wal_writer::{WalSynced, WalTask, WalWriter};
 pub use watch_access::WatchAccess;

@@ -2,13 +2,19 @@
 
 use crate::{Request, Response};
 use api::pb::etcdserverpb as pb;
-use store::{Applied, Error, YieldHook, CancelCheck, RangeOutput};
+use store::{Applied, CancelCheck, Error, RangeOutput, YieldHook};
 
-/// Executes a read. `keep_going` is called periodically, so that the caller can throttle or cancel it.
+/// Executes a read. `keep_going` is called periodically, so that the caller can throttle or cancel
+/// it.
 ///
 /// # Errors
-/// `Error::Fatal` means that the backend failed and the member must stop. Other errors are returned to the client.
-pub fn run(applied: &Applied, request: Request, keep_going: CancelCheck<'_>) -> Result<Response, Error> {
+/// `Error::Fatal` means that the backend failed and the member must stop. Other errors are returned
+/// to the client.
+pub fn run(
+    applied: &Applied,
+    request: Request,
+    keep_going: CancelCheck<'_>,
+) -> Result<Response, Error> {
     let yield_hook: YieldHook<'_> = &|bytes| _ = keep_going(bytes);
     match request {
         Request::Range(r) => applied.range_throttled(&r, keep_going).map(Response::Range),
@@ -26,11 +32,16 @@ pub fn run(applied: &Applied, request: Request, keep_going: CancelCheck<'_>) -> 
     }
 }
 
-/// Executes a read like [`run`], but returns a large range already encoded. Encoding a full list takes tens of milliseconds, which is too long for a network thread.
+/// Executes a read like [`run`], but returns a large range already encoded. Encoding a full list
+/// takes tens of milliseconds, which is too long for a network thread.
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_encoded(applied: &Applied, request: Request, keep_going: CancelCheck<'_>) -> Result<Response, Error> {
+pub fn run_encoded(
+    applied: &Applied,
+    request: Request,
+    keep_going: CancelCheck<'_>,
+) -> Result<Response, Error> {
     let Request::Range(r) = request else { return run(applied, request, keep_going) };
     Ok(match applied.range_encoded(&r, keep_going)? {
         RangeOutput::Small(range) => Response::Range(range),
@@ -38,7 +49,8 @@ pub fn run_encoded(applied: &Applied, request: Request, keep_going: CancelCheck<
     })
 }
 
-/// Executes a read only if it takes microseconds and needs no disk I/O, for threads that must not block. Returns `None` if it must run on a reader thread.
+/// Executes a read only if it takes microseconds and needs no disk I/O, for threads that must not
+/// block. Returns `None` if it must run on a reader thread.
 pub fn try_inline(applied: &Applied, request: &Request) -> Option<Result<Response, Error>> {
     match request {
         Request::Range(r) => applied.try_range_inline(r).map(|result| result.map(Response::Range)),

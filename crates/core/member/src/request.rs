@@ -31,7 +31,8 @@ pub enum Request {
     MemberList(pb::MemberListRequest),
     /// Requests a stream of the database snapshot.
     Snapshot(pb::SnapshotRequest),
-    /// A login with a name and a password. It never reaches the member core: the driver verifies the password and then submits [`Request::AssignToken`].
+    /// A login with a name and a password. It never reaches the member core: the runtime verifies
+    /// the password and then submits [`Request::AssignToken`].
     Authenticate(pb::AuthenticateRequest),
     AssignToken(pb::InternalAuthenticateRequest),
     AuthEnable(pb::AuthEnableRequest),
@@ -56,7 +57,8 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     Range(pb::RangeResponse),
-    /// A large `Range` response that was encoded in advance, so that it does not block a network thread. See [`crate::read::run_encoded`].
+    /// A large `Range` response that was encoded in advance, so that it does not block a network
+    /// thread. See [`crate::read::run_encoded`].
     LargeRange(EncodedRange),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
@@ -80,7 +82,8 @@ pub enum Response {
     MemberPromote(pb::MemberPromoteResponse),
     MemberList(pb::MemberListResponse),
     Authenticate(pb::AuthenticateResponse),
-    /// A successful login. `response` holds a simple token; a JWT that replaces it must be signed with `auth_revision`.
+    /// A successful login. `response` holds a simple token; a JWT that replaces it must be signed
+    /// with `auth_revision`.
     TokenAssigned {
         response: pb::AuthenticateResponse,
         auth_revision: u64,

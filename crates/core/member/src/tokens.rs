@@ -1,4 +1,6 @@
-//! Simple auth tokens: random strings that identify a user and expire when unused (etcd `auth/simple_token.go`). They are assigned through raft, so all members know them, and are kept only in memory.
+//! Simple auth tokens: random strings that identify a user and expire when unused (etcd
+//! `auth/simple_token.go`). They are assigned through raft, so all members know them, and are kept
+//! only in memory.
 //!
 //! ```text
 //! abcdefghijklmnop.1234
@@ -45,9 +47,14 @@ impl Tokens {
         match change {
             TokenChange::Assigned { user, token, auth_revision } => {
                 self.sweep(now_ms);
-                self.known.insert(token, Token { user, auth_revision, deadline_ms: now_ms + self.ttl_ms });
+                self.known.insert(
+                    token,
+                    Token { user, auth_revision, deadline_ms: now_ms + self.ttl_ms },
+                );
             }
-            TokenChange::UserInvalidated { user } => self.known.retain(|_, token| token.user != user),
+            TokenChange::UserInvalidated { user } => {
+                self.known.retain(|_, token| token.user != user)
+            }
             TokenChange::AllInvalidated => self.known.clear(),
         }
     }
@@ -56,7 +63,11 @@ impl Tokens {
     pub fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
         known.deadline_ms = now_ms + self.ttl_ms;
-        Some(User { name: known.user.clone(), revision: None, login_revision: Some(known.auth_revision) })
+        Some(User {
+            name: known.user.clone(),
+            revision: None,
+            login_revision: Some(known.auth_revision),
+        })
     }
 
     fn sweep(&mut self, now_ms: u64) {
@@ -67,7 +78,8 @@ impl Tokens {
     }
 }
 
-/// Returns the raft index that must be applied before `token` can be validated, or `None` if it is not a simple token.
+/// Returns the raft index that must be applied before `token` can be validated, or `None` if it is
+/// not a simple token.
 pub fn index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|b| b.is_ascii_digit());

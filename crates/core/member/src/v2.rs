@@ -1,7 +1,8 @@
 //! Guards against the silent loss of v2 data.
 //!
-//! The `.snap` files that this server writes hold only the membership, so the first one destroys the v2 store that
-//! etcd 3.5 and older keep there. Go etcd 3.6 refuses such a directory; Go etcd 3.7 does not check.
+//! The `.snap` files that this server writes hold only the membership, so the first one destroys
+//! the v2 store that etcd 3.5 and older keep there. Go etcd 3.6 refuses such a directory; Go etcd
+//! 3.7 does not check.
 
 use crate::{Fatal, Layout};
 use api::raft::{Entry, Snapshot};
@@ -14,12 +15,13 @@ use wal::snap::Snapshotter;
 const FIRST_WITHOUT_V2: Version = Version { major: 3, minor: 6, patch: 0 };
 
 /// How to proceed when v2 data was found.
-pub(crate) const HINT: &str = "Copy what you need to v3 with etcd 3.5 (--enable-v2) and delete the v2 data there, or \
-                               discard it with --v2-deprecation=write-only-drop-data (with --config-file, set that key \
-                               in the file)";
+pub(crate) const HINT: &str = "Copy what you need to v3 with etcd 3.5 (--enable-v2) and delete \
+                               the v2 data there, or discard it with \
+                               --v2-deprecation=write-only-drop-data (with --config-file, set \
+                               that key in the file)";
 
-/// Returns the v2 data of a member: that of the `.snap` file with this term and index, changed by the WAL entries after
-/// it. Changes no file.
+/// Returns the v2 data of a member: that of the `.snap` file with this term and index, changed by
+/// the WAL entries after it. Changes no file.
 ///
 /// # Errors
 /// The `.snap` file cannot be read, so it is unknown what it holds. A missing one holds nothing.
@@ -31,10 +33,12 @@ pub fn find(
 ) -> Result<V2Data, String> {
     let name = format!("{term:016x}-{index:016x}.snap");
     let path = layout.snap.join(&name);
-    let failed = |e: &dyn std::fmt::Display| format!("cannot check {} for v2 data: {e}", path.display());
+    let failed =
+        |e: &dyn std::fmt::Display| format!("cannot check {} for v2 data: {e}", path.display());
     let mut data = V2Data::default();
     if index > 0 && disk.exists(&path).map_err(|e| failed(&e))? {
-        let snapshot = Snapshotter::new(disk.clone(), &layout.snap).load(&name).map_err(|e| failed(&e))?;
+        let snapshot =
+            Snapshotter::new(disk.clone(), &layout.snap).load(&name).map_err(|e| failed(&e))?;
         data = V2Data::from_snapshot(&snapshot.data).map_err(|e| failed(&e))?;
     }
     entries.iter().for_each(|entry| data.apply(entry));
@@ -50,7 +54,11 @@ pub(crate) fn is_possible(cluster_version: Option<&str>) -> bool {
 ///
 /// # Errors
 /// There is v2 data, or there may be, and `drop_v2_data` is not set.
-pub(crate) fn check(found: Result<V2Data, String>, layout: &Layout, drop_v2_data: bool) -> Result<(), Fatal> {
+pub(crate) fn check(
+    found: Result<V2Data, String>,
+    layout: &Layout,
+    drop_v2_data: bool,
+) -> Result<(), Fatal> {
     let problem = match found {
         Ok(data) if data.is_empty() => return Ok(()),
         Ok(data) => format!("{} holds {data}", layout.data.display()),
@@ -61,16 +69,20 @@ pub(crate) fn check(found: Result<V2Data, String>, layout: &Layout, drop_v2_data
         return Ok(());
     }
     Err(Fatal::new(format!(
-        "detected disallowed custom content in v2store: {problem}. This version has no v2 API, and starting would \
-         destroy that data. No file was changed. {HINT}"
+        "detected disallowed custom content in v2store: {problem}. This version has no v2 API, \
+         and starting would destroy that data. No file was changed. {HINT}"
     )))
 }
 
-/// Whether a leader's snapshot may be installed. One with v2 data is refused, with an error in the log, unless
-/// `drop_v2_data` is set.
+/// Whether a leader's snapshot may be installed. One with v2 data is refused, with an error in the
+/// log, unless `drop_v2_data` is set.
 pub(crate) fn admits(snapshot: &Snapshot, drop_v2_data: bool) -> bool {
-    // The leader is trusted for the database itself, so data that is not a v2 store is no reason to refuse.
-    let Some(data) = V2Data::from_snapshot(&snapshot.data).ok().filter(|data| !data.is_empty()) else { return true };
+    // The leader is trusted for the database itself, so data that is not a v2 store is no reason to
+    // refuse.
+    let Some(data) = V2Data::from_snapshot(&snapshot.data).ok().filter(|data| !data.is_empty())
+    else {
+        return true;
+    };
     if drop_v2_data {
         tracing::warn!(found = %data, "discarding v2 data because of --v2-deprecation");
     } else {

@@ -1,19 +1,24 @@
-//! Persists raft entries and hard state in the WAL, then releases the raft messages that had to wait for them.
+//! Persists raft entries and hard state in the WAL, then releases the raft messages that had to
+//! wait for them.
 //!
 //! ```text
 //! Member ── WalTask, in order ──► WalWriter ── execute, execute, sync ──► WalSynced ──► Member
 //! ```
 //!
-//! Invariant: a response is released only after everything buffered before it is synced. All appends queued between two syncs share one `fdatasync` (group commit). A failed write or sync is fatal and poisons the WAL.
+//! Invariant: a response is released only after everything buffered before it is synced. All
+//! appends queued between two syncs share one `fdatasync` (group commit). A failed write or sync is
+//! fatal and poisons the WAL.
 
 use crate::Fatal;
 use api::raft::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
-/// If the next WAL segment cannot be allocated, the last 1/N of the current one is reserved for requests that free space, such as deletes, lease revocations and compactions.
+/// If the next WAL segment cannot be allocated, the last 1/N of the current one is reserved for
+/// requests that free space, such as deletes, lease revocations and compactions.
 const CLEANUP_RESERVE_DIVISOR: u64 = 4;
-/// On a full disk, the last 1/N of a WAL segment is reserved for writes that the member cannot reject: its votes and internal proposals.
+/// On a full disk, the last 1/N of a WAL segment is reserved for writes that the member cannot
+/// reject: its votes and internal proposals.
 const INTERNAL_RESERVE_DIVISOR: u64 = 8;
 
 /// Free disk space, in bytes, below which the free space is queried again after every WAL sync.
@@ -22,9 +27,11 @@ const LOW_SPACE_BYTES: u64 = 4 << 30;
 /// A task for the WAL writer.
 #[derive(Debug)]
 pub enum WalTask {
-    /// Persists a `MsgStorageAppend`: the leader's raft snapshot if any, entries, and the hard state if its term is not 0. The attached responses are released after the sync.
+    /// Persists a `MsgStorageAppend`: the leader's raft snapshot if any, entries, and the hard
+    /// state if its term is not 0. The attached responses are released after the sync.
     Append(Message),
-    /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that index.
+    /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that
+    /// index.
     SyncAll,
     /// Records a durable `.snap` file in the WAL and releases the older segments.
     Snapshot(WalSnapshot),
@@ -37,15 +44,18 @@ pub enum WalTask {
 /// The combined result of the WAL tasks that one sync covered.
 #[derive(Debug, Default)]
 pub struct WalSynced {
-    /// Raft responses, to peers and to this node, that may be delivered now that the data is durable.
+    /// Raft responses, to peers and to this node, that may be delivered now that the data is
+    /// durable.
     pub msgs_after_append: Vec<Message>,
     /// Whether a `WalTask::SyncAll` completed, making all earlier writes durable.
     pub all_synced: bool,
     /// Index of the newest local raft snapshot that was recorded in the WAL.
     pub recorded_snapshot: Option<u64>,
-    /// A raft snapshot from the leader that is now durable in the WAL. Its database must be installed before the local raft node processes `msgs_after_append`.
+    /// A raft snapshot from the leader that is now durable in the WAL. Its database must be
+    /// installed before the local raft node processes `msgs_after_append`.
     pub received_snapshot: Option<SnapshotMetadata>,
-    /// Whether the WAL has space for more data. False if the disk is full and the current segment is nearly full, because an append that needs a new segment would be fatal.
+    /// Whether the WAL has space for more data. False if the disk is full and the current segment
+    /// is nearly full, because an append that needs a new segment would be fatal.
     pub has_space: bool,
     /// Whether the last attempt to preallocate the next WAL segment succeeded.
     pub has_next_segment: bool,
@@ -80,7 +90,12 @@ pub struct WalWriter {
 
 impl WalWriter {
     /// Creates a WAL writer. `hard_state` is the last hard state stored in `wal`.
-    pub fn new(wal: Wal, hard_state: HardState, max_wals: usize, snapshotter: Snapshotter) -> WalWriter {
+    pub fn new(
+        wal: Wal,
+        hard_state: HardState,
+        max_wals: usize,
+        snapshotter: Snapshotter,
+    ) -> WalWriter {
         WalWriter {
             wal,
             hard_state,
@@ -101,7 +116,8 @@ impl WalWriter {
     /// The disk failed.
     ///
     /// # Panics
-    /// If the task records a raft snapshot beyond the commit index, because WAL readers would ignore that record.
+    /// If the task records a raft snapshot beyond the commit index, because WAL readers would
+    /// ignore that record.
     pub fn execute(&mut self, task: WalTask) -> Result<(), Fatal> {
         match task {
             WalTask::Append(message) => self.append(message),
@@ -128,13 +144,19 @@ impl WalWriter {
 
     /// Persists a raft snapshot received from the leader.
     ///
-    /// As in Go etcd, the order is the `.snap` file, the WAL record, then the hard state that commits it. Readers ignore a record beyond the commit index, so a crash in between has no effect.
+    /// As in Go etcd, the order is the `.snap` file, the WAL record, then the hard state that
+    /// commits it. Readers ignore a record beyond the commit index, so a crash in between has no
+    /// effect.
     fn save_received_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Fatal> {
         failpoint::point!("raftBeforeSaveSnap");
         self.snapshotter.save(&snapshot)?;
         let metadata = snapshot.metadata;
         let (index, term) = (metadata.index, metadata.term);
-        self.wal.save_snapshot(&WalSnapshot { index, term, conf_state: Some(metadata.conf_state.clone()) })?;
+        self.wal.save_snapshot(&WalSnapshot {
+            index,
+            term,
+            conf_state: Some(metadata.conf_state.clone()),
+        })?;
         failpoint::point!("raftAfterSaveSnap");
         self.unsynced = true;
         self.newest_snapshot = index;
@@ -148,10 +170,14 @@ impl WalWriter {
         if !changed && entries.is_empty() {
             return Ok(());
         }
-        self.wal.append(if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } }, entries)?;
-        // A change of only the commit index needs no sync, because it can be recovered from the quorum (raft's `MustSync`).
-        self.unsynced |=
-            !entries.is_empty() || changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
+        self.wal.append(
+            if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } },
+            entries,
+        )?;
+        // A change of only the commit index needs no sync, because it can be recovered from the
+        // quorum (raft's `MustSync`).
+        self.unsynced |= !entries.is_empty()
+            || changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
         if changed {
             self.hard_state = state;
         }
@@ -168,7 +194,8 @@ impl WalWriter {
             self.unsynced = false;
             failpoint::point!("raftAfterSave");
         }
-        // Older segments can be released now that the hard state that commits the snapshot record is durable.
+        // Older segments can be released now that the hard state that commits the snapshot record
+        // is durable.
         if let Some(received) = &self.result.received_snapshot {
             self.wal.release_to(received.index)?;
             failpoint::point!("raftAfterWALRelease");
@@ -188,13 +215,19 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Records a local raft snapshot in the WAL, unless a newer one from the leader arrived while it was being written. Recording the older one last would make replay start before a gap in the entries.
+    /// Records a local raft snapshot in the WAL, unless a newer one from the leader arrived while
+    /// it was being written. Recording the older one last would make replay start before a gap in
+    /// the entries.
     fn record_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), Fatal> {
         if snapshot.index < self.newest_snapshot && !failpoint::mutant!("olderSnapshotRecorded") {
             return Ok(());
         }
         self.newest_snapshot = snapshot.index;
-        assert!(self.hard_state.commit >= snapshot.index, "snapshot {} is past commit", snapshot.index);
+        assert!(
+            self.hard_state.commit >= snapshot.index,
+            "snapshot {} is past commit",
+            snapshot.index
+        );
         failpoint::point!("raftBeforeWALSaveSnaphot");
         self.wal.save_snapshot(snapshot)?;
         self.wal.release_to(snapshot.index)?;
@@ -204,7 +237,8 @@ impl WalWriter {
 
     fn purge_and_preallocate(&mut self) -> Result<(), Fatal> {
         self.wal.purge(self.max_wals)?;
-        // If preallocation fails, delete the segments that only `--max-wals` retains and retry. If it still fails, the WAL keeps working until the current segment is full.
+        // If preallocation fails, delete the segments that only `--max-wals` retains and retry. If
+        // it still fails, the WAL keeps working until the current segment is full.
         let full = self.max_wals > 0 && self.prepare_next().is_err();
         if full {
             self.wal.purge(1)?;
@@ -223,7 +257,8 @@ impl WalWriter {
 
     /// Returns whether the WAL has space for more data.
     ///
-    /// The next segment is preallocated once the current one is half full. If that fails, enough remains to last until a backend flush releases older segments.
+    /// The next segment is preallocated once the current one is half full. If that fails, enough
+    /// remains to last until a backend flush releases older segments.
     fn has_space(&mut self) -> bool {
         let Some((left, segment_bytes)) = self.wal.tail_space() else { return true };
         let nearly_full = left < segment_bytes / CLEANUP_RESERVE_DIVISOR;
@@ -232,15 +267,19 @@ impl WalWriter {
         prepared || !nearly_full
     }
 
-    /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only when space may be low.
+    /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only
+    /// when space may be low.
     fn free_bytes(&mut self) -> u64 {
         self.appended_since_check += self.result.appended_bytes;
         if self.available.saturating_sub(self.appended_since_check) < LOW_SPACE_BYTES {
             (self.available, self.appended_since_check) = (self.wal.available(), 0);
         }
-        // Ignore the reported free space if preallocation failed, because it can fail even when bytes are free.
+        // Ignore the reported free space if preallocation failed, because it can fail even when
+        // bytes are free.
         let available = if self.result.has_space { self.available } else { 0 };
-        self.wal.append_capacity(available).saturating_sub(self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR)
+        self.wal
+            .append_capacity(available)
+            .saturating_sub(self.wal.segment_bytes() / INTERNAL_RESERVE_DIVISOR)
     }
 
     /// Syncs and closes the WAL, and removes the preallocated segment.

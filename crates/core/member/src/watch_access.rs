@@ -1,20 +1,23 @@
-//! Ends watches whose access has been revoked. Go etcd checks permissions only when a watch is created.
+//! Ends watches whose access has been revoked. Go etcd checks permissions only when a watch is
+//! created.
 
 use crate::Principal;
 use std::collections::BTreeMap;
-use store::auth::{Auth, AccessType};
+use store::auth::{AccessType, Auth};
 use store::watch::{Effect, Hub, Input, StreamId};
 
 /// The principals of the watch streams of one [`Hub`].
 #[derive(Debug, Default)]
 pub struct WatchAccess {
     principals: BTreeMap<StreamId, Principal>,
-    /// The auth revision at which watchers were last authorized; `None` if auth was disabled. Enabling auth does not change the revision.
+    /// The auth revision at which watchers were last authorized; `None` if auth was disabled.
+    /// Enabling auth does not change the revision.
     reviewed: Option<u64>,
 }
 
 impl WatchAccess {
-    /// Records that `principal` was authorized to create a watcher on `stream`, in the auth state last passed to `review`.
+    /// Records that `principal` was authorized to create a watcher on `stream`, in the auth state
+    /// last passed to `review`.
     pub fn permitted(&mut self, stream: StreamId, principal: &Principal) {
         self.principals.insert(stream, principal.long_lived());
     }
@@ -24,12 +27,19 @@ impl WatchAccess {
         self.principals.remove(&stream);
     }
 
-    /// Checks all watchers again if users or roles have changed. Call it before each input to the hub, with a state at least
-    /// as new as that input, so that no event that follows a revocation is delivered.
+    /// Checks all watchers again if users or roles have changed. Call it before each input to the
+    /// hub, with a state at least as new as that input, so that no event that follows a revocation
+    /// is delivered.
     ///
-    /// A watcher whose user may no longer read its keys is canceled. A stream whose credentials are revoked or missing is
-    /// closed in the hub and returned with the reason; the caller must end it, so that its client authenticates again.
-    pub fn review(&mut self, auth: &Auth, hub: &mut Hub, out: &mut Vec<Effect>) -> Vec<(StreamId, api::Error)> {
+    /// A watcher whose user may no longer read its keys is canceled. A stream whose credentials are
+    /// revoked or missing is closed in the hub and returned with the reason; the caller must end
+    /// it, so that its client authenticates again.
+    pub fn review(
+        &mut self,
+        auth: &Auth,
+        hub: &mut Hub,
+        out: &mut Vec<Effect>,
+    ) -> Vec<(StreamId, api::Error)> {
         let current = auth.is_enabled().then(|| auth.revision());
         let mut ended = Vec::new();
         if std::mem::replace(&mut self.reviewed, current) == current || current.is_none() {
@@ -37,7 +47,11 @@ impl WatchAccess {
         }
         for (&stream, principal) in &self.principals {
             match principal.require_user(auth) {
-                Ok(claim) => hub.cancel_denied(stream, |key, end| auth.check(&claim, key, end, AccessType::Read), out),
+                Ok(claim) => hub.cancel_denied(
+                    stream,
+                    |key, end| auth.check(&claim, key, end, AccessType::Read),
+                    out,
+                ),
                 Err(error) => ended.push((stream, error)),
             }
         }

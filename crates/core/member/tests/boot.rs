@@ -3,9 +3,11 @@
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
+use member::member::{
+    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
+};
+use member::{Member, Output, Request, WalWriter};
 use prost::Message as _;
-use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
-use member::{WalWriter, Member, Output, Request};
 use std::path::Path;
 use wal::WalSnapshot;
 
@@ -42,7 +44,11 @@ fn boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> (Member<u32>, W
     try_boot(disk, initial, force).unwrap()
 }
 
-fn try_boot(disk: &SimDisk, initial: InitialCluster, force: bool) -> Result<(Member<u32>, WalWriter), member::Fatal> {
+fn try_boot(
+    disk: &SimDisk,
+    initial: InitialCluster,
+    force: bool,
+) -> Result<(Member<u32>, WalWriter), member::Fatal> {
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -69,12 +75,16 @@ fn disk() -> SimDisk {
 }
 
 fn initial_cluster(ids: &[u64]) -> InitialCluster {
-    let initial_member =
-        |id: &u64| InitialMember { id: *id, name: format!("m{id}"), peer_urls: vec![format!("http://10.0.0.{id}:1")] };
+    let initial_member = |id: &u64| InitialMember {
+        id: *id,
+        name: format!("m{id}"),
+        peer_urls: vec![format!("http://10.0.0.{id}:1")],
+    };
     InitialCluster { cluster_id: 7, id: 1, members: ids.iter().map(initial_member).collect() }
 }
 
-/// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count` bootstrap entries.
+/// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count`
+/// bootstrap entries.
 fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
     Message {
         kind: MessageType::MsgApp,
@@ -92,7 +102,8 @@ fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
 #[test]
 fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
     let disk = disk();
-    let (member, _wal_writer) = boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
+    let (member, _wal_writer) =
+        boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
     assert_eq!(member.identity(), (5, 7));
     drop(member);
     crash(&disk);
@@ -108,20 +119,30 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
         crash(&disk);
         let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), force);
         let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
-        assert_eq!((member.identity(), member.leader(), members), ((1, 7), 1, vec![1]), "force {force}");
+        assert_eq!(
+            (member.identity(), member.leader(), members),
+            ((1, 7), 1, vec![1]),
+            "force {force}"
+        );
         assert!(member.applied().is_removed(2) && member.applied().is_removed(3));
     }
 }
 
-/// Entries from the leader may have been acknowledged to clients, even if the local WAL does not mark them committed.
+/// Entries from the leader may have been acknowledged to clients, even if the local WAL does not
+/// mark them committed.
 #[test]
 fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2]), false);
     let context = store::member_json(9, &["http://10.0.0.9:1".into()], "m9");
-    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: 9, context: context.into() };
-    let entry =
-        api::raft::Entry { term: 2, index: 3, kind: api::raft::EntryKind::ConfChange, data: change.encode().into() };
+    let change =
+        ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: 9, context: context.into() };
+    let entry = api::raft::Entry {
+        term: 2,
+        index: 3,
+        kind: api::raft::EntryKind::ConfChange,
+        data: change.encode().into(),
+    };
     member.receive(append_after_bootstrap(2, vec![entry]));
     member.step_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
@@ -132,22 +153,30 @@ fn force_new_cluster_keeps_uncommitted_entries() {
     assert!(member.applied().is_removed(9), "member 9 should have been added and then removed");
 }
 
-/// Simulates a torn write by zeroing one WAL sector inside the first test value (a run of 0x07 bytes).
+/// Simulates a torn write by zeroing one WAL sector inside the first test value (a run of 0x07
+/// bytes).
 fn zero_wal_sector(disk: &SimDisk) {
     let path = Path::new("/data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = disk.shared().read(path, u64::MAX).unwrap();
     let value = bytes.windows(600).position(|window| window.iter().all(|byte| *byte == 7)).unwrap();
-    let file = disk.shared().open(path, OpenOptions { write: true, ..OpenOptions::read() }).unwrap();
+    let file =
+        disk.shared().open(path, OpenOptions { write: true, ..OpenOptions::read() }).unwrap();
     file.write_at(&[0; 512], value.next_multiple_of(512) as u64).unwrap();
     file.sync_all().unwrap();
 }
 
-/// In etcd 3.5, a sole voter commits entries before syncing them, so entries and their commit index share one write.
+/// In etcd 3.5, a sole voter commits entries before syncing them, so entries and their commit index
+/// share one write.
 #[test]
 fn torn_write_of_single_3_5_member_is_truncated() {
-    let (member, _wal_writer) = try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false).unwrap();
+    let (member, _wal_writer) =
+        try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false)
+            .unwrap();
     assert_eq!((member.leader(), member.applied().revision()), (1, 1));
-    let error = try_boot(&disk_with_torn_committed_write("3.6.0"), InitialCluster::default(), false).err().unwrap();
+    let error =
+        try_boot(&disk_with_torn_committed_write("3.6.0"), InitialCluster::default(), false)
+            .err()
+            .unwrap();
     assert!(error.to_string().contains("not a torn write"), "{error}");
 }
 
@@ -155,16 +184,24 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     let disk = disk();
     let (member, wal_writer) = boot(&disk, initial_cluster(&[1]), false);
     member.stop(wal_writer, &mut Vec::new()).unwrap();
-    let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+    let db =
+        bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
+            .unwrap();
     let mut tx = db.begin().unwrap();
     tx.put(b"cluster", "clusterVersion".into(), cluster_version.into(), bolt::Fill::Half).unwrap();
     tx.commit().unwrap();
     drop(db);
     let options = wal::WalOptions::default();
-    let (mut wal, replay) =
-        wal::Wal::open(disk.shared(), Path::new("/data/member/wal"), &WalSnapshot::default(), options).unwrap();
+    let (mut wal, replay) = wal::Wal::open(
+        disk.shared(),
+        Path::new("/data/member/wal"),
+        &WalSnapshot::default(),
+        options,
+    )
+    .unwrap();
     let last = replay.entries.last().unwrap().index;
-    let entry = |index| Entry { term: 1, index, kind: EntryKind::Normal, data: vec![7; 3000].into() };
+    let entry =
+        |index| Entry { term: 1, index, kind: EntryKind::Normal, data: vec![7; 3000].into() };
     let state = HardState { term: 1, vote: 1, commit: last + 2 };
     wal.append(&state, &[entry(last + 1), entry(last + 2)]).unwrap();
     wal.sync().unwrap();
@@ -173,11 +210,14 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     disk
 }
 
-/// Regression test for simulation seed 844. A learner received entries that the sole voter had already committed. They shared one write with their commit index, and a crash tore the middle of that write.
+/// Regression test for simulation seed 844. A learner received entries that the sole voter had
+/// already committed. They shared one write with their commit index, and a crash tore the middle of
+/// that write.
 #[test]
 fn learner_torn_write_is_truncated_despite_commit_index() {
     let disk = disk();
-    let (mut member, mut wal_writer) = boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
+    let (mut member, mut wal_writer) =
+        boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
     let change = |index, kind, node_id: u64| {
         let context = store::member_json(node_id, &[format!("http://10.0.0.{node_id}:1")], "");
         let data = ConfChange { id: index, kind, node_id, context: context.into() }.encode().into();
@@ -185,15 +225,34 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
     };
     let request = pb::InternalRaftRequest {
         header: Some(pb::RequestHeader { id: 9, ..Default::default() }),
-        put: Some(pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() }),
+        put: Some(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 3000].into(),
+            ..Default::default()
+        }),
         ..Default::default()
     };
-    let put = |index| Entry { term: 1, index, kind: EntryKind::Normal, data: request.encode_to_vec().into() };
+    let put = |index| Entry {
+        term: 1,
+        index,
+        kind: EntryKind::Normal,
+        data: request.encode_to_vec().into(),
+    };
     let mut append = |index, entries: Vec<Entry>, now_ms| {
         let commit = index + entries.len() as u64;
         let (from, to, term, log_term) = (1, 5, 1, u64::from(index > 0));
         let kind = MessageType::MsgApp;
-        member.receive(Message { kind, from, to, term, log_term, index, commit, entries, ..Message::default() });
+        member.receive(Message {
+            kind,
+            from,
+            to,
+            term,
+            log_term,
+            index,
+            commit,
+            entries,
+            ..Message::default()
+        });
         member.tick(now_ms);
         member.step_with(&mut wal_writer).unwrap();
         let mut outputs = Vec::new();
@@ -205,7 +264,11 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
         }
     };
     // Flush the membership to the backend. The later puts are only in the WAL.
-    append(0, vec![change(1, ConfChangeKind::AddNode, 1), change(2, ConfChangeKind::AddLearnerNode, 5)], 100);
+    append(
+        0,
+        vec![change(1, ConfChangeKind::AddNode, 1), change(2, ConfChangeKind::AddLearnerNode, 5)],
+        100,
+    );
     append(2, Vec::new(), 6000);
     append(2, vec![put(3), put(4)], 6100);
     drop((member, wal_writer));
@@ -215,7 +278,9 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
     assert_eq!((member.identity(), member.applied().revision()), ((5, 7), 1));
 }
 
-/// The backend can be ahead of the newest `.snap` file, and raft redelivers the entries in between over several steps. Startup must replay all of them, or raft log compaction drops the rest and the member crashes.
+/// The backend can be ahead of the newest `.snap` file, and raft redelivers the entries in between
+/// over several steps. Startup must replay all of them, or raft log compaction drops the rest and
+/// the member crashes.
 #[test]
 fn startup_replays_long_wal_before_log_compaction() {
     let disk = disk();
@@ -251,16 +316,21 @@ fn startup_replays_long_wal_before_log_compaction() {
     assert_eq!((member.leader(), member.applied().revision()), (1, revision));
 }
 
-/// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and before 3.5.26 the bucket could contain removed members (etcd #20967). A member that trusted it would elect itself without a quorum.
+/// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and
+/// before 3.5.26 the bucket could contain removed members (etcd #20967). A member that trusted it
+/// would elect itself without a quorum.
 #[test]
 fn wal_membership_overrides_stale_members_bucket() {
     let disk = disk();
     let (member, wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     member.stop(wal_writer, &mut Vec::new()).unwrap();
-    let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+    let db =
+        bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
+            .unwrap();
     let mut tx = db.begin().unwrap();
     for id in [2, 3, 9] {
-        let json = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "").replace("]", r#"],"isLearner":true"#);
+        let json = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "")
+            .replace("]", r#"],"isLearner":true"#);
         tx.put(b"members", format!("{id:x}").into(), json.into(), bolt::Fill::Half).unwrap();
     }
     tx.commit().unwrap();
@@ -269,7 +339,10 @@ fn wal_membership_overrides_stale_members_bucket() {
     for _ in 0..2 {
         let applied = member.applied();
         let conf = applied.conf_state();
-        assert_eq!((conf.voters.as_slice(), conf.learners.as_slice(), member.leader()), (&[1, 2, 3][..], &[][..], 0));
+        assert_eq!(
+            (conf.voters.as_slice(), conf.learners.as_slice(), member.leader()),
+            (&[1, 2, 3][..], &[][..], 0)
+        );
         assert!(applied.is_removed(9));
         // The repair must survive a restart.
         member.stop(wal_writer, &mut Vec::new()).unwrap();
@@ -284,9 +357,15 @@ fn later_conf_change_implies_earlier_one_is_committed() {
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     let change = |id: u64| {
         let context = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "");
-        ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: id, context: context.into() }.encode()
+        ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: id, context: context.into() }
+            .encode()
     };
-    let entry = |(index, id)| Entry { term: 2, index, kind: EntryKind::ConfChange, data: change(id).into() };
+    let entry = |(index, id)| Entry {
+        term: 2,
+        index,
+        kind: EntryKind::ConfChange,
+        data: change(id).into(),
+    };
     member.receive(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec()));
     member.step_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));

@@ -3,13 +3,15 @@
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
 use member::member::{
-    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    Tuning,
 };
-use member::{WalWriter, Member, Output, Request, Response};
+use member::{Member, Output, Request, Response, WalWriter};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
-/// Number of entries that, after one apply step, leaves a backlog above the normal admission limit but below the limit for prioritized lease revocations.
+/// Number of entries that, after one apply step, leaves a backlog above the normal admission limit
+/// but below the limit for prioritized lease revocations.
 const BACKLOG: usize = 9000;
 /// Value size of each backlog entry. Raft delivers about 2 MB of committed entries at a time.
 const BACKLOG_BYTES: usize = 700;
@@ -56,7 +58,11 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
         flush_interval_ms: u64::MAX / 2,
         max_unwritten_bytes: usize::MAX,
     };
-    let initial_members = vec![InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }];
+    let initial_members = vec![InitialMember {
+        id: 1,
+        name: "m1".into(),
+        peer_urls: vec!["http://127.0.0.1:2380".into()],
+    }];
     BootConfig {
         disk,
         data_dir: "/data".into(),
@@ -72,7 +78,11 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
 }
 
 fn put(bytes: usize) -> Request {
-    Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() })
+    Request::Put(pb::PutRequest {
+        key: "k".into(),
+        value: vec![7; bytes].into(),
+        ..Default::default()
+    })
 }
 
 impl Harness {
@@ -86,7 +96,8 @@ impl Harness {
 
     fn with_config(boot: BootConfig) -> Harness {
         let (member, wal, _) = Member::boot(boot).unwrap();
-        let mut harness = Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
+        let mut harness =
+            Harness { member, wal, now_ms: 0, responses: Vec::new(), jobs: Vec::new() };
         for _ in 0..100 {
             harness.tick();
         }
@@ -169,9 +180,15 @@ fn nospace_alarm_is_active_before_error_is_returned() {
             Some(Ok(_)) => {}
             Some(Err(e)) => {
                 assert_eq!(e, api::Error::NoSpace);
-                harness.member.call(harness.now_ms, "status", Request::Status(pb::StatusRequest {}));
+                harness.member.call(
+                    harness.now_ms,
+                    "status",
+                    Request::Status(pb::StatusRequest {}),
+                );
                 harness.collect_outputs();
-                let Some(Ok(Response::Status(status))) = harness.take_response("status") else { panic!("no status") };
+                let Some(Ok(Response::Status(status))) = harness.take_response("status") else {
+                    panic!("no status")
+                };
                 assert!(status.errors.iter().any(|e| e.contains("NOSPACE")), "{:?}", status.errors);
                 return;
             }
@@ -189,7 +206,11 @@ fn overloaded(tuning: Tuning) -> Harness {
     harness.fall_behind();
     harness.member.call(harness.now_ms, "late put", put(1));
     harness.collect_outputs();
-    assert_eq!(harness.take_response("late put"), Some(Err(api::Error::RequestTooManyRequests)), "the apply backlog should reject puts");
+    assert_eq!(
+        harness.take_response("late put"),
+        Some(Err(api::Error::RequestTooManyRequests)),
+        "the apply backlog should reject puts"
+    );
     harness
 }
 
@@ -197,7 +218,11 @@ fn overloaded(tuning: Tuning) -> Harness {
 fn priority_request_gate_admits_revokes_under_backlog() {
     for priority_request in [false, true] {
         let mut harness = overloaded(Tuning { priority_request, ..Tuning::default() });
-        harness.member.call(harness.now_ms, "revoke", Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }));
+        harness.member.call(
+            harness.now_ms,
+            "revoke",
+            Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }),
+        );
         harness.collect_outputs();
         let refused = harness.take_response("revoke");
         match priority_request {
@@ -212,12 +237,20 @@ fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
     for fast_lease_keep_alive in [false, true] {
         let mut harness = overloaded(Tuning { fast_lease_keep_alive, ..Tuning::default() });
         for (responder, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
-            harness.member.call(harness.now_ms, responder, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
+            harness.member.call(
+                harness.now_ms,
+                responder,
+                Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
+            );
         }
         // Run only one step, so that the keepalives' read index is not applied yet.
         harness.member.step().unwrap();
         harness.collect_outputs();
-        assert_eq!(harness.take_response("unknown"), None, "an unknown lease must wait, because its grant may be unapplied");
+        assert_eq!(
+            harness.take_response("unknown"),
+            None,
+            "an unknown lease must wait, because its grant may be unapplied"
+        );
         assert_eq!(harness.take_response("known").is_some(), fast_lease_keep_alive);
         harness.step();
         while harness.member.next_tick_ms() <= harness.now_ms {
@@ -258,7 +291,8 @@ fn idle_member_flushes_immediately_within_allowance() {
             harness.tick();
             harness.finish_jobs();
         }
-        // Time does not advance from here, so only the idle allowance and one expired interval can start flushes.
+        // Time does not advance from here, so only the idle allowance and one expired interval can
+        // start flushes.
         let flushed = (0..20).map(|_| {
             harness.submit("put", put(1));
             let flushed = harness.jobs.iter().any(FlushJob::is_commit);
@@ -282,7 +316,9 @@ fn snapshot_count_alone_triggers_snapshots() {
         harness.submit("put", put(1));
     }
     let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
-    let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
+    let index = |name: &String| {
+        u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok()
+    };
     let mut indexes: Vec<u64> = names.iter().filter_map(index).collect();
     indexes.sort_unstable();
     assert_eq!(indexes, [11, 22, 33]);
@@ -335,7 +371,10 @@ fn bloated() -> SharedDisk {
         harness.tick();
         harness.finish_jobs();
     }
-    assert!(matches!(harness.take_response("compact"), Some(Ok(_))), "the physical compaction should have finished");
+    assert!(
+        matches!(harness.take_response("compact"), Some(Ok(_))),
+        "the physical compaction should have finished"
+    );
     harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
     disk
 }
@@ -343,7 +382,10 @@ fn bloated() -> SharedDisk {
 #[test]
 fn startup_defragments_only_above_threshold() {
     let size_after = |threshold| {
-        let mut harness = Harness::with_disk(bloated(), Tuning { defrag_threshold_bytes: threshold, ..Tuning::default() });
+        let mut harness = Harness::with_disk(
+            bloated(),
+            Tuning { defrag_threshold_bytes: threshold, ..Tuning::default() },
+        );
         harness.submit("status", Request::Status(pb::StatusRequest {}));
         match harness.take_response("status") {
             Some(Ok(Response::Status(status))) => status.db_size,
@@ -357,10 +399,13 @@ fn startup_defragments_only_above_threshold() {
     assert!(small < 500_000, "{small} of {large}");
 }
 
-/// The leader checkpoints the remaining lease TTLs every five minutes, and a restart resumes from the checkpoint.
+/// The leader checkpoints the remaining lease TTLs every five minutes, and a restart resumes from
+/// the checkpoint.
 #[test]
 fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
-    for (lease_checkpoint_ms, expected_ttl) in [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)] {
+    for (lease_checkpoint_ms, expected_ttl) in
+        [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)]
+    {
         let disk = disk();
         let boot = || {
             let mut config = boot(disk.clone(), Tuning::default());
@@ -370,7 +415,8 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
         };
         let mut harness = boot();
         (0..100).for_each(|_| harness.tick());
-        harness.submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
+        harness
+            .submit("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
         for _ in 0..3100 {
             harness.tick();
             harness.finish_jobs();
@@ -378,7 +424,10 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
         harness.member.stop(harness.wal, &mut Vec::new()).unwrap();
         let mut harness = boot();
         (0..100).for_each(|_| harness.tick());
-        harness.submit("ttl", Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }));
+        harness.submit(
+            "ttl",
+            Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }),
+        );
         match harness.take_response("ttl") {
             Some(Ok(Response::LeaseTimeToLive(r))) => {
                 assert!(expected_ttl.contains(&r.ttl), "{lease_checkpoint_ms:?}: {}", r.ttl)
@@ -388,13 +437,17 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
     }
 }
 
-/// Deleting a million keys takes seconds. A leader that blocked for that long would lose leadership.
+/// Deleting a million keys takes seconds. A leader that blocked for that long would lose
+/// leadership.
 #[test]
 fn large_delete_yields_between_steps_and_stays_atomic() {
     let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });
     for n in 10..80 {
         let key = format!("k{n}").into();
-        harness.submit("put", Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }));
+        harness.submit(
+            "put",
+            Request::Put(pb::PutRequest { key, value: "v".into(), lease: 0, ..Default::default() }),
+        );
     }
     harness.responses.clear();
     let before = harness.member.applied().revision();
@@ -405,15 +458,26 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
     harness.submit("put behind it", put(2));
     let mut steps = 0;
     while harness.member.is_mid_apply() {
-        assert_eq!((harness.take_response("delete"), harness.take_response("put behind it")), (None, None));
+        assert_eq!(
+            (harness.take_response("delete"), harness.take_response("put behind it")),
+            (None, None)
+        );
         assert_eq!(harness.member.applied().revision(), before + 1);
-        assert!(harness.member.next_tick_ms() <= harness.now_ms, "the next step should be due immediately");
+        assert!(
+            harness.member.next_tick_ms() <= harness.now_ms,
+            "the next step should be due immediately"
+        );
         steps += 1;
         harness.step();
     }
     assert!(steps > 1, "{steps}");
-    let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else { panic!("{:?}", harness.responses) };
-    assert_eq!((deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision), (70, 70, before + 2));
+    let Some(Ok(Response::DeleteRange(deleted))) = harness.take_response("delete") else {
+        panic!("{:?}", harness.responses)
+    };
+    assert_eq!(
+        (deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision),
+        (70, 70, before + 2)
+    );
     harness.step();
     assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
 }

@@ -1,11 +1,13 @@
-//! Tests that a physical Compact request completes only after its deletions are flushed to the backend.
+//! Tests that a physical Compact request completes only after its deletions are flushed to the
+//! backend.
 
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
 use member::member::{
-    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    Tuning,
 };
-use member::{WalWriter, Member, Output, Request, Response};
+use member::{Member, Output, Request, Response, WalWriter};
 
 type RequestName = &'static str;
 
@@ -58,7 +60,11 @@ fn boot(disk: SharedDisk) -> BootConfig {
         initial: Ok(InitialCluster {
             cluster_id: 1,
             id: 2,
-            members: vec![InitialMember { id: 2, name: "m1".into(), peer_urls: vec!["http://127.0.0.1:2380".into()] }],
+            members: vec![InitialMember {
+                id: 2,
+                name: "m1".into(),
+                peer_urls: vec!["http://127.0.0.1:2380".into()],
+            }],
         }),
         force_new_cluster: None,
         now_ms: 0,
@@ -70,7 +76,8 @@ impl Harness {
     fn new() -> Harness {
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         let (member, wal, _) = Member::boot(boot(disk)).unwrap();
-        let mut harness = Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
+        let mut harness =
+            Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
         while harness.member.leader() == 0 {
             harness.advance(100);
         }
@@ -112,7 +119,8 @@ impl Harness {
 fn with_history() -> Harness {
     let mut harness = Harness::new();
     for _ in 0..2 * BATCH {
-        harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+        harness
+            .submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
     assert!(harness.jobs.is_empty());
     harness.responses.clear();
@@ -129,14 +137,21 @@ fn physical_compaction_waits_for_flush_of_last_deletion() {
     harness.submit("compaction", compaction(12));
     harness.advance(1);
     harness.finish_job();
-    // A periodic flush starts during the compaction's pause and is still running when the pause ends.
+    // A periodic flush starts during the compaction's pause and is still running when the pause
+    // ends.
     harness.submit("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     harness.responses.clear();
     harness.advance(PAUSE_MS - 1);
     harness.advance(1);
-    assert!(harness.member.next_tick_ms() > harness.now_ms, "no work should be due until the flush finishes");
+    assert!(
+        harness.member.next_tick_ms() > harness.now_ms,
+        "no work should be due until the flush finishes"
+    );
     harness.finish_job();
-    assert!(harness.responses.is_empty(), "the compaction must not complete while a record remains");
+    assert!(
+        harness.responses.is_empty(),
+        "the compaction must not complete while a record remains"
+    );
     assert_eq!(harness.jobs.len(), 1);
     harness.finish_job();
     assert!(matches!(harness.responses[..], [("compaction", Ok(Response::Compact(_)))]));
@@ -159,14 +174,18 @@ fn physical_compaction_completes_while_later_one_runs() {
 #[test]
 fn index_compaction_is_rate_limited_only_under_writes() {
     let mut harness = Harness::new();
-    let put = |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
+    let put =
+        |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
     (0..5 * BATCH).for_each(|n| harness.submit("put", put(n)));
     harness.submit("compaction", compaction(2));
     harness.advance(0);
     assert!(harness.member.compacts_at(harness.now_ms));
     harness.member.call(harness.now_ms, "put", put(0));
     for _ in ["put pending", "put applied"] {
-        assert!(!harness.member.compacts_at(harness.now_ms) && harness.member.compacts_at(harness.now_ms + 1));
+        assert!(
+            !harness.member.compacts_at(harness.now_ms)
+                && harness.member.compacts_at(harness.now_ms + 1)
+        );
         harness.advance(0);
     }
     harness.advance(1);
@@ -176,8 +195,13 @@ fn index_compaction_is_rate_limited_only_under_writes() {
 
 #[test]
 fn sweep_is_low_priority_unless_write_backlog_is_large() {
-    let put =
-        |bytes| Request::Put(pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() });
+    let put = |bytes| {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![0; bytes].into(),
+            ..Default::default()
+        })
+    };
     for (written, low_priority) in [(5 * FLUSH_BYTES, true), (7 * FLUSH_BYTES, false)] {
         let mut harness = with_history();
         harness.submit("compaction", compaction(12));
@@ -190,6 +214,9 @@ fn sweep_is_low_priority_unless_write_backlog_is_large() {
         harness.finish_job();
         assert!(!harness.member.is_compacting());
         harness.submit("put", put(FLUSH_BYTES));
-        assert!(!harness.jobs[0].is_low_priority(), "a flush without compaction work has normal priority");
+        assert!(
+            !harness.jobs[0].is_low_priority(),
+            "a flush without compaction work has normal priority"
+        );
     }
 }

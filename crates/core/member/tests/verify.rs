@@ -2,14 +2,18 @@
 
 use api::pb::etcdserverpb as pb;
 use disk::{Crash, SimDisk, SimOptions};
-use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Verify};
-use member::{Layout, WalWriter, Member, Request};
+use member::member::{
+    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
+    Verify,
+};
+use member::{Layout, Member, Request, WalWriter};
 use std::path::Path;
 
 const ALL: Verify = Verify { files: true, state: true };
 
 fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
-    let initial_member = InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
+    let initial_member =
+        InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -57,7 +61,8 @@ fn stopped(verify: Verify) -> SimDisk {
     let (mut member, mut wal) = boot(&disk);
     member.verify(verify).unwrap();
     for n in 0..20 {
-        let put = pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
+        let put =
+            pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
         member.call(0, u32::from(n), Request::Put(put));
         member.step_with(&mut wal).unwrap();
     }
@@ -69,7 +74,9 @@ fn stopped(verify: Verify) -> SimDisk {
 
 /// Writes a key and value directly to the backend file, bypassing the member.
 fn corrupt(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
-    let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+    let db =
+        bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default())
+            .unwrap();
     let mut tx = db.begin().unwrap();
     let (key, value) = (bytes::Bytes::copy_from_slice(key), bytes::Bytes::copy_from_slice(value));
     tx.put(bucket.as_bytes(), key, value, bolt::Fill::Half).unwrap();
@@ -80,7 +87,12 @@ fn corrupt(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
 fn healthy_directory_passes_and_is_not_modified() {
     let db_bytes = |verify| {
         let disk = stopped(verify);
-        let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
+        let db = bolt::Db::open(
+            disk.shared(),
+            Path::new("/data/member/snap/db"),
+            bolt::Options::default(),
+        )
+        .unwrap();
         let mut bytes = Vec::new();
         db.view()
             .write_to(&mut |chunk| {
@@ -98,12 +110,14 @@ fn healthy_directory_passes_and_is_not_modified() {
 
 #[test]
 fn violation_is_reported_only_when_check_is_enabled() {
-    let corruptions: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
+    let corruptions: [(&str, &[u8], &[u8], &str); 1] =
+        [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
     for (bucket, key, value, name) in corruptions {
         let disk = stopped(Verify::default());
         corrupt(&disk, bucket, key, value);
         let layout = Layout::new(Path::new("/data"), None);
-        let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
+        let offline =
+            |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
         offline(Verify::default()).unwrap();
         offline(Verify::parse("storage_wal").unwrap()).unwrap();
         let error = offline(ALL).unwrap_err().to_string();
@@ -121,7 +135,8 @@ fn offline_check_detects_backend_ahead_of_wal() {
     let disk = stopped(Verify::default());
     corrupt(&disk, "meta", b"consistent_index", &1_000_000_u64.to_be_bytes());
     let layout = Layout::new(Path::new("/data"), None);
-    let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
+    let offline =
+        |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
     offline(Verify::parse("assert").unwrap()).unwrap();
     let error = offline(ALL).unwrap_err().to_string();
     assert!(error.contains("is ahead of the WAL"), "{error}");

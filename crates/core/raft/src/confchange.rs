@@ -1,8 +1,11 @@
-//! Configuration changes: either simple changes of at most one voter, or changes through a joint configuration.
+//! Configuration changes: either simple changes of at most one voter, or changes through a joint
+//! configuration.
 //!
-//! etcd proposes only V1 changes, which are always simple. Joint consensus (Raft dissertation, section 4.3; `ConfChangeV2` in etcd-io/raft) is implemented for completeness.
+//! etcd proposes only V1 changes, which are always simple. Joint consensus (Raft dissertation,
+//! section 4.3; `ConfChangeV2` in etcd-io/raft) is implemented for completeness.
 //!
-//! An invalid change returns an error and has no effect. The [tracker](crate::tracker) module lists the invariants.
+//! An invalid change returns an error and has no effect. The [tracker](crate::tracker) module lists
+//! the invariants.
 
 use crate::inflights::Inflights;
 use crate::progress::Progress;
@@ -34,7 +37,8 @@ pub struct ConfChangeSingle {
     pub node_id: u64,
 }
 
-/// A configuration change that may affect several members. An empty change leaves a joint configuration.
+/// A configuration change that may affect several members. An empty change leaves a joint
+/// configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChangeV2 {
     /// Whether and how the change uses joint consensus.
@@ -72,12 +76,15 @@ impl ConfChangeV2 {
             2 => Transition::JointExplicit,
             other => return Err(Malformed(format!("unknown conf change transition {other}"))),
         };
-        let single = |c: pb::ConfChangeSingle| Ok(ConfChangeSingle { kind: kind(c.r#type.unwrap_or(0))?, node_id: c.node_id() });
+        let single = |c: pb::ConfChangeSingle| {
+            Ok(ConfChangeSingle { kind: kind(c.r#type.unwrap_or(0))?, node_id: c.node_id() })
+        };
         let changes = c.changes.into_iter().map(single).collect::<Result<_, Malformed>>()?;
         Ok(ConfChangeV2 { transition, changes, context: c.context.unwrap_or_default() })
     }
 
-    /// Returns `Some(auto_leave)` if this change enters a joint configuration, and `None` otherwise.
+    /// Returns `Some(auto_leave)` if this change enters a joint configuration, and `None`
+    /// otherwise.
     pub fn enters_joint(&self) -> Option<bool> {
         match self.transition {
             Transition::Auto if self.changes.len() <= 1 => None,
@@ -106,7 +113,11 @@ impl From<&ConfChange> for ConfChangeV2 {
     /// Converts a V1 change to a simple V2 change of one member.
     fn from(change: &ConfChange) -> ConfChangeV2 {
         let single = ConfChangeSingle { kind: change.kind, node_id: change.node_id };
-        ConfChangeV2 { transition: Transition::Auto, changes: vec![single], context: change.context.clone() }
+        ConfChangeV2 {
+            transition: Transition::Auto,
+            changes: vec![single],
+            context: change.context.clone(),
+        }
     }
 }
 
@@ -121,7 +132,8 @@ impl fmt::Display for ConfChangeV2 {
     }
 }
 
-/// Computes a new configuration from the current one. Added members start in the probe state at `last_index`.
+/// Computes a new configuration from the current one. Added members start in the probe state at
+/// `last_index`.
 pub struct Changer {
     config: MemberConfig,
     progress: ProgressMap,
@@ -133,7 +145,8 @@ pub struct Changer {
 pub type ChangeResult = Result<(MemberConfig, ProgressMap), String>;
 
 impl Changer {
-    /// Creates a changer for the tracker's current configuration. `last_index` is the last index of the log.
+    /// Creates a changer for the tracker's current configuration. `last_index` is the last index of
+    /// the log.
     pub fn new(tracker: &Tracker, last_index: u64) -> Changer {
         Changer {
             config: tracker.config.clone(),
@@ -143,7 +156,8 @@ impl Changer {
         }
     }
 
-    /// Applies `change` as a simple change, or by entering or leaving a joint configuration, as it specifies.
+    /// Applies `change` as a simple change, or by entering or leaving a joint configuration, as it
+    /// specifies.
     ///
     /// # Errors
     /// Fails if the change is invalid for the current configuration.
@@ -160,7 +174,8 @@ impl Changer {
     /// Applies changes that affect at most one voter, without joint consensus.
     ///
     /// # Errors
-    /// Fails if the configuration is joint, more than one voter would change, or no voter would remain.
+    /// Fails if the configuration is joint, more than one voter would change, or no voter would
+    /// remain.
     pub fn simple(mut self, changes: &[ConfChangeSingle]) -> ChangeResult {
         if self.config.is_joint() {
             return Err("can't apply simple config change in joint config".into());
@@ -176,7 +191,8 @@ impl Changer {
         self.finish()
     }
 
-    /// Enters a joint configuration: the current voters become the outgoing set, and `changes` apply to the incoming set.
+    /// Enters a joint configuration: the current voters become the outgoing set, and `changes`
+    /// apply to the incoming set.
     ///
     /// # Errors
     /// Fails if the configuration is already joint, has no voters, or would have none.
@@ -193,7 +209,8 @@ impl Changer {
         self.finish()
     }
 
-    /// Leaves the joint configuration: drops the outgoing voters and turns `learners_next` into learners.
+    /// Leaves the joint configuration: drops the outgoing voters and turns `learners_next` into
+    /// learners.
     ///
     /// # Errors
     /// Fails if the configuration is not joint.
@@ -210,7 +227,8 @@ impl Changer {
         self.config.voters.outgoing = Default::default();
         self.config.auto_leave = false;
         let config = &self.config;
-        self.progress.retain(|id, _| config.voters.incoming.contains(*id) || config.learners.contains(id));
+        self.progress
+            .retain(|id, _| config.voters.incoming.contains(*id) || config.learners.contains(id));
         self.finish()
     }
 
@@ -241,7 +259,8 @@ impl Changer {
         self.config.voters.incoming.insert(id);
     }
 
-    /// Adds `id` as a learner or demotes it. An outgoing voter is demoted only when the joint configuration is left.
+    /// Adds `id` as a learner or demotes it. An outgoing voter is demoted only when the joint
+    /// configuration is left.
     fn make_learner(&mut self, id: u64) {
         let Some(mut progress) = self.progress.get(&id).cloned() else {
             self.init_progress(id, true);
@@ -270,9 +289,11 @@ impl Changer {
         }
     }
 
-    /// Creates the progress of a new member. It starts as recently active, so that the next quorum check does not make the leader step down.
+    /// Creates the progress of a new member. It starts as recently active, so that the next quorum
+    /// check does not make the leader step down.
     fn init_progress(&mut self, id: u64, is_learner: bool) {
-        let mut progress = Progress::new(self.last_index.max(1), self.inflights.clone(), is_learner);
+        let mut progress =
+            Progress::new(self.last_index.max(1), self.inflights.clone(), is_learner);
         progress.recent_active = true;
         self.progress.insert(id, progress);
     }
@@ -285,20 +306,27 @@ impl Changer {
             assert_eq!(in_learners, progress.is_learner, "member {id} is both voter and learner");
         }
         let members = voters.ids().into_iter().chain(self.config.learners.iter().copied());
-        members.for_each(|id| assert!(self.progress.contains_key(&id), "no progress for member {id}"));
+        members
+            .for_each(|id| assert!(self.progress.contains_key(&id), "no progress for member {id}"));
         for id in &self.config.learners_next {
-            assert!(voters.outgoing.contains(*id), "{id} is in learners_next but is not an outgoing voter");
+            assert!(
+                voters.outgoing.contains(*id),
+                "{id} is in learners_next but is not an outgoing voter"
+            );
         }
         Ok((self.config, self.progress))
     }
 }
 
-/// Rebuilds the configuration described by a raft snapshot's `ConfState`, with all members probing at `last_index`. `tracker` must be empty.
+/// Rebuilds the configuration described by a raft snapshot's `ConfState`, with all members probing
+/// at `last_index`. `tracker` must be empty.
 ///
 /// # Errors
 /// Fails if `state` is not a valid configuration.
 pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) -> ChangeResult {
-    let with = |kind, ids: &[u64]| ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>();
+    let with = |kind, ids: &[u64]| {
+        ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>()
+    };
     let mut incoming = with(ConfChangeKind::RemoveNode, &state.voters_outgoing);
     incoming.extend(with(ConfChangeKind::AddNode, &state.voters));
     incoming.extend(with(ConfChangeKind::AddLearnerNode, &state.learners));
@@ -308,7 +336,8 @@ pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) 
         false => &with(ConfChangeKind::AddNode, &state.voters_outgoing),
     };
     for change in first {
-        (tracker.config, tracker.progress) = Changer::new(&tracker, last_index).simple(std::slice::from_ref(change))?;
+        (tracker.config, tracker.progress) =
+            Changer::new(&tracker, last_index).simple(std::slice::from_ref(change))?;
     }
     if !state.voters_outgoing.is_empty() {
         (tracker.config, tracker.progress) =

@@ -4,7 +4,8 @@ use crate::logging::LogLevel;
 use api::raft::{Entry, HardState, Message, Snapshot};
 use bytes::Bytes;
 
-/// Reserved ID of the local append thread, which receives `MsgStorageAppend` and sends its response.
+/// Reserved ID of the local append thread, which receives `MsgStorageAppend` and sends its
+/// response.
 pub const LOCAL_APPEND_THREAD: u64 = u64::MAX;
 /// Reserved ID of the local apply thread, which receives `MsgStorageApply` and sends its response.
 pub const LOCAL_APPLY_THREAD: u64 = u64::MAX - 1;
@@ -12,41 +13,52 @@ pub const LOCAL_APPLY_THREAD: u64 = u64::MAX - 1;
 /// How a leader confirms its leadership before serving a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadOnlyOption {
-    /// Waits for a quorum to acknowledge a heartbeat sent after the read arrived (Raft dissertation, section 6.4).
+    /// Waits for a quorum to acknowledge a heartbeat sent after the read arrived (Raft
+    /// dissertation, section 6.4).
     #[default]
     Safe,
-    /// Relies on the leader lease. Requires `check_quorum` and bounded clock drift. etcd does not use this option.
+    /// Relies on the leader lease. Requires `check_quorum` and bounded clock drift. etcd does not
+    /// use this option.
     LeaseBased,
 }
 
-/// Settings of a raft node. The caller defines the duration of a tick. [`Config::default`] returns etcd's settings.
+/// Settings of a raft node. The caller defines the duration of a tick. [`Config::default`] returns
+/// etcd's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// ID of this node. Must not be 0 or the ID of a local storage thread.
     pub id: u64,
-    /// Minimum number of ticks without contact from a leader before campaigning. The actual timeout is random in `[n, 2n)`.
+    /// Minimum number of ticks without contact from a leader before campaigning. The actual timeout
+    /// is random in `[n, 2n)`.
     pub election_tick: usize,
     /// Number of ticks between a leader's heartbeats.
     pub heartbeat_tick: usize,
     /// Index of the last entry that the application has already applied.
     pub applied: u64,
-    /// Index known to be committed regardless of the stored commit index, because the state machine has persisted its effects. 0 if unknown.
+    /// Index known to be committed regardless of the stored commit index, because the state machine
+    /// has persisted its effects. 0 if unknown.
     pub committed: u64,
     /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
     pub max_size_per_msg: u64,
     /// Seed for the randomized election timeout.
     pub seed: u64,
-    /// Whether storage work is issued as `MsgStorageAppend` and `MsgStorageApply` messages. If false, [`Ready`] contains the work directly and the caller reports completion with [`crate::RawNode::advance`].
+    /// Whether storage work is issued as `MsgStorageAppend` and `MsgStorageApply` messages. If
+    /// false, [`Ready`] contains the work directly and the caller reports completion with
+    /// [`crate::RawNode::advance`].
     pub async_storage_writes: bool,
-    /// Enables PreVote: a node checks that it could win before incrementing its term, so that rejoining after a partition does not disrupt the cluster.
+    /// Enables PreVote: a node checks that it could win before incrementing its term, so that
+    /// rejoining after a partition does not disrupt the cluster.
     pub pre_vote: bool,
-    /// Whether a leader steps down when no quorum is active, and followers ignore vote requests while their leader is active.
+    /// Whether a leader steps down when no quorum is active, and followers ignore vote requests
+    /// while their leader is active.
     pub check_quorum: bool,
     /// How the leader confirms linearizable reads.
     pub read_only: ReadOnlyOption,
-    /// Maximum total size of the entries being applied at one time, in bytes. If 0, `max_size_per_msg` is used.
+    /// Maximum total size of the entries being applied at one time, in bytes. If 0,
+    /// `max_size_per_msg` is used.
     pub max_committed_size_per_ready: u64,
-    /// Maximum total size of uncommitted proposals, in bytes, or 0 for no limit. The leader drops proposals beyond it.
+    /// Maximum total size of uncommitted proposals, in bytes, or 0 for no limit. The leader drops
+    /// proposals beyond it.
     pub max_uncommitted_size: u64,
     /// Maximum number of non-empty `MsgApp` messages in flight to one follower.
     pub max_inflight_msgs: usize,
@@ -56,9 +68,11 @@ pub struct Config {
     pub step_down_on_removal: bool,
     /// Whether a follower drops proposals instead of forwarding them to the leader.
     pub disable_proposal_forwarding: bool,
-    /// Whether to append a conf change without checking it, even if an earlier one is not yet applied.
+    /// Whether to append a conf change without checking it, even if an earlier one is not yet
+    /// applied.
     pub disable_conf_change_validation: bool,
-    /// Minimum level of the log lines buffered for [`crate::RawNode::take_logs`]. `None` disables logging.
+    /// Minimum level of the log lines buffered for [`crate::RawNode::take_logs`]. `None` disables
+    /// logging.
     pub log_level: Option<LogLevel>,
 }
 
@@ -93,7 +107,8 @@ impl Config {
         let reason = if self.id == 0 || self.id >= LOCAL_APPLY_THREAD {
             "id must not be 0 or the ID of a local storage thread"
         } else if self.heartbeat_tick == 0 || self.election_tick <= self.heartbeat_tick {
-            "heartbeat tick must be greater than 0, and election tick must be greater than heartbeat tick"
+            "heartbeat tick must be greater than 0, and election tick must be greater than \
+             heartbeat tick"
         } else if self.max_inflight_msgs == 0 {
             "max inflight messages must be greater than 0"
         } else if self.read_only == ReadOnlyOption::LeaseBased && !self.check_quorum {
@@ -115,13 +130,15 @@ impl Config {
 /// The reason why a proposal or message was rejected. The node's state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// There is no leader, this node cannot accept proposals now, or the limit on uncommitted bytes was reached.
+    /// There is no leader, this node cannot accept proposals now, or the limit on uncommitted bytes
+    /// was reached.
     ProposalDropped,
     /// A response came from a node that is not in the configuration.
     PeerNotFound,
     /// A message type reserved for local use arrived from outside.
     LocalMessage,
-    /// The message is invalid: it is addressed to another node, has gaps between its entries, or lacks a required field.
+    /// The message is invalid: it is addressed to another node, has gaps between its entries, or
+    /// lacks a required field.
     Malformed,
 }
 
@@ -172,7 +189,9 @@ pub struct ReadState {
 
 /// A batch of work for the application: messages to send, state to persist and entries to apply.
 ///
-/// With asynchronous storage writes, entries, hard state, raft snapshot and committed entries appear only in storage messages. With synchronous writes they are fields of this struct, and the state must be durable before `messages` are sent.
+/// With asynchronous storage writes, entries, hard state, raft snapshot and committed entries
+/// appear only in storage messages. With synchronous writes they are fields of this struct, and the
+/// state must be durable before `messages` are sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
     /// The new soft state, if it changed.
@@ -185,7 +204,8 @@ pub struct Ready {
     pub hard_state: HardState,
     /// Entries to persist. Used only with synchronous storage writes.
     pub entries: Vec<Entry>,
-    /// Raft snapshot to persist in place of the whole log. Used only with synchronous storage writes.
+    /// Raft snapshot to persist in place of the whole log. Used only with synchronous storage
+    /// writes.
     pub snapshot: Option<Snapshot>,
     /// Entries to apply once `entries` are durable. Used only with synchronous storage writes.
     pub committed_entries: Vec<Entry>,

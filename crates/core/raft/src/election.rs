@@ -1,6 +1,7 @@
 //! Leader election: campaigning, voting and counting votes.
 //!
-//! With PreVote, a node increments its term only after a quorum indicates that it would win. A candidate's own vote, like any other, counts only once it is durable.
+//! With PreVote, a node increments its term only after a quorum indicates that it would win. A
+//! candidate's own vote, like any other, counts only once it is durable.
 
 use crate::config::{Error, Role};
 use crate::logging::emit;
@@ -19,7 +20,8 @@ pub(crate) enum Campaign {
     /// The PreVote phase, which checks whether the node could win.
     PreVote,
     Vote,
-    /// An election requested by the leader to transfer leadership. Followers vote even within the leader lease.
+    /// An election requested by the leader to transfer leadership. Followers vote even within the
+    /// leader lease.
     Transfer,
 }
 
@@ -29,7 +31,9 @@ impl Raft {
         self.maybe_campaign(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
     }
 
-    /// Starts an election unless this node is the leader, is not promotable, or has committed but unapplied conf changes. In the last case it would count votes with an outdated configuration.
+    /// Starts an election unless this node is the leader, is not promotable, or has committed but
+    /// unapplied conf changes. In the last case it would count votes with an outdated
+    /// configuration.
     pub fn maybe_campaign(&mut self, campaign: Campaign) {
         if self.role == Role::Leader {
             emit!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
@@ -39,12 +43,19 @@ impl Raft {
             emit!(
                 self.logs,
                 Warn,
-                "{:x} cannot campaign at term {} since there are still pending configuration changes to apply",
+                "{:x} cannot campaign at term {} since there are still pending configuration \
+                 changes to apply",
                 self.id,
                 self.term
             );
         } else {
-            emit!(self.logs, Info, "{:x} is starting a new election at term {}", self.id, self.term);
+            emit!(
+                self.logs,
+                Info,
+                "{:x} is starting a new election at term {}",
+                self.id,
+                self.term
+            );
             self.campaign(campaign);
         }
     }
@@ -52,7 +63,8 @@ impl Raft {
     fn has_unapplied_conf_change(&self) -> bool {
         let mut next = self.log.applied + 1;
         while next <= self.log.committed {
-            let page = self.log.entries(next, self.log.committed + 1, SCAN_BYTES).unwrap_or_default();
+            let page =
+                self.log.entries(next, self.log.committed + 1, SCAN_BYTES).unwrap_or_default();
             let Some(last) = page.last() else { return false };
             if page.iter().any(|e| e.kind != EntryKind::Normal) {
                 return true;
@@ -89,7 +101,15 @@ impl Raft {
                 self.term
             );
             let context = Bytes::from_static(context);
-            self.send(Message { kind: request_kind, to, term, index, log_term, context, ..Message::default() });
+            self.send(Message {
+                kind: request_kind,
+                to,
+                term,
+                index,
+                log_term,
+                context,
+                ..Message::default()
+            });
         }
     }
 
@@ -151,9 +171,16 @@ impl Raft {
             m.index,
             self.term
         );
-        // A granted vote carries the request's term, which for a pre-vote differs from the local term. A rejection carries the local term.
+        // A granted vote carries the request's term, which for a pre-vote differs from the local
+        // term. A rejection carries the local term.
         let term = if granted { m.term } else { self.term };
-        self.send(Message { kind: response_kind, to: m.from, term, reject: !granted, ..Message::default() });
+        self.send(Message {
+            kind: response_kind,
+            to: m.from,
+            term,
+            reject: !granted,
+            ..Message::default()
+        });
         if granted && !is_pre_vote {
             self.election_elapsed = 0;
             self.vote = m.from;
@@ -162,10 +189,17 @@ impl Raft {
 
     pub fn step_candidate(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
-        let expected_kind = if self.role == Role::PreCandidate { T::MsgPreVoteResp } else { T::MsgVoteResp };
+        let expected_kind =
+            if self.role == Role::PreCandidate { T::MsgPreVoteResp } else { T::MsgVoteResp };
         match m.kind {
             T::MsgProp => {
-                emit!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
+                emit!(
+                    self.logs,
+                    Info,
+                    "{:x} no leader at term {}; dropping proposal",
+                    self.id,
+                    self.term
+                );
                 return Err(Error::ProposalDropped);
             }
             // Another node has already won this term.
@@ -201,16 +235,24 @@ impl Raft {
         );
         self.tracker.record_vote(m.from, !m.reject);
         let (granted, rejected, result) = self.tracker.tally_votes();
-        emit!(self.logs, Info, "{:x} has received {granted} {name} votes and {rejected} vote rejections", self.id);
+        emit!(
+            self.logs,
+            Info,
+            "{:x} has received {granted} {name} votes and {rejected} vote rejections",
+            self.id
+        );
         match result {
             VoteResult::Won if self.role == Role::PreCandidate => self.campaign(Campaign::Vote),
-            // The other votes alone may form a quorum, but wait until this node's own term and vote are durable. Otherwise it could crash and win the same term again with a different log.
+            // The other votes alone may form a quorum, but wait until this node's own term and vote
+            // are durable. Otherwise it could crash and win the same term again with a different
+            // log.
             VoteResult::Won if !self.tracker.has_voted(self.id) => {}
             VoteResult::Won => {
                 self.become_leader();
                 self.broadcast_append();
             }
-            // Keep the current term, because a pre-vote response may carry the proposed future term.
+            // Keep the current term, because a pre-vote response may carry the proposed future
+            // term.
             VoteResult::Lost => self.become_follower(self.term, 0),
             VoteResult::Pending => {}
         }

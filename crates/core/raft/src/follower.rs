@@ -1,6 +1,8 @@
-//! Follower behavior: accepts entries, commit indexes and raft snapshots from the leader, and forwards requests to it.
+//! Follower behavior: accepts entries, commit indexes and raft snapshots from the leader, and
+//! forwards requests to it.
 //!
-//! An acknowledgment guarantees durability, so it is sent only after the corresponding append completes.
+//! An acknowledgment guarantees durability, so it is sent only after the corresponding append
+//! completes.
 
 use crate::confchange;
 use crate::config::{Error, ReadOnlyOption, ReadState, Role};
@@ -30,7 +32,8 @@ impl Raft {
                 emit!(
                     self.logs,
                     Info,
-                    "{:x} [term {}] received MsgTimeoutNow from {:x} and starts an election to get leadership.",
+                    "{:x} [term {}] received MsgTimeoutNow from {:x} and starts an election to \
+                     get leadership.",
                     self.id,
                     self.term,
                     m.from
@@ -49,7 +52,13 @@ impl Raft {
 
     fn forward_proposal(&mut self, m: Message) -> Result<(), Error> {
         if self.leader == 0 {
-            emit!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
+            emit!(
+                self.logs,
+                Info,
+                "{:x} no leader at term {}; dropping proposal",
+                self.id,
+                self.term
+            );
             return Err(Error::ProposalDropped);
         }
         if self.config.disable_proposal_forwarding {
@@ -69,13 +78,20 @@ impl Raft {
 
     fn forward(&mut self, m: Message, description: &str) {
         if self.leader == 0 {
-            emit!(self.logs, Info, "{:x} no leader at term {}; dropping {description} msg", self.id, self.term);
+            emit!(
+                self.logs,
+                Info,
+                "{:x} no leader at term {}; dropping {description} msg",
+                self.id,
+                self.term
+            );
             return;
         }
         self.send(Message { to: self.leader, ..m });
     }
 
-    /// Makes a follower forget its leader, so that it can vote for another node immediately. The election timer is not reset.
+    /// Makes a follower forget its leader, so that it can vote for another node immediately. The
+    /// election timer is not reset.
     pub fn forget_leader(&mut self) {
         if self.role != Role::Follower {
             return;
@@ -84,7 +100,14 @@ impl Raft {
             // Lease-based reads are safe only if followers do not vote during the leader lease.
             emit!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
         } else if self.leader != 0 {
-            emit!(self.logs, Info, "{:x} forgetting leader {:x} at term {}", self.id, self.leader, self.term);
+            emit!(
+                self.logs,
+                Info,
+                "{:x} forgetting leader {:x} at term {}",
+                self.id,
+                self.leader,
+                self.term
+            );
             self.leader = 0;
         }
     }
@@ -99,8 +122,11 @@ impl Raft {
             self.acknowledge(m.from, self.log.committed);
             return;
         }
-        if let Some(last_new) = self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs) {
-            // Commit only up to `last_new`, because later local entries may come from a different leader.
+        if let Some(last_new) =
+            self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs)
+        {
+            // Commit only up to `last_new`, because later local entries may come from a different
+            // leader.
             self.log.commit_to(m.commit.min(last_new));
             self.acknowledge(m.from, last_new);
             return;
@@ -116,7 +142,8 @@ impl Raft {
             m.index,
             m.from
         );
-        // Send the highest index at which the logs may match as a hint, so that the leader can skip whole conflicting terms.
+        // Send the highest index at which the logs may match as a hint, so that the leader can skip
+        // whole conflicting terms.
         let last = m.index.min(self.log.last_index());
         let (reject_hint, log_term) = self.log.find_conflict_by_term(last, m.log_term);
         self.send(Message {
@@ -134,11 +161,14 @@ impl Raft {
         if m.commit <= self.log.last_index() {
             self.log.commit_to(m.commit);
         } else {
-            // The leader believes that this node has entries that it lacks, so the node must have lost its log. Only log an error: committing the local entries would be unsafe, and a message must not cause a panic.
+            // The leader believes that this node has entries that it lacks, so the node must have
+            // lost its log. Only log an error: committing the local entries would be unsafe, and a
+            // message must not cause a panic.
             emit!(
                 self.logs,
                 Error,
-                "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or lost?",
+                "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, \
+                 truncated, or lost?",
                 m.commit,
                 self.log.last_index()
             );
@@ -163,7 +193,8 @@ impl Raft {
         self.acknowledge(m.from, known);
     }
 
-    /// Replaces the log and configuration with a raft snapshot. Returns false if the log already covers the snapshot, or its configuration is invalid or excludes this node.
+    /// Replaces the log and configuration with a raft snapshot. Returns false if the log already
+    /// covers the snapshot, or its configuration is invalid or excludes this node.
     fn restore(&mut self, snapshot: Snapshot) -> bool {
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
         if index <= self.log.committed {
@@ -175,7 +206,8 @@ impl Raft {
             emit!(
                 self.logs,
                 Warn,
-                "{:x} attempted to restore snapshot but it is not in the ConfState {state:?}; should never happen",
+                "{:x} attempted to restore snapshot but it is not in the ConfState {state:?}; \
+                 should never happen",
                 self.id
             );
             return false;
@@ -192,17 +224,28 @@ impl Raft {
         }
         let tracker = Tracker::new(self.config.max_inflight_msgs, self.config.max_inflight_bytes);
         let Ok(changed) = confchange::restore(tracker, index, state) else {
-            emit!(self.logs, Error, "{:x} can't restore a snapshot with the ConfState {state:?}", self.id);
+            emit!(
+                self.logs,
+                Error,
+                "{:x} can't restore a snapshot with the ConfState {state:?}",
+                self.id
+            );
             return false;
         };
         self.log.restore(snapshot, &mut self.logs);
         self.switch_to_config(changed);
-        emit!(self.logs, Info, "{} restored snapshot [index: {index}, term: {term}]", self.describe_log_and_commit());
+        emit!(
+            self.logs,
+            Info,
+            "{} restored snapshot [index: {index}, term: {term}]",
+            self.describe_log_and_commit()
+        );
         true
     }
 
     fn describe_log_and_commit(&self) -> String {
-        let (commit, index, term) = (self.log.committed, self.log.last_index(), self.log.last_term());
+        let (commit, index, term) =
+            (self.log.committed, self.log.last_index(), self.log.last_term());
         format!("{:x} [commit: {commit}, lastindex: {index}, lastterm: {term}]", self.id)
     }
 }

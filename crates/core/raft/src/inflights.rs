@@ -1,6 +1,7 @@
 //! Flow control: a sliding window of the `MsgApp` messages in flight to one follower.
 //!
-//! Messages are ordered by last index. The window never exceeds its message limit, and exceeds its byte limit by at most one message.
+//! Messages are ordered by last index. The window never exceeds its message limit, and exceeds its
+//! byte limit by at most one message.
 
 use std::collections::VecDeque;
 
@@ -25,7 +26,11 @@ impl Inflights {
     /// # Panics
     /// Panics if the window is full. The caller must check `is_full` first.
     pub fn add(&mut self, last_index: u64, bytes: u64) {
-        assert!(!self.is_full(), "cannot add to a full inflight window (limit {} messages)", self.messages_max);
+        assert!(
+            !self.is_full(),
+            "cannot add to a full inflight window (limit {} messages)",
+            self.messages_max
+        );
         self.window.push_back((last_index, bytes));
         self.bytes += bytes;
     }
@@ -42,7 +47,8 @@ impl Inflights {
 
     /// Returns whether the message or byte limit has been reached.
     pub fn is_full(&self) -> bool {
-        self.window.len() >= self.messages_max || (self.bytes_max != 0 && self.bytes >= self.bytes_max)
+        self.window.len() >= self.messages_max
+            || (self.bytes_max != 0 && self.bytes >= self.bytes_max)
     }
 
     /// Returns the number of messages in flight.

@@ -16,7 +16,11 @@ impl Raft {
         match m.kind {
             T::MsgProp => return self.propose(m.entries),
             T::MsgReadIndex => self.read_index(m),
-            T::MsgAppResp | T::MsgHeartbeatResp | T::MsgSnapStatus | T::MsgUnreachable | T::MsgTransferLeader => {
+            T::MsgAppResp
+            | T::MsgHeartbeatResp
+            | T::MsgSnapStatus
+            | T::MsgUnreachable
+            | T::MsgTransferLeader => {
                 if !self.tracker.progress.contains_key(&m.from) {
                     emit!(self.logs, Debug, "{:x} no progress available for {:x}", self.id, m.from);
                     return Ok(());
@@ -38,7 +42,12 @@ impl Raft {
     /// Steps down unless a quorum has been active since the last check.
     pub fn check_quorum(&mut self) {
         if !self.tracker.quorum_active() {
-            emit!(self.logs, Warn, "{:x} stepped down to follower since quorum is not active", self.id);
+            emit!(
+                self.logs,
+                Warn,
+                "{:x} stepped down to follower since quorum is not active",
+                self.id
+            );
             self.become_follower(self.term, 0);
         }
         let own = self.id;
@@ -78,10 +87,13 @@ impl Raft {
         Ok(())
     }
 
-    /// Replaces conf changes that are not allowed now with empty entries. Rejects the whole batch if a conf change cannot be decoded.
+    /// Replaces conf changes that are not allowed now with empty entries. Rejects the whole batch
+    /// if a conf change cannot be decoded.
     fn admit_conf_changes(&mut self, entries: &mut [Entry]) -> Result<(), Error> {
         let changes: Vec<_> = entries.iter().map(conf_change).collect::<Result<_, _>>()?;
-        for (index, (entry, change)) in (self.log.last_index() + 1..).zip(entries.iter_mut().zip(changes)) {
+        for (index, (entry, change)) in
+            (self.log.last_index() + 1..).zip(entries.iter_mut().zip(changes))
+        {
             let Some(change) = change else { continue };
             match self.conf_change_rejection(&change) {
                 Some(reason) if !self.config.disable_conf_change_validation => {
@@ -102,12 +114,15 @@ impl Raft {
 
     /// Returns the reason why `change` cannot be appended now, if any.
     ///
-    /// Only one change may be pending at a time, because each is validated against the applied configuration.
+    /// Only one change may be pending at a time, because each is validated against the applied
+    /// configuration.
     fn conf_change_rejection(&self, change: &ConfChangeV2) -> Option<String> {
         let joint = self.tracker.config.is_joint();
         if self.pending_conf_index > self.log.applied {
             let (index, applied) = (self.pending_conf_index, self.log.applied);
-            return Some(format!("possible unapplied conf change at index {index} (applied to {applied})"));
+            return Some(format!(
+                "possible unapplied conf change at index {index} (applied to {applied})"
+            ));
         }
         match (joint, change.changes.is_empty()) {
             (true, false) => Some("must transition out of joint config first".into()),
@@ -148,7 +163,9 @@ impl Raft {
 
     /// Handles a ReadIndex request, and returns whether a heartbeat round is needed to confirm it.
     ///
-    /// Reads wait until the leader has committed an entry in its term, because its commit index may be stale until then. This also applies to a sole voter, which may have restarted with an outdated commit index.
+    /// Reads wait until the leader has committed an entry in its term, because its commit index may
+    /// be stale until then. This also applies to a sole voter, which may have restarted with an
+    /// outdated commit index.
     fn accept_read(&mut self, m: Message) -> bool {
         if !self.committed_in_term() && !failpoint::mutant!("readBeforeFirstCommit") {
             if self.early_reads.len() < READS_WAITING_MAX {
@@ -157,7 +174,8 @@ impl Raft {
             return false;
         }
         // A removed leader still needs confirmation, even if only one voter remains.
-        let sole_voter = self.tracker.is_sole_voter(self.id) || failpoint::mutant!("readWithoutQuorum");
+        let sole_voter =
+            self.tracker.is_sole_voter(self.id) || failpoint::mutant!("readWithoutQuorum");
         if sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
             self.respond_to_read(self.log.committed, m);
             return false;
@@ -165,7 +183,8 @@ impl Raft {
         self.read_only.add(self.id, self.log.committed, m)
     }
 
-    /// Handles the reads that waited for the first commit of the term, confirming them all with one heartbeat round.
+    /// Handles the reads that waited for the first commit of the term, confirming them all with one
+    /// heartbeat round.
     pub fn release_early_reads(&mut self) {
         let mut unconfirmed = false;
         for m in std::mem::take(&mut self.early_reads) {
@@ -176,15 +195,23 @@ impl Raft {
         }
     }
 
-    /// Returns the read index to the requester, which is either the local application or a follower.
+    /// Returns the read index to the requester, which is either the local application or a
+    /// follower.
     fn respond_to_read(&mut self, index: u64, request: Message) {
         if request.from == 0 || request.from == self.id {
-            let request_ctx = request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
+            let request_ctx =
+                request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
             self.read_states.push(ReadState { index, request_ctx });
             return;
         }
         let kind = MessageType::MsgReadIndexResp;
-        self.send(Message { kind, to: request.from, index, entries: request.entries, ..Message::default() });
+        self.send(Message {
+            kind,
+            to: request.from,
+            index,
+            entries: request.entries,
+            ..Message::default()
+        });
     }
 
     pub fn broadcast_heartbeat(&mut self) {
@@ -196,10 +223,17 @@ impl Raft {
 
     fn send_heartbeat(&mut self, to: u64, context: Bytes) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        // Cap the commit index at the match index, because the follower's later entries may conflict with the leader's.
+        // Cap the commit index at the match index, because the follower's later entries may
+        // conflict with the leader's.
         let commit = progress.match_index.min(self.log.committed);
         progress.sent_commit = commit;
-        self.send(Message { kind: MessageType::MsgHeartbeat, to, commit, context, ..Message::default() });
+        self.send(Message {
+            kind: MessageType::MsgHeartbeat,
+            to,
+            commit,
+            context,
+            ..Message::default()
+        });
     }
 
     fn handle_heartbeat_resp(&mut self, m: &Message) {
@@ -208,19 +242,24 @@ impl Raft {
             progress.recent_active = true;
             progress.paused = false;
             // Send another append in case one was lost. It is empty if the inflight window is full.
-            if progress.match_index < last || progress.state == crate::progress::ProgressState::Probe {
+            if progress.match_index < last
+                || progress.state == crate::progress::ProgressState::Probe
+            {
                 self.send_append(m.from);
             }
         }
         if self.config.read_only != ReadOnlyOption::Safe || m.context.is_empty() {
             return;
         }
-        for (index, request) in self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters) {
+        for (index, request) in
+            self.read_only.confirm(m.from, &m.context, &self.tracker.config.voters)
+        {
             self.respond_to_read(index, request);
         }
     }
 
-    /// Transfers leadership to `to` once its log has caught up. Proposals are dropped during the transfer, for at most one election timeout.
+    /// Transfers leadership to `to` once its log has caught up. Proposals are dropped during the
+    /// transfer, for at most one election timeout.
     fn transfer_to(&mut self, to: u64) {
         let Some(progress) = self.tracker.progress.get(&to) else { return };
         if progress.is_learner {
@@ -233,7 +272,8 @@ impl Raft {
             emit!(
                 self.logs,
                 Info,
-                "{id:x} [term {term}] transfer leadership to {to:x} is in progress, ignores request to same node {to:x}"
+                "{id:x} [term {term}] transfer leadership to {to:x} is in progress, ignores \
+                 request to same node {to:x}"
             );
             return;
         }
@@ -247,7 +287,11 @@ impl Raft {
             self.transferee = 0;
         }
         if to == id {
-            emit!(self.logs, Debug, "{id:x} is already leader. Ignored transferring leadership to self");
+            emit!(
+                self.logs,
+                Debug,
+                "{id:x} is already leader. Ignored transferring leadership to self"
+            );
             return;
         }
         emit!(self.logs, Info, "{id:x} [term {term}] starts to transfer leadership to {to:x}");
@@ -258,7 +302,8 @@ impl Raft {
             emit!(
                 self.logs,
                 Info,
-                "{id:x} sends MsgTimeoutNow to {to:x} immediately as {to:x} already has up-to-date log"
+                "{id:x} sends MsgTimeoutNow to {to:x} immediately as {to:x} already has \
+                 up-to-date log"
             );
         } else {
             self.send_append(to);
@@ -274,7 +319,9 @@ impl Raft {
 fn conf_change(entry: &Entry) -> Result<Option<ConfChangeV2>, Error> {
     let decoded = match entry.kind {
         EntryKind::Normal => return Ok(None),
-        EntryKind::ConfChange => ConfChange::decode(entry.data.clone()).map(|c| ConfChangeV2::from(&c)),
+        EntryKind::ConfChange => {
+            ConfChange::decode(entry.data.clone()).map(|c| ConfChangeV2::from(&c))
+        }
         EntryKind::ConfChangeV2 => ConfChangeV2::decode(entry.data.clone()),
     };
     decoded.map(Some).map_err(|_| Error::Malformed)

@@ -1,9 +1,12 @@
-//! The raft log: stable entries in storage, followed by unstable entries, with the commit and applied indexes.
+//! The raft log: stable entries in storage, followed by unstable entries, with the commit and
+//! applied indexes.
 //!
 //! ```text
 //!  first ── storage ── unstable ── last       applied ≤ applying ≤ committed ≤ last
 //! ```
-//! Committed entries never change. With asynchronous storage writes, an entry is applied only when it is committed **and** locally durable. The total size of the entries being applied exceeds its limit by at most one entry.
+//! Committed entries never change. With asynchronous storage writes, an entry is applied only when
+//! it is committed **and** locally durable. The total size of the entries being applied exceeds its
+//! limit by at most one entry.
 
 use crate::MemoryStorage;
 use crate::logging::{LogBuffer, emit};
@@ -32,7 +35,8 @@ pub(crate) struct Log {
     in_apply: VecDeque<Applying>,
     applying_bytes: u64,
     applying_bytes_max: u64,
-    /// Whether the apply limit was reached. No more entries are returned until some have been applied.
+    /// Whether the apply limit was reached. No more entries are returned until some have been
+    /// applied.
     apply_paused: bool,
 }
 
@@ -42,12 +46,22 @@ pub(crate) fn payload_size(entries: &[Entry]) -> u64 {
 }
 
 impl Log {
-    /// Creates a log with the given commit and applied indexes. `storage` must extend at least to `committed`.
-    pub fn new(storage: MemoryStorage, committed: u64, applied: u64, applying_bytes_max: u64) -> Log {
+    /// Creates a log with the given commit and applied indexes. `storage` must extend at least to
+    /// `committed`.
+    pub fn new(
+        storage: MemoryStorage,
+        committed: u64,
+        applied: u64,
+        applying_bytes_max: u64,
+    ) -> Log {
         let (base, next) = (storage.first_index() - 1, storage.last_index() + 1);
         let applied = applied.max(base);
         let committed = committed.max(applied);
-        assert!(committed < next, "commit index {committed} is past the end of the log at {}", next - 1);
+        assert!(
+            committed < next,
+            "commit index {committed} is past the end of the log at {}",
+            next - 1
+        );
         Log {
             storage,
             unstable: Unstable::new(next),
@@ -72,7 +86,8 @@ impl Log {
         self.unstable.last_index()
     }
 
-    /// Returns the term at `index`, or `None` if it is out of range. The term of the index just before the first entry is retained.
+    /// Returns the term at `index`, or `None` if it is out of range. The term of the index just
+    /// before the first entry is retained.
     pub fn term(&self, index: u64) -> Option<u64> {
         if let Some(term) = self.unstable.term(index) {
             return Some(term);
@@ -89,12 +104,15 @@ impl Log {
         self.term(index) == Some(term)
     }
 
-    /// Returns whether a log that ends at `last_index` and `last_term` is at least as up to date as this one (Raft paper, section 5.4.1).
+    /// Returns whether a log that ends at `last_index` and `last_term` is at least as up to date as
+    /// this one (Raft paper, section 5.4.1).
     pub fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
-        failpoint::mutant!("voteForShorterLog") || (last_term, last_index) >= (self.last_term(), self.last_index())
+        failpoint::mutant!("voteForShorterLog")
+            || (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
-    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first. Returns `None` if `low` has been compacted.
+    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first. Returns
+    /// `None` if `low` has been compacted.
     pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Option<Vec<Entry>> {
         self.entries_and_size(low, high, max_bytes).map(|(entries, _)| entries)
     }
@@ -106,7 +124,8 @@ impl Log {
         }
         let high = high.min(self.last_index() + 1);
         let offset = self.unstable.offset;
-        let (mut found, mut bytes) = (Vec::with_capacity(high.saturating_sub(low).min(64) as usize), 0);
+        let (mut found, mut bytes) =
+            (Vec::with_capacity(high.saturating_sub(low).min(64) as usize), 0);
         let mut take = |entry: &Entry| {
             let size = entry.encoded_len() as u64;
             let fits = found.is_empty() || bytes + size <= max_bytes;
@@ -125,12 +144,22 @@ impl Log {
         Some((found, bytes))
     }
 
-    /// Appends a leader's entries after `index`, and returns the index up to which the logs now match. Returns `None` if the entry at `index` does not have `term`.
+    /// Appends a leader's entries after `index`, and returns the index up to which the logs now
+    /// match. Returns `None` if the entry at `index` does not have `term`.
     ///
     /// # Panics
     /// Panics if `index` is below the commit index. The caller must handle that case.
-    pub fn maybe_append(&mut self, index: u64, term: u64, entries: Vec<Entry>, logs: &mut LogBuffer) -> Option<u64> {
-        assert!(index >= self.committed, "appending after index {index} would overwrite committed entries");
+    pub fn maybe_append(
+        &mut self,
+        index: u64,
+        term: u64,
+        entries: Vec<Entry>,
+        logs: &mut LogBuffer,
+    ) -> Option<u64> {
+        assert!(
+            index >= self.committed,
+            "appending after index {index} would overwrite committed entries"
+        );
         if !self.matches(index, term) {
             return None;
         }
@@ -142,7 +171,8 @@ impl Log {
         Some(last_new)
     }
 
-    /// Returns the index of the first of `entries` that is missing from the log or has a different term there.
+    /// Returns the index of the first of `entries` that is missing from the log or has a different
+    /// term there.
     fn find_conflict(&self, entries: &[Entry], logs: &mut LogBuffer) -> Option<u64> {
         let entry = entries.iter().find(|e| !self.matches(e.index, e.term))?;
         if entry.index <= self.last_index() {
@@ -158,9 +188,11 @@ impl Log {
         Some(entry.index)
     }
 
-    /// Returns the highest index at or below `index` whose term is at most `term`, together with that term.
+    /// Returns the highest index at or below `index` whose term is at most `term`, together with
+    /// that term.
     ///
-    /// A log that ends at `(index, term)` cannot match this one beyond that point. The returned term is 0 for an index outside the log.
+    /// A log that ends at `(index, term)` cannot match this one beyond that point. The returned
+    /// term is 0 for an index outside the log.
     pub fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
         let mut at = index;
         while at > 0 {
@@ -179,7 +211,12 @@ impl Log {
     /// Panics if this would overwrite a committed entry or leave a gap.
     pub fn append(&mut self, entries: Vec<Entry>, logs: &mut LogBuffer) {
         let Some(first) = entries.first() else { return };
-        assert!(first.index > self.committed, "cannot overwrite entry {}: the commit index is {}", first.index, self.committed);
+        assert!(
+            first.index > self.committed,
+            "cannot overwrite entry {}: the commit index is {}",
+            first.index,
+            self.committed
+        );
         self.unstable.truncate_and_append(entries, logs);
     }
 
@@ -189,12 +226,18 @@ impl Log {
     /// Panics if `index` is beyond the last entry.
     pub fn commit_to(&mut self, index: u64) {
         if index > self.committed {
-            assert!(index <= self.last_index(), "commit {index} is past the log's end {}", self.last_index());
+            assert!(
+                index <= self.last_index(),
+                "commit {index} is past the log's end {}",
+                self.last_index()
+            );
             self.committed = index;
         }
     }
 
-    /// Commits `index`, which a quorum has stored, if its entry is from `term`. Returns whether the commit index advanced. Entries from older terms are committed only indirectly (Raft paper, section 5.4.2).
+    /// Commits `index`, which a quorum has stored, if its entry is from `term`. Returns whether the
+    /// commit index advanced. Entries from older terms are committed only indirectly (Raft paper,
+    /// section 5.4.2).
     pub fn maybe_commit(&mut self, index: u64, term: u64) -> bool {
         let is_current_term = self.matches(index, term) || failpoint::mutant!("commitOlderTerms");
         let advanced = index > self.committed && is_current_term;
@@ -210,8 +253,9 @@ impl Log {
         emit!(
             logs,
             Info,
-            "log [committed={}, applied={}, applying={}, unstable.offset={}, unstable.offsetInProgress={}, \
-             len(unstable.Entries)={}] starts to restore snapshot [index: {index}, term: {term}]",
+            "log [committed={}, applied={}, applying={}, unstable.offset={}, \
+             unstable.offsetInProgress={}, len(unstable.Entries)={}] starts to restore snapshot \
+             [index: {index}, term: {term}]",
             self.committed,
             self.applied,
             self.applying,
@@ -219,13 +263,23 @@ impl Log {
             self.unstable.offset_in_progress,
             self.unstable.len()
         );
-        assert!(index > self.committed, "snapshot index {index} must be above the commit index {}", self.committed);
+        assert!(
+            index > self.committed,
+            "snapshot index {index} must be above the commit index {}",
+            self.committed
+        );
         self.committed = index;
         self.unstable.restore(snapshot);
     }
 
-    /// Marks as durable the entries up to the `(index, term)` in `entries`, and the raft snapshot at index `snapshot`.
-    pub fn mark_stable(&mut self, entries: Option<(u64, u64)>, snapshot: Option<u64>, logs: &mut LogBuffer) {
+    /// Marks as durable the entries up to the `(index, term)` in `entries`, and the raft snapshot
+    /// at index `snapshot`.
+    pub fn mark_stable(
+        &mut self,
+        entries: Option<(u64, u64)>,
+        snapshot: Option<u64>,
+        logs: &mut LogBuffer,
+    ) {
         if let Some(index) = snapshot {
             self.unstable.stable_snapshot_to(index, &mut self.storage);
         }
@@ -243,8 +297,11 @@ impl Log {
     }
 
     pub fn has_committed(&self, durable_only: bool) -> bool {
-        // A pending raft snapshot is applied when it is stored, which must happen before any later entry is applied.
-        !self.apply_paused && self.unstable.snapshot().is_none() && self.applying < self.max_appliable_index(durable_only)
+        // A pending raft snapshot is applied when it is stored, which must happen before any later
+        // entry is applied.
+        !self.apply_paused
+            && self.unstable.snapshot().is_none()
+            && self.applying < self.max_appliable_index(durable_only)
     }
 
     /// Returns the next committed entries, up to the size limit, and marks them as being applied.
@@ -254,9 +311,14 @@ impl Log {
         }
         let high = self.max_appliable_index(durable_only);
         let budget = self.applying_bytes_max - self.applying_bytes;
-        let (entries, bytes) = self.entries_and_size(self.applying + 1, high + 1, budget).unwrap_or_default();
+        let (entries, bytes) =
+            self.entries_and_size(self.applying + 1, high + 1, budget).unwrap_or_default();
         let last_index = entries.last().map_or(0, |e| e.index);
-        assert!(last_index > self.applying, "committed entries after index {} are missing from the log", self.applying);
+        assert!(
+            last_index > self.applying,
+            "committed entries after index {} are missing from the log",
+            self.applying
+        );
         self.in_apply.push_back(Applying { last_index, bytes, payload: payload_size(&entries) });
         self.applying = last_index;
         self.applying_bytes += bytes;
@@ -269,7 +331,11 @@ impl Log {
     /// # Panics
     /// Panics if `index` is above the commit index.
     pub fn applied_to(&mut self, index: u64) -> u64 {
-        assert!(index <= self.committed, "applied index {index} is above the commit index {}", self.committed);
+        assert!(
+            index <= self.committed,
+            "applied index {index} is above the commit index {}",
+            self.committed
+        );
         self.applied = self.applied.max(index);
         self.applying = self.applying.max(index);
         let mut data = 0;

@@ -18,7 +18,8 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// Maximum number of buffered log lines. If the application does not fetch them, further lines are dropped.
+/// Maximum number of buffered log lines. If the application does not fetch them, further lines are
+/// dropped.
 const LOG_LINES_MAX: usize = 10_000;
 
 /// Log lines that the application has not fetched yet.

@@ -11,14 +11,19 @@ impl Raft {
     /// Applies a conf change and returns the new `ConfState`.
     ///
     /// # Errors
-    /// Fails without effect if the change is invalid. The application should have rejected it before proposing it.
+    /// Fails without effect if the change is invalid. The application should have rejected it
+    /// before proposing it.
     pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
         let changed = Changer::new(&self.tracker, self.log.last_index()).change(change)?;
         Ok(self.switch_to_config(changed))
     }
 
-    /// Activates a configuration. A leader then rechecks the commit index, because the quorum may have shrunk, and starts replicating to new members.
-    pub fn switch_to_config(&mut self, (config, progress): (MemberConfig, ProgressMap)) -> ConfState {
+    /// Activates a configuration. A leader then rechecks the commit index, because the quorum may
+    /// have shrunk, and starts replicating to new members.
+    pub fn switch_to_config(
+        &mut self,
+        (config, progress): (MemberConfig, ProgressMap),
+    ) -> ConfState {
         self.tracker.config = config;
         self.tracker.progress = progress;
         emit!(self.logs, Info, "{:x} switched to configuration {}", self.id, self.tracker.config);
@@ -27,7 +32,9 @@ impl Raft {
             return state;
         }
         if self.tracker.progress.get(&self.id).is_none_or(|p| p.is_learner) {
-            // This leader was removed or demoted. Unless `step_down_on_removal` is set, it keeps leading until the application stops it, so that followers learn of the change. It no longer counts toward the quorum, and drops proposals if it was removed.
+            // This leader was removed or demoted. Unless `step_down_on_removal` is set, it keeps
+            // leading until the application stops it, so that followers learn of the change. It no
+            // longer counts toward the quorum, and drops proposals if it was removed.
             if self.config.step_down_on_removal {
                 self.become_follower(self.term, 0);
             }

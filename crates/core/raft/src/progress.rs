@@ -7,10 +7,13 @@
 //!                                          acknowledged within the log · reported
 //! ```
 //! * *Probe*: the leader sends one `MsgApp` at a time to find where the logs match.
-//! * *Replicate*: the leader pipelines entries without waiting for acknowledgments, up to the inflight limit.
-//! * *Snapshot*: the leader sends no entries until the follower acknowledges an index from which replication can resume.
+//! * *Replicate*: the leader pipelines entries without waiting for acknowledgments, up to the
+//!   inflight limit.
+//! * *Snapshot*: the leader sends no entries until the follower acknowledges an index from which
+//!   replication can resume.
 //!
-//! Invariant: `match_index < next`. The entries between the two are in flight or may have been lost.
+//! Invariant: `match_index < next`. The entries between the two are in flight or may have been
+//! lost.
 
 use crate::inflights::Inflights;
 use std::fmt;
@@ -46,7 +49,8 @@ pub struct Progress {
     pub paused: bool,
     /// Unacknowledged appends, tracked in the `Replicate` state.
     pub inflights: Inflights,
-    /// Whether the member is a learner, which receives entries but does not count toward the quorum.
+    /// Whether the member is a learner, which receives entries but does not count toward the
+    /// quorum.
     pub is_learner: bool,
 }
 
@@ -73,7 +77,8 @@ impl Progress {
         self.inflights.reset();
     }
 
-    /// Switches to the `Probe` state. If a raft snapshot was sent, assumes that it arrived and probes after its index.
+    /// Switches to the `Probe` state. If a raft snapshot was sent, assumes that it arrived and
+    /// probes after its index.
     pub fn become_probe(&mut self) {
         let sent_snapshot = match self.state {
             ProgressState::Snapshot => self.pending_snapshot,
@@ -89,7 +94,8 @@ impl Progress {
         self.next = self.match_index + 1;
     }
 
-    /// Switches to the `Snapshot` state after sending a raft snapshot at `index`. Appends pause until it is acknowledged.
+    /// Switches to the `Snapshot` state after sending a raft snapshot at `index`. Appends pause
+    /// until it is acknowledged.
     pub fn become_snapshot(&mut self, index: u64) {
         self.reset_state(ProgressState::Snapshot);
         self.pending_snapshot = index;
@@ -110,13 +116,17 @@ impl Progress {
                     self.next += count;
                     self.inflights.add(self.next - 1, bytes);
                 }
-                // Pause whenever the window is full, even after an empty message, so that empty messages are not sent repeatedly.
+                // Pause whenever the window is full, even after an empty message, so that empty
+                // messages are not sent repeatedly.
                 self.paused = self.inflights.is_full();
             }
-            // Only one probe may be in flight. Empty probes need no pause, because they are sent only in reaction to another message.
+            // Only one probe may be in flight. Empty probes need no pause, because they are sent
+            // only in reaction to another message.
             ProgressState::Probe if count > 0 => self.paused = true,
             ProgressState::Probe => {}
-            ProgressState::Snapshot => unreachable!("entries are never sent to a follower that awaits a snapshot"),
+            ProgressState::Snapshot => {
+                unreachable!("entries are never sent to a follower that awaits a snapshot")
+            }
         }
     }
 
@@ -136,7 +146,8 @@ impl Progress {
         true
     }
 
-    /// Lowers `next` after the follower rejected an append that follows index `rejected`. `hint` is the highest index at which the logs may match. Returns false if the rejection is stale.
+    /// Lowers `next` after the follower rejected an append that follows index `rejected`. `hint` is
+    /// the highest index at which the logs may match. Returns false if the rejection is stale.
     pub fn maybe_decrease_to(&mut self, rejected: u64, hint: u64) -> bool {
         if self.state == ProgressState::Replicate {
             if rejected <= self.match_index {
@@ -175,7 +186,12 @@ impl fmt::Display for Progress {
             f.write_str(" inactive")?;
         }
         if !self.inflights.is_empty() {
-            write!(f, " inflight={}{}", self.inflights.len(), if self.inflights.is_full() { "[full]" } else { "" })?;
+            write!(
+                f,
+                " inflight={}{}",
+                self.inflights.len(),
+                if self.inflights.is_full() { "[full]" } else { "" }
+            )?;
         }
         Ok(())
     }

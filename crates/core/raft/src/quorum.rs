@@ -1,6 +1,7 @@
 //! Majority and joint quorums, which compute commit indexes and vote results.
 //!
-//! Voter IDs are unique and sorted. An empty majority accepts everything, so a joint quorum with one empty half behaves like its other half.
+//! Voter IDs are unique and sorted. An empty majority accepts everything, so a joint quorum with
+//! one empty half behaves like its other half.
 
 use std::fmt;
 
@@ -62,7 +63,8 @@ impl MajorityConfig {
         self.voters.clone()
     }
 
-    /// Returns the highest index that a majority has acknowledged, or `u64::MAX` if there are no voters. A missing acknowledgment counts as index 0.
+    /// Returns the highest index that a majority has acknowledged, or `u64::MAX` if there are no
+    /// voters. A missing acknowledgment counts as index 0.
     pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
         let n = self.voters.len();
         let (mut small, mut large);
@@ -81,7 +83,8 @@ impl MajorityConfig {
             *slot = acked(*id).unwrap_or(0);
         }
         acks.sort_unstable();
-        // Take the median (the lower one for an even count): a majority has acknowledged at least that index.
+        // Take the median (the lower one for an even count): a majority has acknowledged at least
+        // that index.
         if failpoint::mutant!("quorumOneShort") && n > 1 {
             return acks[n - n / 2];
         }
@@ -125,7 +128,10 @@ impl fmt::Display for MajorityConfig {
 }
 
 /// Writes the IDs in the format `(1 2 3)`.
-pub(crate) fn write_ids<'a>(f: &mut fmt::Formatter<'_>, ids: impl IntoIterator<Item = &'a u64>) -> fmt::Result {
+pub(crate) fn write_ids<'a>(
+    f: &mut fmt::Formatter<'_>,
+    ids: impl IntoIterator<Item = &'a u64>,
+) -> fmt::Result {
     f.write_str("(")?;
     for (at, id) in ids.into_iter().enumerate() {
         write!(f, "{}{id}", if at == 0 { "" } else { " " })?;
@@ -133,7 +139,8 @@ pub(crate) fn write_ids<'a>(f: &mut fmt::Formatter<'_>, ids: impl IntoIterator<I
     f.write_str(")")
 }
 
-/// Two voter sets that must each reach a majority. The outgoing set is empty except during a joint configuration change.
+/// Two voter sets that must each reach a majority. The outgoing set is empty except during a joint
+/// configuration change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JointConfig {
     /// The voters of the new configuration, or all voters if the configuration is not joint.
@@ -152,16 +159,20 @@ impl JointConfig {
     pub fn ids(&self) -> Vec<u64> {
         match self.outgoing.is_empty() {
             true => self.incoming.to_vec(),
-            false => self.incoming.iter().chain(self.outgoing.iter()).collect::<MajorityConfig>().voters,
+            false => {
+                self.incoming.iter().chain(self.outgoing.iter()).collect::<MajorityConfig>().voters
+            }
         }
     }
 
-    /// Returns the highest index committed by both voter sets. See [`MajorityConfig::committed_index`].
+    /// Returns the highest index committed by both voter sets. See
+    /// [`MajorityConfig::committed_index`].
     pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
         self.incoming.committed_index(&acked).min(self.outgoing.committed_index(&acked))
     }
 
-    /// Returns `Won` if the vote is won in both voter sets, `Lost` if it is lost in either, and `Pending` otherwise.
+    /// Returns `Won` if the vote is won in both voter sets, `Lost` if it is lost in either, and
+    /// `Pending` otherwise.
     pub fn vote_result(&self, votes: impl Fn(u64) -> Option<bool>) -> VoteResult {
         match (self.incoming.vote_result(&votes), self.outgoing.vote_result(&votes)) {
             (a, b) if a == b => a,

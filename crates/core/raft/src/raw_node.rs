@@ -5,12 +5,20 @@
 //!                 ▲                                   │
 //!                 └──── step(response) · advance() ◄──┘
 //! ```
-//! With asynchronous storage writes, appends and applies are messages to local threads. Each carries responses that must be delivered when the work completes; those addressed to this node go to [`RawNode::step`]. Appends must complete in order, and so must applies, but the two are independent and several may be in progress. The transport must drop peer messages that claim to come from this node, because they would be mistaken for such responses.
+//! With asynchronous storage writes, appends and applies are messages to local threads. Each
+//! carries responses that must be delivered when the work completes; those addressed to this node
+//! go to [`RawNode::step`]. Appends must complete in order, and so must applies, but the two are
+//! independent and several may be in progress. The transport must drop peer messages that claim to
+//! come from this node, because they would be mistaken for such responses.
 //!
-//! After a crash, the surviving appends must be a prefix of those issued. An append that only advances the commit index may be lost, but not if a later one survives. Otherwise members of an older configuration could win an election.
+//! After a crash, the surviving appends must be a prefix of those issued. An append that only
+//! advances the commit index may be lost, but not if a later one survives. Otherwise members of an
+//! older configuration could win an election.
 
 use crate::confchange::ConfChangeV2;
-use crate::config::{BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState};
+use crate::config::{
+    BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState,
+};
 use crate::logging::LogLine;
 use crate::progress::Progress;
 use crate::state::Raft;
@@ -39,7 +47,8 @@ impl RawNode {
         let stored = storage.hard_state();
         let raft = Raft::new(config, storage)?;
         let soft_state = raft.soft_state();
-        // Applied entries are committed even if that commit index was never persisted. Starting from the stored state makes the first `Ready` persist it.
+        // Applied entries are committed even if that commit index was never persisted. Starting
+        // from the stored state makes the first `Ready` persist it.
         let hard_state = if stored.is_empty() { raft.hard_state() } else { stored };
         Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new() })
     }
@@ -49,7 +58,8 @@ impl RawNode {
         self.raft.tick();
     }
 
-    /// Starts an election, unless this node is the leader, is not a voter, or has a committed but unapplied conf change.
+    /// Starts an election, unless this node is the leader, is not a voter, or has a committed but
+    /// unapplied conf change.
     pub fn campaign(&mut self) {
         self.raft.hup();
     }
@@ -58,15 +68,18 @@ impl RawNode {
         Message { kind, from: self.raft.id, ..Message::default() }
     }
 
-    /// Proposes `data` as a new log entry. A follower forwards it to the leader, which may drop it without notice.
+    /// Proposes `data` as a new log entry. A follower forwards it to the leader, which may drop it
+    /// without notice.
     ///
     /// # Errors
-    /// Returns `ProposalDropped` if no leader is known, a leadership transfer is in progress, or too many bytes are uncommitted.
+    /// Returns `ProposalDropped` if no leader is known, a leadership transfer is in progress, or
+    /// too many bytes are uncommitted.
     pub fn propose(&mut self, data: Bytes) -> Result<(), Error> {
         self.propose_entry(Entry { data, ..Entry::default() })
     }
 
-    /// Proposes a conf change. As in etcd-io/raft, it is replaced with an empty entry if an earlier one is not yet applied.
+    /// Proposes a conf change. As in etcd-io/raft, it is replaced with an empty entry if an earlier
+    /// one is not yet applied.
     ///
     /// # Errors
     /// See [`RawNode::propose`].
@@ -75,7 +88,8 @@ impl RawNode {
         self.propose_entry(Entry { kind, data, ..Entry::default() })
     }
 
-    /// Proposes a change of several members, or leaving a joint configuration. etcd does not use this.
+    /// Proposes a change of several members, or leaving a joint configuration. etcd does not use
+    /// this.
     ///
     /// # Errors
     /// See [`RawNode::propose`].
@@ -84,12 +98,14 @@ impl RawNode {
         self.propose_entry(Entry { kind, data, ..Entry::default() })
     }
 
-    /// Proposes several entries together, so that they share one message per follower. Either all are accepted or none.
+    /// Proposes several entries together, so that they share one message per follower. Either all
+    /// are accepted or none.
     ///
     /// # Errors
     /// See [`RawNode::propose`].
     pub fn propose_batch(&mut self, data: impl IntoIterator<Item = Bytes>) -> Result<(), Error> {
-        let entries: Vec<Entry> = data.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
+        let entries: Vec<Entry> =
+            data.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
         match entries.is_empty() {
             true => Ok(()),
             false => self.propose_entries(entries),
@@ -107,7 +123,8 @@ impl RawNode {
         }
     }
 
-    /// Activates a committed conf change. Call this when applying its entry. A change with `node_id` 0 is ignored.
+    /// Activates a committed conf change. Call this when applying its entry. A change with
+    /// `node_id` 0 is ignored.
     ///
     /// # Errors
     /// Fails without effect if the change is invalid, for example if it removes the last voter.
@@ -123,9 +140,11 @@ impl RawNode {
         self.raft.apply_conf_change(change)
     }
 
-    /// Requests the index that a linearizable read must wait for. The result is a [`crate::ReadState`] with the same `context`.
+    /// Requests the index that a linearizable read must wait for. The result is a
+    /// [`crate::ReadState`] with the same `context`.
     ///
-    /// The request is silently dropped if there is no leader or a message is lost, so the caller must retry.
+    /// The request is silently dropped if there is no leader or a message is lost, so the caller
+    /// must retry.
     pub fn read_index(&mut self, context: Bytes) {
         let entries = vec![Entry { data: context, ..Entry::default() }];
         let message = self.local_message(MessageType::MsgReadIndex);
@@ -135,16 +154,19 @@ impl RawNode {
 
     /// Starts a leadership transfer to `to`. A follower forwards the request to the leader.
     pub fn transfer_leader(&mut self, to: u64) {
-        let message = Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
+        let message =
+            Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
         let _infallible = self.raft.step(message);
     }
 
-    /// Makes a follower forget its leader without changing its term, so that it can vote for another node immediately.
+    /// Makes a follower forget its leader without changing its term, so that it can vote for
+    /// another node immediately.
     pub fn forget_leader(&mut self) {
         self.raft.forget_leader();
     }
 
-    /// Reports that the transport could not reach peer `id`, so messages in flight to it were probably lost.
+    /// Reports that the transport could not reach peer `id`, so messages in flight to it were
+    /// probably lost.
     pub fn report_unreachable(&mut self, id: u64) {
         let message = Message { kind: MessageType::MsgUnreachable, from: id, ..Message::default() };
         let _infallible = self.raft.step(message);
@@ -153,10 +175,12 @@ impl RawNode {
     /// Reports whether the raft snapshot sent to peer `id` was delivered.
     pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;
-        let _infallible = self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
+        let _infallible =
+            self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
     }
 
-    /// Processes a message from a peer, or a response from a local storage thread. No message can cause a panic.
+    /// Processes a message from a peer, or a response from a local storage thread. No message can
+    /// cause a panic.
     ///
     /// # Errors
     /// Fails without effect if the message is rejected, which can happen in normal operation.
@@ -184,14 +208,17 @@ impl RawNode {
     /// Returns all outstanding work and marks it as in progress, so that it is not returned again.
     ///
     /// # Panics
-    /// With synchronous storage writes, panics if the previous `Ready` was not [advanced](RawNode::advance).
+    /// With synchronous storage writes, panics if the previous `Ready` was not
+    /// [advanced](RawNode::advance).
     pub fn ready(&mut self) -> Ready {
         assert!(self.on_advance.is_empty(), "ready() was called again before advance()");
         let mut ready = Ready {
             soft_state: Some(self.raft.soft_state()).filter(|s| *s != self.soft_state),
             read_states: std::mem::take(&mut self.raft.read_states),
             messages: std::mem::take(&mut self.raft.messages),
-            hard_state: Some(self.raft.hard_state()).filter(|s| *s != self.hard_state).unwrap_or_default(),
+            hard_state: Some(self.raft.hard_state())
+                .filter(|s| *s != self.hard_state)
+                .unwrap_or_default(),
             entries: self.raft.log.unstable.next_entries(),
             snapshot: self.raft.log.unstable.next_snapshot().cloned(),
             committed_entries: Vec::new(),
@@ -204,7 +231,8 @@ impl RawNode {
         if !ready.hard_state.is_empty() {
             self.hard_state = ready.hard_state;
         }
-        let term_or_vote_changed = (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
+        let term_or_vote_changed =
+            (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
         ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
         let durable_only = self.durable_only() && !failpoint::mutant!("applyBeforeDurable");
         ready.committed_entries = self.raft.log.take_committed(durable_only);
@@ -232,7 +260,9 @@ impl RawNode {
         }
     }
 
-    /// Builds a `MsgStorageAppend`. Its response refers to the last unstable entry, even if that is not in this message. It thereby covers earlier appends whose responses are ignored after a term change.
+    /// Builds a `MsgStorageAppend`. Its response refers to the last unstable entry, even if that is
+    /// not in this message. It thereby covers earlier appends whose responses are ignored after a
+    /// term change.
     fn storage_append(
         &self,
         entries: Vec<Entry>,
@@ -262,7 +292,8 @@ impl RawNode {
         Message { kind, to, from, entries, responses, ..Message::default() }
     }
 
-    /// Builds the `MsgStorageApplyResp` for `entries`. It contains only the last entry, without data, because only that index is needed.
+    /// Builds the `MsgStorageApplyResp` for `entries`. It contains only the last entry, without
+    /// data, because only that index is needed.
     fn storage_apply_resp(&self, entries: &[Entry]) -> Message {
         let last = entries.last().map(|e| Entry { data: Bytes::new(), ..*e });
         Message {
@@ -274,9 +305,11 @@ impl RawNode {
         }
     }
 
-    /// Prepares a synchronous `Ready`: responses for peers join its messages, and those for this node wait for [`RawNode::advance`].
+    /// Prepares a synchronous `Ready`: responses for peers join its messages, and those for this
+    /// node wait for [`RawNode::advance`].
     fn keep_for_advance(&mut self, ready: &mut Ready, after_append: Vec<Message>) {
-        let (own, others): (Vec<_>, Vec<_>) = after_append.into_iter().partition(|m| m.to == self.raft.id);
+        let (own, others): (Vec<_>, Vec<_>) =
+            after_append.into_iter().partition(|m| m.to == self.raft.id);
         ready.messages.extend(others);
         self.on_advance = own;
         self.on_advance.extend(self.raft.storage_append_resp());
@@ -285,7 +318,8 @@ impl RawNode {
         }
     }
 
-    /// Reports that the last [`Ready`] has been persisted and applied. Needed only with synchronous storage writes.
+    /// Reports that the last [`Ready`] has been persisted and applied. Needed only with synchronous
+    /// storage writes.
     pub fn advance(&mut self) {
         for message in std::mem::take(&mut self.on_advance) {
             // Ignore errors, because an earlier message may have made this one stale.
@@ -314,7 +348,8 @@ impl RawNode {
         }
     }
 
-    /// Returns the payload size of the leader's uncommitted entries, in bytes. An entry counts until it is applied.
+    /// Returns the payload size of the leader's uncommitted entries, in bytes. An entry counts
+    /// until it is applied.
     pub fn uncommitted_bytes(&self) -> u64 {
         self.raft.uncommitted_bytes
     }
@@ -339,7 +374,8 @@ impl RawNode {
         &self.raft.log.storage
     }
 
-    /// Returns the storage, for compacting the log or setting the raft snapshot to send. The caller must not append entries.
+    /// Returns the storage, for compacting the log or setting the raft snapshot to send. The caller
+    /// must not append entries.
     pub fn storage_mut(&mut self) -> &mut MemoryStorage {
         &mut self.raft.log.storage
     }
@@ -352,10 +388,12 @@ impl RawNode {
     /// Returns all uncompacted entries after `index`, including unstable ones.
     pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         let log = &self.raft.log;
-        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX).expect("the range is not compacted")
+        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX)
+            .expect("the range is not compacted")
     }
 
-    /// Returns the term of the stable or unstable entry at `index`, or `None` if it is outside the log.
+    /// Returns the term of the stable or unstable entry at `index`, or `None` if it is outside the
+    /// log.
     pub fn term(&self, index: u64) -> Option<u64> {
         self.raft.log.term(index)
     }
@@ -365,7 +403,8 @@ impl RawNode {
         self.raft.log.last_term()
     }
 
-    /// Returns the log lines emitted since the last call. Always empty unless [`Config::log_level`] is set.
+    /// Returns the log lines emitted since the last call. Always empty unless [`Config::log_level`]
+    /// is set.
     pub fn take_logs(&mut self) -> Vec<LogLine> {
         self.raft.logs.take()
     }

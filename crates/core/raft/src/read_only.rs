@@ -1,8 +1,13 @@
-//! ReadIndex requests that wait for a quorum to confirm the leader (Raft dissertation, section 6.4).
+//! ReadIndex requests that wait for a quorum to confirm the leader (Raft dissertation, section
+//! 6.4).
 //!
-//! Reads are numbered in arrival order within a term. A heartbeat carries the latest number, and a follower's response confirms that read and all earlier ones. Heartbeats never carry callers' contexts, so an old response cannot confirm a reused context (the stale read in etcd issue 20418).
+//! Reads are numbered in arrival order within a term. A heartbeat carries the latest number, and a
+//! follower's response confirms that read and all earlier ones. Heartbeats never carry callers'
+//! contexts, so an old response cannot confirm a reused context (the stale read in etcd issue
+//! 20418).
 //!
-//! Invariant: a read is released only after a quorum has responded to a heartbeat sent after the read arrived.
+//! Invariant: a read is released only after a quorum has responded to a heartbeat sent after the
+//! read arrived.
 
 use crate::quorum::JointConfig;
 use api::raft::Message;
@@ -29,7 +34,8 @@ impl ReadOnly {
         self.released + self.waiting.len() as u64
     }
 
-    /// Queues a read at commit index `commit`, with the acknowledgment of the leader `id` itself. Returns false if the queue is full.
+    /// Queues a read at commit index `commit`, with the acknowledgment of the leader `id` itself.
+    /// Returns false if the queue is full.
     pub fn add(&mut self, id: u64, commit: u64, request: Message) -> bool {
         let has_capacity = self.waiting.len() < READS_WAITING_MAX;
         if has_capacity {
@@ -39,7 +45,8 @@ impl ReadOnly {
         has_capacity
     }
 
-    /// Returns the heartbeat context: the number of the latest pending read, or empty if none is pending.
+    /// Returns the heartbeat context: the number of the latest pending read, or empty if none is
+    /// pending.
     pub fn heartbeat_context(&self) -> Bytes {
         match self.waiting.is_empty() {
             true => Bytes::new(),
@@ -47,8 +54,14 @@ impl ReadOnly {
         }
     }
 
-    /// Records a heartbeat response and returns the reads that a quorum has now confirmed. Ignores read numbers that were never issued.
-    pub fn confirm(&mut self, from: u64, context: &[u8], voters: &JointConfig) -> Vec<(u64, Message)> {
+    /// Records a heartbeat response and returns the reads that a quorum has now confirmed. Ignores
+    /// read numbers that were never issued.
+    pub fn confirm(
+        &mut self,
+        from: u64,
+        context: &[u8],
+        voters: &JointConfig,
+    ) -> Vec<(u64, Message)> {
         let Ok(number) = context.try_into().map(u64::from_le_bytes) else { return Vec::new() };
         let number = if failpoint::mutant!("readContextReused") { self.newest() } else { number };
         if number > self.newest() {
@@ -56,7 +69,8 @@ impl ReadOnly {
         }
         let acked = self.confirmed.entry(from).or_default();
         *acked = (*acked).max(number);
-        let quorum = voters.committed_index(|id| self.confirmed.get(&id).copied()).min(self.newest());
+        let quorum =
+            voters.committed_index(|id| self.confirmed.get(&id).copied()).min(self.newest());
         let count = quorum.saturating_sub(self.released);
         self.released += count;
         self.waiting.drain(..count as usize).collect()

@@ -1,4 +1,5 @@
-//! Log replication: the leader sends entries to followers and advances the commit index from their acknowledgments.
+//! Log replication: the leader sends entries to followers and advances the commit index from their
+//! acknowledgments.
 
 use crate::log::payload_size;
 use crate::logging::emit;
@@ -19,7 +20,8 @@ impl Raft {
         self.maybe_send_append(to, true);
     }
 
-    /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns whether a message was sent.
+    /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns
+    /// whether a message was sent.
     pub fn maybe_send_append(&mut self, to: u64, send_if_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
@@ -27,7 +29,8 @@ impl Raft {
         }
         let next = progress.next;
         let Some(log_term) = self.log.term(next - 1) else { return self.maybe_send_snapshot(to) };
-        // When the inflight window is full, send only an empty message. Its response restarts replication if all earlier messages were lost.
+        // When the inflight window is full, send only an empty message. Its response restarts
+        // replication if all earlier messages were lost.
         let throttled = progress.state == ProgressState::Replicate && progress.inflights.is_full();
         let entries = if throttled {
             Vec::new()
@@ -40,29 +43,44 @@ impl Raft {
         if entries.is_empty() && !send_if_empty {
             return false;
         }
-        let (count, bytes, commit) = (entries.len() as u64, payload_size(&entries), self.log.committed);
+        let (count, bytes, commit) =
+            (entries.len() as u64, payload_size(&entries), self.log.committed);
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
             progress.sent_entries(count, bytes);
             progress.sent_commit = commit;
         }
         let kind = MessageType::MsgApp;
-        self.send(Message { kind, to, index: next - 1, log_term, entries, commit, ..Message::default() });
+        self.send(Message {
+            kind,
+            to,
+            index: next - 1,
+            log_term,
+            entries,
+            commit,
+            ..Message::default()
+        });
         true
     }
 
-    /// Sends a raft snapshot if the follower was recently active and the snapshot covers all compacted entries. Returns whether it was sent.
+    /// Sends a raft snapshot if the follower was recently active and the snapshot covers all
+    /// compacted entries. Returns whether it was sent.
     fn maybe_send_snapshot(&mut self, to: u64) -> bool {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if !progress.recent_active {
-            emit!(self.logs, Debug, "ignore sending snapshot to {to:x} since it is not recently active");
+            emit!(
+                self.logs,
+                Debug,
+                "ignore sending snapshot to {to:x} since it is not recently active"
+            );
             return false;
         }
         let Some(snapshot) = self.log.storage.snapshot_to_send().cloned() else {
             emit!(
                 self.logs,
                 Debug,
-                "{id:x} failed to send snapshot to {to:x} because snapshot is temporarily unavailable"
+                "{id:x} failed to send snapshot to {to:x} because snapshot is temporarily \
+                 unavailable"
             );
             return false;
         };
@@ -70,17 +88,28 @@ impl Raft {
         emit!(
             self.logs,
             Debug,
-            "{id:x} [firstindex: {}, commit: {}] sent snapshot[index: {index}, term: {term}] to {to:x} [{progress}]",
+            "{id:x} [firstindex: {}, commit: {}] sent snapshot[index: {index}, term: {term}] to \
+             {to:x} [{progress}]",
             self.log.storage.first_index(),
             self.log.committed
         );
         progress.become_snapshot(index);
-        emit!(self.logs, Debug, "{id:x} paused sending replication messages to {to:x} [{progress}]");
-        self.send(Message { kind: MessageType::MsgSnap, to, snapshot: Some(snapshot), ..Message::default() });
+        emit!(
+            self.logs,
+            Debug,
+            "{id:x} paused sending replication messages to {to:x} [{progress}]"
+        );
+        self.send(Message {
+            kind: MessageType::MsgSnap,
+            to,
+            snapshot: Some(snapshot),
+            ..Message::default()
+        });
         true
     }
 
-    /// Commits the highest index stored by a quorum, if it is from the current term. Returns whether the commit index advanced.
+    /// Commits the highest index stored by a quorum, if it is from the current term. Returns
+    /// whether the commit index advanced.
     pub fn maybe_commit(&mut self) -> bool {
         self.log.maybe_commit(self.tracker.committed(), self.term)
     }
@@ -95,7 +124,14 @@ impl Raft {
             self.handle_acknowledgement(m.from, m.index);
         } else {
             // Ignore an acknowledgment of an index beyond the leader's own log.
-            emit!(self.logs, Error, "{:x} ignored an acknowledgement of {} from {:x}", self.id, m.index, m.from);
+            emit!(
+                self.logs,
+                Error,
+                "{:x} ignored an acknowledgement of {} from {:x}",
+                self.id,
+                m.index,
+                m.from
+            );
         }
     }
 
@@ -105,12 +141,14 @@ impl Raft {
         emit!(
             self.logs,
             Debug,
-            "{id:x} received MsgAppResp(rejected, hint: (index {}, term {})) from {from:x} for index {}",
+            "{id:x} received MsgAppResp(rejected, hint: (index {}, term {})) from {from:x} for \
+             index {}",
             m.reject_hint,
             m.log_term,
             m.index
         );
-        // Skip the leader's entries with a term above the hint's, because the follower cannot have them at or before the hinted index.
+        // Skip the leader's entries with a term above the hint's, because the follower cannot have
+        // them at or before the hinted index.
         let hint = match m.log_term {
             0 => m.reject_hint,
             term => self.log.find_conflict_by_term(m.reject_hint, term).0,
@@ -130,18 +168,22 @@ impl Raft {
         let (id, first) = (self.id, self.log.first_index());
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         // A successful probe ends probing even if it does not advance the match index.
-        let probed = |p: &crate::progress::Progress| p.match_index == index && p.state == ProgressState::Probe;
+        let probed = |p: &crate::progress::Progress| {
+            p.match_index == index && p.state == ProgressState::Probe
+        };
         if !progress.maybe_update(index) && !probed(progress) {
             return;
         }
         match progress.state {
             ProgressState::Probe => progress.become_replicate(),
-            // Resume replication if the leader's log continues from the follower's match index, whichever raft snapshot it received.
+            // Resume replication if the leader's log continues from the follower's match index,
+            // whichever raft snapshot it received.
             ProgressState::Snapshot if progress.match_index + 1 >= first => {
                 emit!(
                     self.logs,
                     Debug,
-                    "{id:x} recovered from needing snapshot, resumed sending replication messages to {from:x} [{progress}]"
+                    "{id:x} recovered from needing snapshot, resumed sending replication messages \
+                     to {from:x} [{progress}]"
                 );
                 progress.become_probe();
                 progress.become_replicate();
@@ -157,12 +199,21 @@ impl Raft {
             self.send_append(from);
         }
         if from != id {
-            // The acknowledgment freed inflight slots or ended probing, so send as much as the window allows.
+            // The acknowledgment freed inflight slots or ended probing, so send as much as the
+            // window allows.
             while self.maybe_send_append(from, false) {}
         }
-        let caught_up = self.tracker.progress.get(&from).is_some_and(|p| p.match_index == self.log.last_index());
+        let caught_up = self
+            .tracker
+            .progress
+            .get(&from)
+            .is_some_and(|p| p.match_index == self.log.last_index());
         if from == self.transferee && caught_up {
-            emit!(self.logs, Info, "{id:x} sent MsgTimeoutNow to {from:x} after received MsgAppResp");
+            emit!(
+                self.logs,
+                Info,
+                "{id:x} sent MsgTimeoutNow to {from:x} after received MsgAppResp"
+            );
             self.send_timeout_now(from);
         }
     }
@@ -174,7 +225,8 @@ impl Raft {
             return;
         }
         if m.reject {
-            // The raft snapshot did not arrive, so probe from the match index instead of the snapshot index.
+            // The raft snapshot did not arrive, so probe from the match index instead of the
+            // snapshot index.
             progress.pending_snapshot = 0;
         }
         progress.become_probe();
@@ -185,17 +237,23 @@ impl Raft {
             if m.reject { "failed" } else { "succeeded" },
             m.from
         );
-        // Pause until the follower acknowledges the raft snapshot or, after a failure, responds to the next heartbeat.
+        // Pause until the follower acknowledges the raft snapshot or, after a failure, responds to
+        // the next heartbeat.
         progress.paused = true;
     }
 
-    /// Falls back to probing an unreachable follower, because the messages in flight were probably lost.
+    /// Falls back to probing an unreachable follower, because the messages in flight were probably
+    /// lost.
     pub fn handle_unreachable(&mut self, from: u64) {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         if progress.state == ProgressState::Replicate {
             progress.become_probe();
         }
-        emit!(self.logs, Debug, "{id:x} failed to send message to {from:x} because it is unreachable [{progress}]");
+        emit!(
+            self.logs,
+            Debug,
+            "{id:x} failed to send message to {from:x} because it is unreachable [{progress}]"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! The state of a raft node (term, vote, role, log and configuration) and the operations shared by all roles.
+//! The state of a raft node (term, vote, role, log and configuration) and the operations shared by
+//! all roles.
 //!
-//! [`crate::step`] dispatches messages to the handlers in [`crate::election`], [`crate::leader`], [`crate::replication`] and [`crate::follower`].
+//! [`crate::step`] dispatches messages to the handlers in [`crate::election`], [`crate::leader`],
+//! [`crate::replication`] and [`crate::follower`].
 
 use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState};
 use crate::log::{Log, payload_size};
@@ -25,7 +27,8 @@ pub(crate) struct Raft {
     pub log: Log,
     pub tracker: Tracker,
 
-    /// On a follower, ticks since the last message from the leader. On a leader, ticks since the last quorum check.
+    /// On a follower, ticks since the last message from the leader. On a leader, ticks since the
+    /// last quorum check.
     pub election_elapsed: usize,
     pub heartbeat_elapsed: usize,
     /// The randomized election timeout, in ticks.
@@ -34,7 +37,8 @@ pub(crate) struct Raft {
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: u64,
-    /// Highest index that may hold an unapplied conf change. No other conf change is appended until this index is applied.
+    /// Highest index that may hold an unapplied conf change. No other conf change is appended until
+    /// this index is applied.
     pub pending_conf_index: u64,
     /// Payload size of this leader's proposals that are not yet applied, in bytes.
     pub uncommitted_bytes: u64,
@@ -44,7 +48,8 @@ pub(crate) struct Raft {
 
     pub read_states: Vec<ReadState>,
     pub messages: Vec<Message>,
-    /// Messages that may be sent only after all preceding entries and hard state are durable: votes, append acknowledgments, and vote requests that refer to unstable entries.
+    /// Messages that may be sent only after all preceding entries and hard state are durable:
+    /// votes, append acknowledgments, and vote requests that refer to unstable entries.
     pub messages_after_append: Vec<Message>,
     pub logs: LogBuffer,
 }
@@ -99,11 +104,13 @@ impl Raft {
     }
 
     fn log_startup(&mut self) {
-        let peers: Vec<String> = self.tracker.config.voters.ids().iter().map(|id| format!("{id:x}")).collect();
+        let peers: Vec<String> =
+            self.tracker.config.voters.ids().iter().map(|id| format!("{id:x}")).collect();
         emit!(
             self.logs,
             Info,
-            "newRaft {:x} [peers: [{}], term: {}, commit: {}, applied: {}, lastindex: {}, lastterm: {}]",
+            "newRaft {:x} [peers: [{}], term: {}, commit: {}, applied: {}, lastindex: {}, \
+             lastterm: {}]",
             self.id,
             peers.join(","),
             self.term,
@@ -122,7 +129,8 @@ impl Raft {
         SoftState { leader: self.leader, role: self.role }
     }
 
-    /// Returns whether this node may campaign: it must be a voter and have no raft snapshot waiting to be stored.
+    /// Returns whether this node may campaign: it must be a voter and have no raft snapshot waiting
+    /// to be stored.
     pub fn promotable(&self) -> bool {
         let is_voter = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
         is_voter && self.log.unstable.snapshot().is_none()
@@ -130,7 +138,8 @@ impl Raft {
 
     /// Queues a message. Votes and acknowledgments are held until the pending append is durable.
     ///
-    /// Most messages get the current term. Vote requests and responses keep the term that the caller set. Forwarded proposals and reads have none, because they are valid for any leader.
+    /// Most messages get the current term. Vote requests and responses keep the term that the
+    /// caller set. Forwarded proposals and reads have none, because they are valid for any leader.
     pub fn send(&mut self, mut message: Message) {
         use MessageType as T;
         if message.from == 0 {
@@ -146,8 +155,11 @@ impl Raft {
         match message.kind {
             T::MsgVoteResp if failpoint::mutant!("voteBeforeSync") => self.messages.push(message),
             T::MsgAppResp if failpoint::mutant!("ackBeforeSync") => self.messages.push(message),
-            T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => self.messages_after_append.push(message),
-            // A vote request advertises the last log entry, so that entry must be durable first. Otherwise votes in flight could elect this node after a crash has shortened its log.
+            T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => {
+                self.messages_after_append.push(message)
+            }
+            // A vote request advertises the last log entry, so that entry must be durable first.
+            // Otherwise votes in flight could elect this node after a crash has shortened its log.
             T::MsgVote if self.log.unstable.len() > 0 => self.messages_after_append.push(message),
             kind => {
                 assert!(message.to != self.id, "{} must not be self-addressed", kind.as_str_name());
@@ -156,7 +168,8 @@ impl Raft {
         }
     }
 
-    /// Moves to `term` and resets the leader, timers, progress and pending reads. The vote is kept if the term is unchanged.
+    /// Moves to `term` and resets the leader, timers, progress and pending reads. The vote is kept
+    /// if the term is unchanged.
     pub fn reset(&mut self, term: u64) {
         if self.term != term {
             self.term = term;
@@ -172,7 +185,8 @@ impl Raft {
         for (id, progress) in &mut self.tracker.progress {
             *progress = Progress::new(last + 1, inflights.clone(), progress.is_learner);
             if *id == self.id {
-                // Some of these entries may not be durable yet. That is safe, because entries from older terms are never committed by counting replicas.
+                // Some of these entries may not be durable yet. That is safe, because entries from
+                // older terms are never committed by counting replicas.
                 progress.match_index = last;
             }
         }
@@ -188,7 +202,8 @@ impl Raft {
         let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z ^= z >> 27;
-        self.election_timeout = self.config.election_tick + (z % self.config.election_tick as u64) as usize;
+        self.election_timeout =
+            self.config.election_tick + (z % self.config.election_tick as u64) as usize;
     }
 
     pub fn become_follower(&mut self, term: u64, leader: u64) {
@@ -220,7 +235,8 @@ impl Raft {
             if self.config.check_quorum {
                 self.check_quorum();
             }
-            // Abort a leadership transfer that has taken a full election timeout, so that proposals are accepted again.
+            // Abort a leadership transfer that has taken a full election timeout, so that proposals
+            // are accepted again.
             self.transferee = 0;
         }
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_tick {
@@ -229,14 +245,16 @@ impl Raft {
         }
     }
 
-    /// Appends entries at the leader's term. The leader acknowledges them itself once they are durable. Returns false if they would exceed the limit on uncommitted bytes.
+    /// Appends entries at the leader's term. The leader acknowledges them itself once they are
+    /// durable. Returns false if they would exceed the limit on uncommitted bytes.
     pub fn append(&mut self, mut entries: Vec<Entry>) -> bool {
         let (next, bytes) = (self.log.last_index() + 1, payload_size(&entries));
         if !self.reserve_uncommitted(bytes) {
             emit!(
                 self.logs,
                 Warn,
-                "{:x} appending new entries to log would exceed uncommitted entry size limit; dropping proposal",
+                "{:x} appending new entries to log would exceed uncommitted entry size limit; \
+                 dropping proposal",
                 self.id
             );
             return false;
@@ -250,17 +268,26 @@ impl Raft {
         true
     }
 
-    /// Queues the leader's own acknowledgment of `index`, merging it with the previous one if both wait for the same append.
+    /// Queues the leader's own acknowledgment of `index`, merging it with the previous one if both
+    /// wait for the same append.
     fn acknowledge_locally(&mut self, index: u64) {
         match self.messages_after_append.last_mut() {
-            Some(m) if (m.kind, m.to, m.term) == (MessageType::MsgAppResp, self.id, self.term) => m.index = index,
-            _ => self.send(Message { kind: MessageType::MsgAppResp, to: self.id, index, ..Message::default() }),
+            Some(m) if (m.kind, m.to, m.term) == (MessageType::MsgAppResp, self.id, self.term) => {
+                m.index = index
+            }
+            _ => self.send(Message {
+                kind: MessageType::MsgAppResp,
+                to: self.id,
+                index,
+                ..Message::default()
+            }),
         }
     }
 
     /// Adds `bytes` to the uncommitted total, or returns false if that would exceed the limit.
     ///
-    /// Empty entries are always accepted, so that a leader can start its term. So is any proposal when nothing is uncommitted, so that an oversized one can succeed.
+    /// Empty entries are always accepted, so that a leader can start its term. So is any proposal
+    /// when nothing is uncommitted, so that an oversized one can succeed.
     fn reserve_uncommitted(&mut self, bytes: u64) -> bool {
         let limit = self.config.max_uncommitted_size;
         let total = self.uncommitted_bytes + bytes;
@@ -271,14 +298,17 @@ impl Raft {
         true
     }
 
-    /// Returns whether an entry of the current term is committed. Until then, a leader's commit index may be stale.
+    /// Returns whether an entry of the current term is committed. Until then, a leader's commit
+    /// index may be stale.
     pub fn committed_in_term(&self) -> bool {
         self.log.term(self.log.committed) == Some(self.term)
     }
 
-    /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if `entries_valid` is set, its entries.
+    /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if
+    /// `entries_valid` is set, its entries.
     pub fn handle_storage_append_resp(&mut self, message: &Message, entries_valid: bool) {
-        let entries = (entries_valid && message.index != 0).then_some((message.index, message.log_term));
+        let entries =
+            (entries_valid && message.index != 0).then_some((message.index, message.log_term));
         let snapshot = message.snapshot.as_ref().map(|s| s.metadata.index);
         self.log.mark_stable(entries, snapshot, &mut self.logs);
         if let Some(index) = snapshot.filter(|index| *index <= self.log.committed) {
@@ -293,7 +323,8 @@ impl Raft {
         self.maybe_leave_joint();
     }
 
-    /// Builds the `MsgStorageAppendResp` that covers all storage work issued so far, or returns `None` if no entry or raft snapshot is unstable.
+    /// Builds the `MsgStorageAppendResp` that covers all storage work issued so far, or returns
+    /// `None` if no entry or raft snapshot is unstable.
     pub fn storage_append_resp(&self) -> Option<Message> {
         let (unstable, snapshot) = (self.log.unstable.len() > 0, self.log.unstable.snapshot());
         (unstable || snapshot.is_some()).then(|| Message {

@@ -1,6 +1,9 @@
 //! Message validation and dispatch, first by term and then by role.
 //!
-//! A message with a higher term makes this node a follower of that term. The exceptions are vote requests during the leader lease, pre-vote requests and granted pre-votes. A message with a lower term is ignored, although some get a response so that a node whose term is ahead can rejoin. Invalid messages are rejected before they affect any state.
+//! A message with a higher term makes this node a follower of that term. The exceptions are vote
+//! requests during the leader lease, pre-vote requests and granted pre-votes. A message with a
+//! lower term is ignored, although some get a response so that a node whose term is ahead can
+//! rejoin. Invalid messages are rejected before they affect any state.
 
 use crate::config::{Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 use crate::logging::emit;
@@ -39,7 +42,11 @@ impl Raft {
             | T::MsgStorageAppendResp
             | T::MsgStorageApply
             | T::MsgStorageApplyResp => return Err(Error::LocalMessage),
-            T::MsgAppResp | T::MsgVoteResp | T::MsgHeartbeatResp | T::MsgPreVoteResp | T::MsgReadIndexResp
+            T::MsgAppResp
+            | T::MsgVoteResp
+            | T::MsgHeartbeatResp
+            | T::MsgPreVoteResp
+            | T::MsgReadIndexResp
                 if !self.tracker.progress.contains_key(&m.from) =>
             {
                 return Err(Error::PeerNotFound);
@@ -53,12 +60,17 @@ impl Raft {
         }
     }
 
-    /// Returns whether the sender ID is valid. This node's own ID is allowed only on its votes and acknowledgments, and on requests that a follower forwarded back to it.
+    /// Returns whether the sender ID is valid. This node's own ID is allowed only on its votes and
+    /// acknowledgments, and on requests that a follower forwarded back to it.
     fn has_valid_sender(&self, m: &Message) -> bool {
         use MessageType as T;
         let may_be_from_self = match m.kind {
             T::MsgAppResp => !m.reject,
-            T::MsgVoteResp | T::MsgPreVoteResp | T::MsgProp | T::MsgReadIndex | T::MsgTransferLeader => true,
+            T::MsgVoteResp
+            | T::MsgPreVoteResp
+            | T::MsgProp
+            | T::MsgReadIndex
+            | T::MsgTransferLeader => true,
             _ => false,
         };
         m.from != 0 && m.from < LOCAL_APPLY_THREAD && (may_be_from_self || m.from != self.id)
@@ -106,12 +118,17 @@ impl Raft {
     /// Handles a message with a higher term, and returns whether to continue processing it.
     fn handle_higher_term(&mut self, m: &Message) -> bool {
         use MessageType as T;
-        if matches!(m.kind, T::MsgVote | T::MsgPreVote) && m.context != CAMPAIGN_TRANSFER && self.in_lease() {
-            // The leader is active, so a node that cannot reach it must not depose it (Raft dissertation, section 4.2.3).
+        if matches!(m.kind, T::MsgVote | T::MsgPreVote)
+            && m.context != CAMPAIGN_TRANSFER
+            && self.in_lease()
+        {
+            // The leader is active, so a node that cannot reach it must not depose it (Raft
+            // dissertation, section 4.2.3).
             emit!(
                 self.logs,
                 Info,
-                "{} ignored {} from {:x} [logterm: {}, index: {}] at term {}: lease is not expired (remaining ticks: {})",
+                "{} ignored {} from {:x} [logterm: {}, index: {}] at term {}: lease is not \
+                 expired (remaining ticks: {})",
                 self.describe_log_and_vote(),
                 m.kind.as_str_name(),
                 m.from,
@@ -122,7 +139,8 @@ impl Raft {
             );
             return false;
         }
-        // Pre-vote requests and grants carry a future term, which must not be adopted. A rejection carries the sender's actual term.
+        // Pre-vote requests and grants carry a future term, which must not be adopted. A rejection
+        // carries the sender's actual term.
         if m.kind == T::MsgPreVote || (m.kind == T::MsgPreVoteResp && !m.reject) {
             return true;
         }
@@ -145,18 +163,23 @@ impl Raft {
     }
 
     fn in_lease(&self) -> bool {
-        self.config.check_quorum && self.leader != 0 && self.election_elapsed < self.config.election_tick
+        self.config.check_quorum
+            && self.leader != 0
+            && self.election_elapsed < self.config.election_tick
     }
 
     fn handle_lower_term(&mut self, m: &Message) {
         use MessageType as T;
         let guarded = self.config.check_quorum || self.config.pre_vote;
         match m.kind {
-            // This node's term is ahead of the leader's. It may be unable to rejoin by campaigning, because vote requests are ignored during the leader lease. Responding makes the leader step down and adopt the higher term.
+            // This node's term is ahead of the leader's. It may be unable to rejoin by campaigning,
+            // because vote requests are ignored during the leader lease. Responding makes the
+            // leader step down and adopt the higher term.
             T::MsgHeartbeat | T::MsgApp if guarded => {
                 self.send(Message { kind: T::MsgAppResp, to: m.from, ..Message::default() });
             }
-            // Reject explicitly so that the pre-candidate learns the current term. This matters, for example, just after PreVote was enabled in a cluster.
+            // Reject explicitly so that the pre-candidate learns the current term. This matters,
+            // for example, just after PreVote was enabled in a cluster.
             T::MsgPreVote => {
                 emit!(
                     self.logs,
@@ -174,11 +197,13 @@ impl Raft {
             }
             T::MsgStorageAppendResp => {
                 if m.index != 0 {
-                    // The stored entries may have been overwritten in a later term. A raft snapshot remains valid, because it is committed.
+                    // The stored entries may have been overwritten in a later term. A raft snapshot
+                    // remains valid, because it is committed.
                     emit!(
                         self.logs,
                         Info,
-                        "{:x} [term: {}] ignored entry appends from a {} message with lower term [term: {}]",
+                        "{:x} [term: {}] ignored entry appends from a {} message with lower term \
+                         [term: {}]",
                         self.id,
                         self.term,
                         m.kind.as_str_name(),
@@ -200,28 +225,36 @@ impl Raft {
         }
     }
 
-    /// Formats the node's ID, last entry and vote for log messages, as in `1 [logterm: 1, index: 11, vote: 1]`.
+    /// Formats the node's ID, last entry and vote for log messages, as in
+    /// `1 [logterm: 1, index: 11, vote: 1]`.
     pub fn describe_log_and_vote(&self) -> String {
         let (term, index) = (self.log.last_term(), self.log.last_index());
         format!("{:x} [logterm: {term}, index: {index}, vote: {:x}]", self.id, self.vote)
     }
 }
 
-/// Maximum term or index accepted in a message. Real values never get this high, and the limit prevents arithmetic overflow.
+/// Maximum term or index accepted in a message. Real values never get this high, and the limit
+/// prevents arithmetic overflow.
 const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
 
-/// Returns whether the message has valid values in the fields that its type requires, so that handlers can rely on them.
+/// Returns whether the message has valid values in the fields that its type requires, so that
+/// handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
     use MessageType as T;
     let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index, s.metadata.term));
-    if [m.term, m.index, m.log_term, snapshot.0, snapshot.1].iter().any(|n| *n > TERM_OR_INDEX_MAX) {
+    if [m.term, m.index, m.log_term, snapshot.0, snapshot.1].iter().any(|n| *n > TERM_OR_INDEX_MAX)
+    {
         return false;
     }
     match m.kind {
         T::MsgApp => {
-            let indexes =
-                m.entries.iter().enumerate().all(|(at, e)| m.index.checked_add(1 + at as u64) == Some(e.index));
-            let terms = m.entries.iter().try_fold(m.log_term, |last, e| (e.term >= last).then_some(e.term));
+            let indexes = m
+                .entries
+                .iter()
+                .enumerate()
+                .all(|(at, e)| m.index.checked_add(1 + at as u64) == Some(e.index));
+            let terms =
+                m.entries.iter().try_fold(m.log_term, |last, e| (e.term >= last).then_some(e.term));
             m.term != 0 && indexes && terms.is_some_and(|last| last <= m.term)
         }
         T::MsgSnap => m.term != 0 && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term),

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 
 /// Holds the durable log entries, the latest raft snapshot, and the hard state loaded at startup.
 ///
-/// Entries are contiguous and start right after `base`, which is the last compacted entry or the snapshot from which the log starts.
+/// Entries are contiguous and start right after `base`, which is the last compacted entry or the
+/// snapshot from which the log starts.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     hard_state: HardState,
@@ -41,9 +42,11 @@ impl MemoryStorage {
         self.bytes = 0;
     }
 
-    /// Sets the raft snapshot to send to followers that need compacted entries. Entries are kept, and a snapshot older than the current one is ignored.
+    /// Sets the raft snapshot to send to followers that need compacted entries. Entries are kept,
+    /// and a snapshot older than the current one is ignored.
     ///
-    /// The snapshot is sent only if it covers everything removed by [`MemoryStorage::compact`], because replication could not resume after it otherwise.
+    /// The snapshot is sent only if it covers everything removed by [`MemoryStorage::compact`],
+    /// because replication could not resume after it otherwise.
     pub fn set_snapshot(&mut self, snapshot: Snapshot) {
         if snapshot.metadata.index >= self.snapshot.metadata.index {
             self.snapshot = snapshot;
@@ -57,7 +60,8 @@ impl MemoryStorage {
 
     /// Returns the latest raft snapshot if it is not empty and covers all compacted entries.
     pub(crate) fn snapshot_to_send(&self) -> Option<&Snapshot> {
-        (!self.snapshot.is_empty() && self.snapshot.metadata.index >= self.base.1).then_some(&self.snapshot)
+        (!self.snapshot.is_empty() && self.snapshot.metadata.index >= self.base.1)
+            .then_some(&self.snapshot)
     }
 
     /// Returns the hard state that was loaded at startup.
@@ -115,7 +119,9 @@ impl MemoryStorage {
 
     /// Iterates over the stored entries within `[low, high)`.
     pub(crate) fn range(&self, low: u64, high: u64) -> impl Iterator<Item = &Entry> {
-        let at = |index: u64| (index.saturating_sub(self.first_index()) as usize).min(self.entries.len());
+        let at = |index: u64| {
+            (index.saturating_sub(self.first_index()) as usize).min(self.entries.len())
+        };
         self.entries.range(at(low)..at(high).max(at(low)))
     }
 
@@ -133,7 +139,8 @@ impl MemoryStorage {
         found
     }
 
-    /// Discards entries up to `index - keep`, and then further entries up to `index` while the log uses more than `keep_bytes`. `index` must have been applied.
+    /// Discards entries up to `index - keep`, and then further entries up to `index` while the log
+    /// uses more than `keep_bytes`. `index` must have been applied.
     pub fn compact(&mut self, index: u64, keep: u64, keep_bytes: usize) {
         let (to, last) = (index.saturating_sub(keep), index.min(self.last_index()));
         while self.base.1 < last

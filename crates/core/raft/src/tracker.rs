@@ -1,6 +1,7 @@
 //! Tracks the active configuration and each member's replication progress.
 //!
-//! Invariants: `progress` contains exactly the incoming voters, outgoing voters and learners; no member is both a voter and a learner; every member of `learners_next` is an outgoing voter.
+//! Invariants: `progress` contains exactly the incoming voters, outgoing voters and learners; no
+//! member is both a voter and a learner; every member of `learners_next` is an outgoing voter.
 
 use crate::inflights::Inflights;
 use crate::progress::Progress;
@@ -71,7 +72,8 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Creates a tracker without members. The limits apply to each follower; see [`Inflights::new`].
+    /// Creates a tracker without members. The limits apply to each follower; see
+    /// [`Inflights::new`].
     pub fn new(inflight_messages_max: usize, inflight_bytes_max: u64) -> Tracker {
         Tracker {
             config: MemberConfig::default(),
@@ -99,7 +101,9 @@ impl Tracker {
 
     /// Returns the highest index that is durable on a quorum.
     pub(crate) fn committed(&self) -> u64 {
-        let acked = |p: &Progress| if failpoint::mutant!("countedWhenSent") { p.next - 1 } else { p.match_index };
+        let acked = |p: &Progress| {
+            if failpoint::mutant!("countedWhenSent") { p.next - 1 } else { p.match_index }
+        };
         self.config.voters.committed_index(|id| self.progress.get(&id).map(acked))
     }
 
@@ -122,7 +126,8 @@ impl Tracker {
         self.votes.contains_key(&id)
     }
 
-    /// Returns the numbers of granted and rejected votes, and the result. Votes from learners and non-members are ignored.
+    /// Returns the numbers of granted and rejected votes, and the result. Votes from learners and
+    /// non-members are ignored.
     pub(crate) fn tally_votes(&self) -> (usize, usize, VoteResult) {
         let (mut granted, mut rejected) = (0, 0);
         for (id, progress) in &self.progress {

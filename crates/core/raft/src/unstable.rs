@@ -1,10 +1,12 @@
-//! The tail of the log that is not yet durable: entries, and possibly a raft snapshot that replaces everything before them.
+//! The tail of the log that is not yet durable: entries, and possibly a raft snapshot that replaces
+//! everything before them.
 //!
 //! ```text
 //!        offset          offset_in_progress         last + 1
 //!  stable │      being written      │   not yet issued   │
 //! ```
-//! Entries are contiguous from `offset`, and `offset ≤ offset_in_progress ≤ last + 1`. If there is a snapshot, `offset` is above its index, and no entry becomes stable before the snapshot does.
+//! Entries are contiguous from `offset`, and `offset ≤ offset_in_progress ≤ last + 1`. If there is
+//! a snapshot, `offset` is above its index, and no entry becomes stable before the snapshot does.
 
 use crate::MemoryStorage;
 use crate::logging::{LogBuffer, emit};
@@ -49,7 +51,11 @@ impl Unstable {
     pub fn term(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.offset) {
             Some(at) => self.entries.get(at as usize).map(|e| e.term),
-            None => self.snapshot.as_ref().filter(|s| s.metadata.index == index).map(|s| s.metadata.term),
+            None => self
+                .snapshot
+                .as_ref()
+                .filter(|s| s.metadata.index == index)
+                .map(|s| s.metadata.term),
         }
     }
 
@@ -78,7 +84,8 @@ impl Unstable {
         self.snapshot_in_progress = self.snapshot.is_some();
     }
 
-    /// Appends entries, first truncating the log at the index of the first one. Entries being written may be truncated too; their storage response has a different term and is ignored.
+    /// Appends entries, first truncating the log at the index of the first one. Entries being
+    /// written may be truncated too; their storage response has a different term and is ignored.
     pub fn truncate_and_append(&mut self, entries: Vec<Entry>, logs: &mut LogBuffer) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let next = self.last_index() + 1;
@@ -101,8 +108,15 @@ impl Unstable {
         self.snapshot = Some(snapshot);
     }
 
-    /// Moves the entries up to `(index, term)` to `storage`, because they are now durable. Does nothing if that entry has been replaced since the write began.
-    pub fn stable_to(&mut self, index: u64, term: u64, storage: &mut MemoryStorage, logs: &mut LogBuffer) {
+    /// Moves the entries up to `(index, term)` to `storage`, because they are now durable. Does
+    /// nothing if that entry has been replaced since the write began.
+    pub fn stable_to(
+        &mut self,
+        index: u64,
+        term: u64,
+        storage: &mut MemoryStorage,
+        logs: &mut LogBuffer,
+    ) {
         let Some(local_term) = self.term(index) else {
             emit!(logs, Info, "entry at index {index} missing from unstable log; ignoring");
             return;
@@ -115,7 +129,8 @@ impl Unstable {
             emit!(
                 logs,
                 Info,
-                "entry at (index,term)=({index},{term}) mismatched with entry at ({index},{local_term}) in unstable log; ignoring"
+                "entry at (index,term)=({index},{term}) mismatched with entry at \
+                 ({index},{local_term}) in unstable log; ignoring"
             );
             return;
         }
@@ -129,7 +144,8 @@ impl Unstable {
         }
     }
 
-    /// Moves the raft snapshot at `index` to `storage`, because it is now durable. Does nothing if a newer snapshot has replaced it.
+    /// Moves the raft snapshot at `index` to `storage`, because it is now durable. Does nothing if
+    /// a newer snapshot has replaced it.
     pub fn stable_snapshot_to(&mut self, index: u64, storage: &mut MemoryStorage) {
         if let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) {
             self.snapshot_in_progress = false;

@@ -1,11 +1,14 @@
-//! The immutable state that the apply thread publishes, and the read operations on it. Any thread can hold and read it indefinitely.
+//! The immutable state that the apply thread publishes, and the read operations on it. Any thread
+//! can hold and read it indefinitely.
 
-use crate::backend::{InlineReader, Backend, InlineError, CancelCheck, RecordReader, ThrottledReader};
+use crate::backend::{
+    Backend, CancelCheck, InlineError, InlineReader, RecordReader, ThrottledReader,
+};
 use crate::encoded::{Encoder, RangeOutput};
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::tree::{Strings, Tree, Weighted};
-use crate::{Error, Event, History, Prev, EventVisitor};
+use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::raft::ConfState;
@@ -52,13 +55,16 @@ const INLINE_KEYS_MAX: usize = 16;
 /// Maximum number of compares, and of ranges per branch, in a txn that is served inline.
 const INLINE_OPS_MAX: usize = 4;
 
-/// Minimum number of keys in a large range. Its stored records are copied into the response without re-encoding, and its leaf pages are not cached.
+/// Minimum number of keys in a large range. Its stored records are copied into the response without
+/// re-encoding, and its leaf pages are not cached.
 const LARGE_RANGE_KEYS: usize = 256;
 
-/// Maximum number of index keys, including deleted ones, to scan when deciding whether a range can be served inline.
+/// Maximum number of index keys, including deleted ones, to scan when deciding whether a range can
+/// be served inline.
 const INLINE_SCAN_MAX: usize = 64;
 
-/// Converts the result of an inline read, returning `None` if the read is too expensive to finish inline.
+/// Converts the result of an inline read, returning `None` if the read is too expensive to finish
+/// inline.
 fn inline_result<T>(result: Result<T, InlineError>) -> Option<Result<T, Error>> {
     match result {
         Ok(response) => Some(Ok(response)),
@@ -145,7 +151,8 @@ impl Applied {
         let (cluster_id, member_id) = self.identity;
         pb::ResponseHeader { cluster_id, member_id, revision: self.revision, raft_term: self.term }
     }
-    /// Returns a snapshot of the backend. It excludes unflushed changes, so it matches this state only right after a flush.
+    /// Returns a snapshot of the backend. It excludes unflushed changes, so it matches this state
+    /// only right after a flush.
     pub fn db_snapshot(&self) -> bolt::DbSnapshot {
         self.backend.view.db_snapshot()
     }
@@ -155,15 +162,24 @@ impl Applied {
         self.range_throttled(r, &|_| true)
     }
 
-    /// Like `range`, but calls `cancel_check` periodically so that the read can be throttled or canceled.
-    pub fn range_throttled(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Result<pb::RangeResponse, Error> {
+    /// Like `range`, but calls `cancel_check` periodically so that the read can be throttled or
+    /// canceled.
+    pub fn range_throttled(
+        &self,
+        r: &pb::RangeRequest,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<pb::RangeResponse, Error> {
         let mut response = self.range_from(&self.throttled_reader(cancel_check), r)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
     /// Like `range_throttled`, but returns a large response already encoded as protobuf.
-    pub fn range_encoded(&self, r: &pb::RangeRequest, cancel_check: CancelCheck<'_>) -> Result<RangeOutput, Error> {
+    pub fn range_encoded(
+        &self,
+        r: &pb::RangeRequest,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<RangeOutput, Error> {
         let (records, at) = (self.throttled_reader(cancel_check), self.read_revision(r.revision)?);
         let (mut part, found) = find(&self.keys, &records, r, at);
         part.response.header = Some(self.header());
@@ -176,7 +192,8 @@ impl Applied {
         let mut reader = self.backend.scan_reader()?;
         for (rev, position) in in_revision_order(&records, found) {
             let record = reader.get_record(rev)?.ok_or_else(|| missing_revision(rev))?;
-            // Decode the record only to validate it, so that corrupted data is not sent to the client.
+            // Decode the record only to validate it, so that corrupted data is not sent to the
+            // client.
             decode_kv(&record)?;
             encoder.add_pair(position, record.len(), |block| block.extend_from_slice(&record));
             if !cancel_check(record.len()) {
@@ -186,11 +203,15 @@ impl Applied {
         Ok(RangeOutput::Large(encoder.finish()))
     }
 
-    /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader is the last owner of all tree nodes replaced in the meantime. After a 100,000-key range at 8,000 puts per second, freeing them takes 4 ms.
+    /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader is
+    /// the last owner of all tree nodes replaced in the meantime. After a 100,000-key range at
+    /// 8,000 puts per second, freeing them takes 4 ms.
     pub fn drop_throttled(self: Arc<Self>, yield_hook: YieldHook<'_>) {
         /// Cost reported to the yield hook for freeing one leaf, which takes a few microseconds.
         const LEAF_BYTES: usize = 4 << 10;
-        let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) = Arc::into_inner(self) else {
+        let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) =
+            Arc::into_inner(self)
+        else {
             return;
         };
         // Drop the view first, because it keeps the backend from reusing freed pages.
@@ -205,8 +226,12 @@ impl Applied {
         ThrottledReader { backend: &self.backend, cancel_check }
     }
 
-    /// Executes a Range request if it takes only microseconds: few keys, little data and no blocking disk reads. Otherwise returns `None`.
-    pub fn try_range_inline(&self, r: &pb::RangeRequest) -> Option<Result<pb::RangeResponse, Error>> {
+    /// Executes a Range request if it takes only microseconds: few keys, little data and no
+    /// blocking disk reads. Otherwise returns `None`.
+    pub fn try_range_inline(
+        &self,
+        r: &pb::RangeRequest,
+    ) -> Option<Result<pb::RangeResponse, Error>> {
         if !self.is_small(r) {
             return None;
         }
@@ -221,7 +246,12 @@ impl Applied {
         }
         let newest = r.revision <= 0 || r.revision == self.revision;
         let plain = is_default_order(r)
-            && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4];
+            && [
+                r.min_mod_revision,
+                r.max_mod_revision,
+                r.min_create_revision,
+                r.max_create_revision,
+            ] == [0; 4];
         if !newest {
             return false;
         }
@@ -244,12 +274,17 @@ impl Applied {
     }
 
     /// Executes a Range request without setting the response header.
-    fn range_from<R: RecordReader>(&self, records: &R, r: &pb::RangeRequest) -> Result<pb::RangeResponse, R::Error> {
+    fn range_from<R: RecordReader>(
+        &self,
+        records: &R,
+        r: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, R::Error> {
         let at = self.read_revision(r.revision)?;
         range(&self.keys, records, r, at, at >= self.revision)
     }
 
-    /// Resolves the requested revision, where 0 or less means the current one. Fails if it is compacted or in the future.
+    /// Resolves the requested revision, where 0 or less means the current one. Fails if it is
+    /// compacted or in the future.
     fn read_revision(&self, requested: i64) -> Result<i64, Error> {
         if requested > self.revision {
             return Err(api::Error::FutureRev.into());
@@ -266,18 +301,29 @@ impl Applied {
         self.read_txn_throttled(r, &|_| true)
     }
 
-    /// Like `read_txn`, but calls `cancel_check` periodically so that the txn can be throttled or canceled.
-    pub fn read_txn_throttled(&self, r: &pb::TxnRequest, cancel_check: CancelCheck<'_>) -> Result<pb::TxnResponse, Error> {
+    /// Like `read_txn`, but calls `cancel_check` periodically so that the txn can be throttled or
+    /// canceled.
+    pub fn read_txn_throttled(
+        &self,
+        r: &pb::TxnRequest,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<pb::TxnResponse, Error> {
         self.read_txn_from(&self.throttled_reader(cancel_check), r)
     }
 
-    /// Executes a read-only txn if it takes only microseconds, like `try_range_inline`. Otherwise returns `None`.
-    pub fn try_read_txn_inline(&self, r: &pb::TxnRequest) -> Option<Result<pb::TxnResponse, Error>> {
+    /// Executes a read-only txn if it takes only microseconds, like `try_range_inline`. Otherwise
+    /// returns `None`.
+    pub fn try_read_txn_inline(
+        &self,
+        r: &pb::TxnRequest,
+    ) -> Option<Result<pb::TxnResponse, Error>> {
         let small = |op: &pb::RequestOp| match &op.request {
             Some(pb::request_op::Request::RequestRange(range)) => self.is_small(range),
             _ => false,
         };
-        let few = [r.compare.len(), r.success.len(), r.failure.len()].iter().all(|n| *n <= INLINE_OPS_MAX);
+        let few = [r.compare.len(), r.success.len(), r.failure.len()]
+            .iter()
+            .all(|n| *n <= INLINE_OPS_MAX);
         let points = r.compare.iter().all(|c| c.range_end.is_empty());
         match few && points && r.success.iter().chain(&r.failure).all(small) {
             true => inline_result(self.read_txn_from(&InlineReader::new(&self.backend), r)),
@@ -285,7 +331,11 @@ impl Applied {
         }
     }
 
-    fn read_txn_from<R: RecordReader>(&self, records: &R, r: &pb::TxnRequest) -> Result<pb::TxnResponse, R::Error> {
+    fn read_txn_from<R: RecordReader>(
+        &self,
+        records: &R,
+        r: &pb::TxnRequest,
+    ) -> Result<pb::TxnResponse, R::Error> {
         let succeeded = compare_all(&self.keys, records, &r.compare, self.revision)?;
         let ops = if succeeded { &r.success } else { &r.failure };
         for op in ops {
@@ -299,22 +349,33 @@ impl Applied {
                 return Err(Error::Fatal("a read-only txn contains a write".into()).into());
             };
             let mut range = self.range_from(records, r)?;
-            range.header = Some(pb::ResponseHeader { revision: self.revision, ..Default::default() });
-            responses.push(pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range)) });
+            range.header =
+                Some(pb::ResponseHeader { revision: self.revision, ..Default::default() });
+            responses.push(pb::ResponseOp {
+                response: Some(pb::response_op::Response::ResponseRange(range)),
+            });
         }
         Ok(pb::TxnResponse { header: Some(self.header()), succeeded, responses })
     }
 
-    /// Starts a RangeStream at the requested revision, or at this state's. Chunks aim for `max_request_bytes` each.
+    /// Starts a RangeStream at the requested revision, or at this state's. Chunks aim for
+    /// `max_request_bytes` each.
     ///
     /// # Errors
     /// `Unimplemented` for a custom sort order or a revision filter, as in Go etcd.
-    pub fn range_stream(&self, r: &pb::RangeRequest, max_request_bytes: usize) -> Result<RangeStream, Error> {
-        let unimplemented = |text: &'static str| Err(api::Error::Coded(api::Code::Unimplemented, text.into()).into());
+    pub fn range_stream(
+        &self,
+        r: &pb::RangeRequest,
+        max_request_bytes: usize,
+    ) -> Result<RangeStream, Error> {
+        let unimplemented = |text: &'static str| {
+            Err(api::Error::Coded(api::Code::Unimplemented, text.into()).into())
+        };
         if !is_default_order(r) {
             return unimplemented("RangeStream does not support custom sort orders");
         }
-        let filters = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
+        let filters =
+            [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
         if filters.iter().any(|f| *f != 0) {
             return unimplemented("RangeStream does not support revision filters");
         }
@@ -322,9 +383,18 @@ impl Applied {
         if request.revision <= 0 {
             request.revision = self.revision;
         }
-        // A sort target other than the key sorts the result even without a sort order, so return everything in one chunk. Go etcd loses pairs in this case, because each chunk resumes after the last key of the previous one.
+        // A sort target other than the key sorts the result even without a sort order, so return
+        // everything in one chunk. Go etcd loses pairs in this case, because each chunk resumes
+        // after the last key of the previous one.
         let chunk = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
-        Ok(RangeStream { header: self.header(), request, sent: 0, chunk, max: max_request_bytes, done: false })
+        Ok(RangeStream {
+            header: self.header(),
+            request,
+            sent: 0,
+            chunk,
+            max: max_request_bytes,
+            done: false,
+        })
     }
 
     /// Returns the hashes of the most recent compactions, at most ten.
@@ -334,7 +404,8 @@ impl Applied {
 
     /// Computes HashKV at `revision`. The result is identical to Go etcd's.
     pub fn hash_kv(&self, revision: i64, yield_hook: YieldHook<'_>) -> Result<KvHash, Error> {
-        // Like Go etcd, prefer a stored compaction hash, even for revision 0. A negative revision hashes no records.
+        // Like Go etcd, prefer a stored compaction hash, even for revision 0. A negative revision
+        // hashes no records.
         if let Some(stored) = self.hashes.iter().find(|h| h.revision == revision) {
             return Ok(*stored);
         }
@@ -346,7 +417,8 @@ impl Applied {
             return Err(api::Error::FutureRev.into());
         }
         let everything = Bytes::from_static(&[0]);
-        let any_live = self.keys.live(Span { key: &everything, end: &everything }, at).next().is_some();
+        let any_live =
+            self.keys.live(Span { key: &everything, end: &everything }, at).next().is_some();
         let mut hasher = KvHasher::new(at, self.compact_revision);
         let mut revisions = self.backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
@@ -404,9 +476,12 @@ fn load<R: RecordReader>(records: &R, item: &Item) -> Result<KeyValue, R::Error>
     load_at(records, item.rev)
 }
 
-/// Returns a closure to call for each small step, such as visiting a key, which periodically invokes the yield hook. Finding, sorting and allocating for 100,000 keys takes 15 ms, too long to block other requests on the same CPU.
+/// Returns a closure to call for each small step, such as visiting a key, which periodically
+/// invokes the yield hook. Finding, sorting and allocating for 100,000 keys takes 15 ms, too long
+/// to block other requests on the same CPU.
 fn step_counter<R: RecordReader>(records: &R) -> impl FnMut() {
-    /// Number of steps between yields, and the cost in bytes reported for them. They take about 10 µs.
+    /// Number of steps between yields, and the cost in bytes reported for them. They take about 10
+    /// µs.
     const STEPS: u32 = 256;
     const BYTES: usize = 8 << 10;
     let mut steps = 0;
@@ -421,10 +496,13 @@ fn step_counter<R: RecordReader>(records: &R) -> impl FnMut() {
 /// The keys of a range with their index entries.
 type Found<'a> = Vec<(&'a [u8], Item)>;
 
-/// Returns each key's revision and position in the response, sorted by revision. The backend is ordered by revision, so each page is then read once. Reading in key order could load a page per key.
+/// Returns each key's revision and position in the response, sorted by revision. The backend is
+/// ordered by revision, so each page is then read once. Reading in key order could load a page per
+/// key.
 fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
     let mut step = step_counter(records);
-    let mut order: Vec<_> = found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
+    let mut order: Vec<_> =
+        found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
     drop(found);
     order.sort_unstable_by(|a, b| {
         step();
@@ -435,7 +513,8 @@ fn in_revision_order<R: RecordReader>(records: &R, found: Found<'_>) -> Vec<(Rev
 
 fn load_all<R: RecordReader>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
     let mut step = step_counter(records);
-    let mut kvs: Vec<KeyValue> = found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
+    let mut kvs: Vec<KeyValue> =
+        found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
     for (rev, position) in in_revision_order(records, found) {
         kvs[position] = load_at(records, rev)?;
     }
@@ -487,7 +566,8 @@ impl KvHasher {
     }
 }
 
-/// Executes a range at revision `at`, including the total count. `newest` must be true only if `at` is the current revision.
+/// Executes a range at revision `at`, including the total count. `newest` must be true only if `at`
+/// is the current revision.
 pub(crate) fn range<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
@@ -521,33 +601,48 @@ struct PartialRange {
 }
 
 impl PartialRange {
-    /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision, this visits every key.
+    /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision,
+    /// this visits every key.
     fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) {
         let span = Span { key: &r.key, end: &r.range_end };
         if !self.counted {
-            self.response.count = if newest { keys.count(span) } else { keys.live(span, at).count() } as i64;
+            self.response.count =
+                if newest { keys.count(span) } else { keys.live(span, at).count() } as i64;
         }
     }
 }
 
 /// Executes a range. The count is complete only if the scan reached the end of the range.
-fn partial_range<R: RecordReader>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64) -> Result<PartialRange, R::Error> {
+fn partial_range<R: RecordReader>(
+    keys: &KeyIndex,
+    records: &R,
+    r: &pb::RangeRequest,
+    at: i64,
+) -> Result<PartialRange, R::Error> {
     let (mut part, found) = find(keys, records, r, at);
     fill(&mut part.response, records, r, found)?;
     Ok(part)
 }
 
-/// Looks up a range in the key index. The keys are sorted and truncated to the limit, unless the request sorts by value.
-fn find<'a, R: RecordReader>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest, at: i64) -> (PartialRange, Found<'a>) {
+/// Looks up a range in the key index. The keys are sorted and truncated to the limit, unless the
+/// request sorts by value.
+fn find<'a, R: RecordReader>(
+    keys: &'a KeyIndex,
+    records: &R,
+    r: &'a pb::RangeRequest,
+    at: i64,
+) -> (PartialRange, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
     if r.count_only {
         return (PartialRange { response, counted: false }, Vec::new());
     }
     let limit = limit(r);
-    let filters = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
+    let filters =
+        [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
     let filtered = filters.iter().any(|f| *f != 0);
-    // With the default order and no filters, only the first `limit + 1` keys are fetched, even if the sort target is not the key.
+    // With the default order and no filters, only the first `limit + 1` keys are fetched, even if
+    // the sort target is not the key.
     let fetch = match limit {
         Some(limit) if is_default_order(r) && !filtered => limit + 1,
         _ => usize::MAX,
@@ -598,7 +693,9 @@ fn fill<R: RecordReader>(
 ) -> Result<(), R::Error> {
     if sorts_by_value(r) {
         let mut kvs = load_all(records, found)?;
-        kvs.sort_by(|a, b| if r.sort_order == 2 { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) });
+        kvs.sort_by(
+            |a, b| if r.sort_order == 2 { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) },
+        );
         kvs.truncate(limit(r).unwrap_or(usize::MAX));
         if r.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
@@ -621,8 +718,13 @@ fn fill<R: RecordReader>(
     Ok(())
 }
 
-/// Checks the revision of a range inside a txn, before any write is applied. A negative revision below the compaction revision counts as compacted.
-pub(crate) fn check_txn_range(r: &pb::RangeRequest, revision: i64, compacted: i64) -> Result<(), Error> {
+/// Checks the revision of a range inside a txn, before any write is applied. A negative revision
+/// below the compaction revision counts as compacted.
+pub(crate) fn check_txn_range(
+    r: &pb::RangeRequest,
+    revision: i64,
+    compacted: i64,
+) -> Result<(), Error> {
     if r.revision > revision {
         return Err(api::Error::FutureRev.into());
     }
@@ -641,9 +743,11 @@ pub(crate) fn compare_all<R: RecordReader>(
 ) -> Result<bool, R::Error> {
     for c in compares {
         let span = Span { key: &c.key, end: &c.range_end };
-        // Only value and lease compares need the record. The other targets are in the index, so they never block a write on a disk read.
+        // Only value and lease compares need the record. The other targets are in the index, so
+        // they never block a write on a disk read.
         let needs_record =
-            [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32].contains(&c.target);
+            [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32]
+                .contains(&c.target);
         let mut any = false;
         for (_, item) in keys.live(span, at) {
             any = true;
@@ -676,13 +780,21 @@ fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
             kv.value.cmp(&operand)
         }
         Ok(CompareTarget::Create) => {
-            kv.create_revision.cmp(&if let Some(TargetUnion::CreateRevision(v)) = union { *v } else { 0 })
+            kv.create_revision.cmp(&if let Some(TargetUnion::CreateRevision(v)) = union {
+                *v
+            } else {
+                0
+            })
         }
         Ok(CompareTarget::Mod) => {
             kv.mod_revision.cmp(&if let Some(TargetUnion::ModRevision(v)) = union { *v } else { 0 })
         }
-        Ok(CompareTarget::Version) => kv.version.cmp(&if let Some(TargetUnion::Version(v)) = union { *v } else { 0 }),
-        Ok(CompareTarget::Lease) => kv.lease.cmp(&if let Some(TargetUnion::Lease(v)) = union { *v } else { 0 }),
+        Ok(CompareTarget::Version) => {
+            kv.version.cmp(&if let Some(TargetUnion::Version(v)) = union { *v } else { 0 })
+        }
+        Ok(CompareTarget::Lease) => {
+            kv.lease.cmp(&if let Some(TargetUnion::Lease(v)) = union { *v } else { 0 })
+        }
         Err(_) => std::cmp::Ordering::Equal,
     };
     match CompareResult::try_from(c.result) {
@@ -699,8 +811,8 @@ const PAIRS_MAX: i64 = 1 << 40;
 
 /// A cursor that returns a range in chunks, all at one revision.
 ///
-/// It holds no state of the store, so an idle cursor pins nothing. Each chunk is read from the state passed in, which must
-/// not be older than the one that created the cursor.
+/// It holds no state of the store, so an idle cursor pins nothing. Each chunk is read from the
+/// state passed in, which must not be older than the one that created the cursor.
 #[derive(Debug)]
 pub struct RangeStream {
     /// The header of the state that created the cursor; it is sent with the last chunk.
@@ -722,11 +834,17 @@ impl RangeStream {
         self.done
     }
 
-    /// Returns the next chunk, or `None` after the last one, which carries the header, `count` and `more`.
+    /// Returns the next chunk, or `None` after the last one, which carries the header, `count` and
+    /// `more`.
     ///
     /// # Errors
-    /// `Compacted` if the stream's revision has been compacted since the previous chunk, as in Go etcd.
-    pub fn next_chunk(&mut self, applied: &Applied, yield_hook: YieldHook<'_>) -> Result<Option<pb::RangeResponse>, Error> {
+    /// `Compacted` if the stream's revision has been compacted since the previous chunk, as in Go
+    /// etcd.
+    pub fn next_chunk(
+        &mut self,
+        applied: &Applied,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<Option<pb::RangeResponse>, Error> {
         if self.done {
             return Ok(None);
         }
@@ -737,8 +855,12 @@ impl RangeStream {
         self.read(applied, &applied.throttled_reader(&never_cancel), &self.next_request()).map(Some)
     }
 
-    /// Returns the next chunk if it can be read under the limits of `Applied::try_range_inline`. Otherwise returns `None` and leaves the cursor unchanged.
-    pub fn try_next_chunk_inline(&mut self, applied: &Applied) -> Option<Result<pb::RangeResponse, Error>> {
+    /// Returns the next chunk if it can be read under the limits of `Applied::try_range_inline`.
+    /// Otherwise returns `None` and leaves the cursor unchanged.
+    pub fn try_next_chunk_inline(
+        &mut self,
+        applied: &Applied,
+    ) -> Option<Result<pb::RangeResponse, Error>> {
         let r = self.next_request();
         if self.done || !applied.is_small(&r) {
             return None;
@@ -747,7 +869,8 @@ impl RangeStream {
     }
 
     fn next_request(&self) -> pb::RangeRequest {
-        let remaining = if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
+        let remaining =
+            if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
         pb::RangeRequest { limit: self.chunk.min(remaining), ..self.request.clone() }
     }
 
@@ -760,11 +883,13 @@ impl RangeStream {
         let at = applied.read_revision(r.revision)?;
         let mut part = partial_range(&applied.keys, records, r, at)?;
         self.sent += part.response.kvs.len() as i64;
-        let exhausted = !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
+        let exhausted =
+            !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
         if exhausted {
             self.done = true;
             part.response.header = Some(self.header);
-            // Like Go etcd, count only for the last chunk, because each count can scan the whole range.
+            // Like Go etcd, count only for the last chunk, because each count can scan the whole
+            // range.
             part.count_all(&applied.keys, r, at, at >= applied.revision);
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);
@@ -795,7 +920,14 @@ impl History for Applied {
         self.compact_revision
     }
 
-    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: EventVisitor<'_>) -> Result<i64, Error> {
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        visit: EventVisitor<'_>,
+    ) -> Result<i64, Error> {
         let (mut main, mut count, mut bytes) = (0, 0, 0);
         let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
@@ -824,7 +956,8 @@ impl History for Applied {
         }
         let key = Bytes::copy_from_slice(key);
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
-            // An unsynced watcher reads each old value only once, so keep these pages out of the cache.
+            // An unsynced watcher reads each old value only once, so keep these pages out of the
+            // cache.
             Some(item) if item.version > 0 => {
                 let record = self.backend.scan_reader()?.get_record(item.rev)?;
                 Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| missing_revision(item.rev))?)?)))

@@ -1,8 +1,9 @@
-//! Applies committed raft entries to the store, with the semantics of Go etcd's `server/etcdserver/apply` package.
+//! Applies committed raft entries to the store, with the semantics of Go etcd's
+//! `server/etcdserver/apply` package.
 
 use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
-use crate::auth::{Claim, AccessType};
-use crate::backend::{InlineReader, InlineError, Record};
+use crate::auth::{AccessType, Claim};
+use crate::backend::{InlineError, InlineReader, Record};
 use crate::counts::Kind;
 use crate::index::{Rev, Span};
 use crate::members::{ChangeContext, Downgrade, Member};
@@ -21,9 +22,12 @@ use std::sync::Arc;
 
 /// Maximum lease TTL in seconds (`MaxLeaseTTL` in Go etcd).
 const LEASE_TTL_MAX: i64 = 9_000_000_000;
-/// Per-entry budget for looking up previous values for watchers, in bytes including lookup overhead. It allows about 500 small values, or 1 ms. Watch sync reads any others from history on another thread.
+/// Per-entry budget for looking up previous values for watchers, in bytes including lookup
+/// overhead. It allows about 500 small values, or 1 ms. Watch sync reads any others from history on
+/// another thread.
 const PREV_BYTES: usize = 1 << 20;
-/// Cost of deleting a key whose previous value may have to be read from disk, relative to a plain delete.
+/// Cost of deleting a key whose previous value may have to be read from disk, relative to a plain
+/// delete.
 const PREV_KV_COST_FACTOR: usize = 16;
 
 /// The response to an applied request, with its header set.
@@ -99,7 +103,8 @@ pub enum Effect {
         from: Option<String>,
         to: String,
     },
-    /// An empty entry was applied. Raft appends one at the start of a leader's term, and in place of a rejected conf change.
+    /// An empty entry was applied. Raft appends one at the start of a leader's term, and in place
+    /// of a rejected conf change.
     EmptyEntry {
         term: u64,
     },
@@ -110,7 +115,8 @@ pub enum Effect {
 pub struct ApplyResult {
     /// Number of keys deleted in the final step of a DeleteRange or LeaseRevoke.
     pub deleted: usize,
-    /// ID of the request, used to find the waiting client. `None` for empty and already applied entries.
+    /// ID of the request, used to find the waiting client. `None` for empty and already applied
+    /// entries.
     pub request_id: Option<u64>,
     pub reply: Result<Reply, api::Error>,
     pub effects: Vec<Effect>,
@@ -120,12 +126,14 @@ pub struct ApplyResult {
 #[derive(Debug)]
 pub struct ConfChangeResult {
     pub request_id: u64,
-    /// The change to pass to raft, or `None` if it was already applied. The node ID is 0 if the change was rejected.
+    /// The change to pass to raft, or `None` if it was already applied. The node ID is 0 if the
+    /// change was rejected.
     pub change: Option<ConfChange>,
     pub reply: Result<(), api::Error>,
 }
 
-/// Progress of a DeleteRange or LeaseRevoke. It runs in steps, because deleting a million keys takes seconds and would delay heartbeats.
+/// Progress of a DeleteRange or LeaseRevoke. It runs in steps, because deleting a million keys
+/// takes seconds and would delay heartbeats.
 #[derive(Debug)]
 struct Deletion {
     keys: std::vec::IntoIter<Bytes>,
@@ -143,10 +151,19 @@ impl Deletion {
     fn new(keys: Vec<Bytes>, prev_kv: bool) -> Deletion {
         let response = pb::DeleteRangeResponse::default();
         let keys = keys.into_iter();
-        Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), prev_budget: PREV_BYTES }
+        Deletion {
+            keys,
+            prev_kv,
+            response,
+            lease: None,
+            sub: 0,
+            events: Vec::new(),
+            prev_budget: PREV_BYTES,
+        }
     }
 
-    /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because each key may need a disk read.
+    /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because
+    /// each key may need a disk read.
     fn step(&self, keys_max: usize) -> usize {
         if self.prev_kv { keys_max.div_ceil(PREV_KV_COST_FACTOR) } else { keys_max }
     }
@@ -175,7 +192,8 @@ impl PartialApply {
     }
 }
 
-/// An atomic MVCC write transaction. Its changes share one main revision and get consecutive sub-revisions.
+/// An atomic MVCC write transaction. Its changes share one main revision and get consecutive
+/// sub-revisions.
 struct WriteTxn<'a> {
     store: &'a mut Store,
     main: i64,
@@ -195,9 +213,14 @@ impl Store {
         Ok(applied.expect("a deletion without a key limit finishes in one step"))
     }
 
-    /// Like [`Store::apply`], but deletes at most `keys_max` keys per step. Returns `None` if the entry is unfinished; call `resume_apply` until it returns a result. The state may be published before the first `resume_apply` call. Otherwise the store must not be used until the entry is finished.
+    /// Like [`Store::apply`], but deletes at most `keys_max` keys per step. Returns `None` if the
+    /// entry is unfinished; call `resume_apply` until it returns a result. The state may be
+    /// published before the first `resume_apply` call. Otherwise the store must not be used until
+    /// the entry is finished.
     ///
-    /// `is_awaited` receives the request ID and returns whether a client is waiting on this member. If not, as on followers and during replay, reads that only fill the response are skipped. Go etcd also skips such ranges.
+    /// `is_awaited` receives the request ID and returns whether a client is waiting on this member.
+    /// If not, as on followers and during replay, reads that only fill the response are skipped. Go
+    /// etcd also skips such ranges.
     ///
     /// # Errors
     /// Same as [`Store::apply`].
@@ -212,14 +235,28 @@ impl Store {
         if entry.data.is_empty() {
             self.advance(entry, old);
             let effects = vec![Effect::EmptyEntry { term: entry.term }];
-            return Ok(Some(ApplyResult { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects }));
+            return Ok(Some(ApplyResult {
+                deleted: 0,
+                request_id: None,
+                reply: Ok(Reply::Empty),
+                effects,
+            }));
         }
-        // The backend already reflects this entry, so its contents do not matter and no client waits for it.
+        // The backend already reflects this entry, so its contents do not matter and no client
+        // waits for it.
         if old {
-            return Ok(Some(ApplyResult { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects: Vec::new() }));
+            return Ok(Some(ApplyResult {
+                deleted: 0,
+                request_id: None,
+                reply: Ok(Reply::Empty),
+                effects: Vec::new(),
+            }));
         }
         let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
-        let id = request.header.as_ref().map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
+        let id = request
+            .header
+            .as_ref()
+            .map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
         self.is_awaited = is_awaited(id);
         let mut effects = Vec::new();
         let before = std::mem::replace(&mut self.state.term, entry.term);
@@ -230,7 +267,8 @@ impl Store {
                 let (index, term) = (entry.index, entry.term);
                 self.partial = Some(PartialApply { deletion, index, term, request_id: id, kind });
                 if is_long {
-                    // Return before deleting anything, so that the caller can publish the earlier entries first.
+                    // Return before deleting anything, so that the caller can publish the earlier
+                    // entries first.
                     self.state.term = before;
                     return Ok(None);
                 }
@@ -262,7 +300,8 @@ impl Store {
     /// # Panics
     /// Panics if no entry is partially applied.
     pub fn resume_apply(&mut self, keys_max: usize) -> Result<Option<ApplyResult>, Error> {
-        let mut partial = self.partial.take().expect("resume_apply requires a partially applied entry");
+        let mut partial =
+            self.partial.take().expect("resume_apply requires a partially applied entry");
         let before = partial.deletion.keys.len();
         self.state.term = partial.term;
         if !self.delete_batch(&mut partial.deletion, keys_max)? {
@@ -299,8 +338,14 @@ impl Store {
         self.state.alarms.iter().any(|(_, k)| *k == kind as i32)
     }
 
-    /// Checks and executes a request. The checks run in Go etcd's order: admin permission, alarms, key permissions, quota.
-    fn dispatch(&mut self, r: pb::InternalRaftRequest, index: u64, effects: &mut Vec<Effect>) -> Result<Dispatched, Error> {
+    /// Checks and executes a request. The checks run in Go etcd's order: admin permission, alarms,
+    /// key permissions, quota.
+    fn dispatch(
+        &mut self,
+        r: pb::InternalRaftRequest,
+        index: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Dispatched, Error> {
         let claim = Claim::from_header(r.header.as_ref());
         if crate::auth::needs_admin(&r) {
             self.state.auth().check_admin(&claim)?;
@@ -322,7 +367,9 @@ impl Store {
             return Err(api::Error::NoSpace.into());
         }
         self.check_permission(&r, &claim)?;
-        let within_quota = self.options.quota_bytes <= 0 || cost == 0 || self.size() + cost < self.options.quota_bytes;
+        let within_quota = self.options.quota_bytes <= 0
+            || cost == 0
+            || self.size() + cost < self.options.quota_bytes;
         if let Some(r) = &r.delete_range {
             return Ok(Dispatched::Deletion(self.delete_range(r)));
         }
@@ -330,12 +377,22 @@ impl Store {
             return self.lease_revoke(r.id).map(Dispatched::Deletion);
         }
         let reply = self.dispatch_store(r, &claim, index, effects)?;
-        // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client receives `NoSpace`.
-        if within_quota { Ok(Dispatched::Done(Box::new(reply))) } else { Err(api::Error::NoSpace.into()) }
+        // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
+        // receives `NoSpace`.
+        if within_quota {
+            Ok(Dispatched::Done(Box::new(reply)))
+        } else {
+            Err(api::Error::NoSpace.into())
+        }
     }
 
-    /// Checks permissions for KV requests and LeaseRevoke. Other requests need none at apply time or were checked earlier.
-    fn check_permission(&self, r: &pb::InternalRaftRequest, claim: &Claim) -> Result<(), api::Error> {
+    /// Checks permissions for KV requests and LeaseRevoke. Other requests need none at apply time
+    /// or were checked earlier.
+    fn check_permission(
+        &self,
+        r: &pb::InternalRaftRequest,
+        claim: &Claim,
+    ) -> Result<(), api::Error> {
         if let Some(r) = &r.range {
             return self.state.check_range(claim, r);
         }
@@ -394,7 +451,11 @@ impl Store {
         if let Some(r) = r.downgrade_info_set {
             let target_version = if r.enabled { r.ver } else { String::new() };
             let downgrade = Downgrade { target_version, enabled: r.enabled };
-            self.set(schema::CLUSTER, schema::DOWNGRADE, Some(crate::members::go_json(&downgrade).into()));
+            self.set(
+                schema::CLUSTER,
+                schema::DOWNGRADE,
+                Some(crate::members::go_json(&downgrade).into()),
+            );
             self.state.downgrade = Arc::new(downgrade);
             return Ok(Reply::Downgrade);
         }
@@ -404,7 +465,8 @@ impl Store {
         match self.dispatch_auth(r, claim, index, effects) {
             Some(done) => Ok(done?),
             None => {
-                let text = "the raft log contains a request from a newer etcd that this release cannot apply; run the newer version";
+                let text = "the raft log contains a request from a newer etcd that this release \
+                            cannot apply; run the newer version";
                 Err(Error::Fatal(text.into()))
             }
         }
@@ -419,7 +481,12 @@ impl Store {
     fn delete_batch(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
         let Deletion { keys, prev_kv, response, sub, events, prev_budget, .. } = deletion;
-        let mut w = WriteTxn { events: std::mem::take(events), sub: *sub, prev_budget: *prev_budget, ..self.write_txn() };
+        let mut w = WriteTxn {
+            events: std::mem::take(events),
+            sub: *sub,
+            prev_budget: *prev_budget,
+            ..self.write_txn()
+        };
         for key in keys.take(step) {
             response.prev_kvs.extend(w.delete(&key, *prev_kv)?);
         }
@@ -477,7 +544,8 @@ impl Store {
     }
 
     fn txn(&mut self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        // Evaluate all compares and validate all operations before the first write, so that the txn is atomic.
+        // Evaluate all compares and validate all operations before the first write, so that the txn
+        // is atomic.
         let path = self.compare_to_path(r)?;
         self.check_ops(r, &path, &mut Spans::default())?;
         self.counts.txns += u64::from(path.ops(r).len() > 1);
@@ -489,7 +557,8 @@ impl Store {
     }
 
     fn compare_to_path(&self, r: &pb::TxnRequest) -> Result<TxnPath, Error> {
-        let succeeded = compare_all(&self.state.keys, &self.state.backend, &r.compare, self.state.revision)?;
+        let succeeded =
+            compare_all(&self.state.keys, &self.state.backend, &r.compare, self.state.revision)?;
         let ops = if succeeded { &r.success } else { &r.failure };
         let nested = ops.iter().filter_map(|op| match &op.request {
             Some(Op::RequestTxn(r)) => Some(self.compare_to_path(r)),
@@ -498,20 +567,33 @@ impl Store {
         Ok(TxnPath { succeeded, nested: nested.collect::<Result<_, _>>()? })
     }
 
-    /// Validates the operations on the chosen txn path. `deleted` accumulates the ranges that the txn has deleted so far. A put with `ignore_value` or `ignore_lease` on such a key rejects the whole txn. Go etcd misses this case and panics on every member.
-    fn check_ops(&self, r: &pb::TxnRequest, path: &TxnPath, deleted: &mut Spans) -> Result<(), Error> {
+    /// Validates the operations on the chosen txn path. `deleted` accumulates the ranges that the
+    /// txn has deleted so far. A put with `ignore_value` or `ignore_lease` on such a key rejects
+    /// the whole txn. Go etcd misses this case and panics on every member.
+    fn check_ops(
+        &self,
+        r: &pb::TxnRequest,
+        path: &TxnPath,
+        deleted: &mut Spans,
+    ) -> Result<(), Error> {
         let mut nested = path.nested.iter();
         for op in path.ops(r) {
             match &op.request {
-                Some(Op::RequestRange(r)) => check_txn_range(r, self.state.revision, self.state.compact_revision)?,
+                Some(Op::RequestRange(r)) => {
+                    check_txn_range(r, self.state.revision, self.state.compact_revision)?
+                }
                 Some(Op::RequestPut(r)) => {
                     self.check_put(r)?;
                     if (r.ignore_value || r.ignore_lease) && deleted.contains(&r.key) {
                         return Err(api::Error::KeyNotFound.into());
                     }
                 }
-                Some(Op::RequestTxn(r)) => self.check_ops(r, nested.next().unwrap_or(path), deleted)?,
-                Some(Op::RequestDeleteRange(r)) => deleted.add(r.key.clone(), End::of(&r.key, &r.range_end)),
+                Some(Op::RequestTxn(r)) => {
+                    self.check_ops(r, nested.next().unwrap_or(path), deleted)?
+                }
+                Some(Op::RequestDeleteRange(r)) => {
+                    deleted.add(r.key.clone(), End::of(&r.key, &r.range_end))
+                }
                 None => {}
             }
         }
@@ -536,8 +618,13 @@ impl Store {
         Ok(Reply::Compact { response, physical: r.physical })
     }
 
-    fn lease_grant(&mut self, r: &pb::LeaseGrantRequest, effects: &mut Vec<Effect>) -> Result<Reply, Error> {
-        // 0 means "no lease". A member replaces it before it proposes the grant (etcd `lessor.Grant`).
+    fn lease_grant(
+        &mut self,
+        r: &pb::LeaseGrantRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Reply, Error> {
+        // 0 means "no lease". A member replaces it before it proposes the grant (etcd
+        // `lessor.Grant`).
         if r.id == 0 {
             return Err(api::Error::LeaseNotFound.into());
         }
@@ -553,12 +640,18 @@ impl Store {
         self.counts.record_grant(ttl);
         effects.push(Effect::LeaseGranted { id: r.id, ttl });
         let header = Some(self.state.header());
-        Ok(Reply::LeaseGrant(pb::LeaseGrantResponse { header, id: r.id, ttl, error: String::new() }))
+        Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
+            header,
+            id: r.id,
+            ttl,
+            error: String::new(),
+        }))
     }
 
     fn save_lease(&mut self, id: i64) {
         if let Some(lease) = self.state.leases.get(&id) {
-            let bytes = leasepb::Lease { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }.encode_to_vec();
+            let bytes = leasepb::Lease { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }
+                .encode_to_vec();
             self.set(schema::LEASE, &id.to_be_bytes(), Some(bytes.into()));
         }
     }
@@ -570,7 +663,8 @@ impl Store {
 
     fn lease_checkpoint(&mut self, r: &pb::LeaseCheckpointRequest, effects: &mut Vec<Effect>) {
         let known = self.state.cluster_version.as_deref().and_then(api::version::Version::parse);
-        let persist = self.options.lease_checkpoint_persist || known.is_some_and(|v| (v.major, v.minor) >= (3, 6));
+        let persist = self.options.lease_checkpoint_persist
+            || known.is_some_and(|v| (v.major, v.minor) >= (3, 6));
         for c in &r.checkpoints {
             if self.state.leases.get(&c.id).is_none() {
                 continue;
@@ -588,7 +682,9 @@ impl Store {
         let alarm_key = (r.member_id, r.alarm);
         let none = r.alarm == pb::AlarmType::None as i32;
         let found: Vec<(u64, i32)> = match AlarmAction::try_from(r.action) {
-            Ok(AlarmAction::Get) => self.state.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect(),
+            Ok(AlarmAction::Get) => {
+                self.state.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect()
+            }
             Ok(AlarmAction::Activate) if !none => {
                 if Arc::make_mut(&mut self.state.alarms).insert(alarm_key) {
                     self.save_alarm(alarm_key, true);
@@ -605,7 +701,10 @@ impl Store {
             // Go etcd crashes on an unknown action. Return an empty response instead.
             _ => Vec::new(),
         };
-        let alarms = found.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
+        let alarms = found
+            .into_iter()
+            .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
+            .collect();
         pb::AlarmResponse { header: Some(self.state.header()), alarms }
     }
 
@@ -614,13 +713,22 @@ impl Store {
         self.set(schema::ALARM, &key, on.then(Bytes::new));
         // The messages match Go etcd 3.5. Later releases log nothing when an alarm changes.
         let alarm = pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-        tracing::warn!(alarm, from = format!("{member_id:x}"), "alarm {}", if on { "raised" } else { "disarmed" });
+        tracing::warn!(
+            alarm,
+            from = format!("{member_id:x}"),
+            "alarm {}",
+            if on { "raised" } else { "disarmed" }
+        );
     }
 
     fn set_cluster_version(&mut self, version: &str, effects: &mut Vec<Effect>) {
         let from = self.state.cluster_version.as_deref().map(str::to_owned);
         self.state.cluster_version = Some(version.into());
-        self.set(schema::CLUSTER, schema::CLUSTER_VERSION, Some(Bytes::copy_from_slice(version.as_bytes())));
+        self.set(
+            schema::CLUSTER,
+            schema::CLUSTER_VERSION,
+            Some(Bytes::copy_from_slice(version.as_bytes())),
+        );
         effects.push(Effect::ClusterVersionChanged { from, to: version.to_owned() });
     }
 
@@ -637,8 +745,9 @@ impl Store {
     /// # Errors
     /// Returns `Fatal` if the change or its context cannot be decoded.
     pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ConfChangeResult, Error> {
-        let fatal =
-            |e: &dyn std::fmt::Display| Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index));
+        let fatal = |e: &dyn std::fmt::Display| {
+            Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index))
+        };
         let mut change = ConfChange::decode(entry.data.clone()).map_err(|e| fatal(&e))?;
         let request_id = change.id;
         if entry.index <= self.state.index {
@@ -663,7 +772,11 @@ impl Store {
         Ok(ConfChangeResult { request_id, change: Some(change), reply })
     }
 
-    fn check_conf_change(&self, change: &ConfChange, context: &ChangeContext) -> Result<(), api::Error> {
+    fn check_conf_change(
+        &self,
+        change: &ConfChange,
+        context: &ChangeContext,
+    ) -> Result<(), api::Error> {
         let id = change.node_id;
         let known = self.state.members.get(&id);
         if self.state.removed.contains(&id) {
@@ -671,19 +784,27 @@ impl Store {
         }
         let urls = context.member.peer_urls.as_deref().unwrap_or_default();
         let mut others = self.state.members.values().filter(|m| m.id != id);
-        let taken = others.any(|m| m.peer_urls.as_deref().unwrap_or_default().iter().any(|u| urls.contains(u)));
+        let taken = others
+            .any(|m| m.peer_urls.as_deref().unwrap_or_default().iter().any(|u| urls.contains(u)));
         match change.kind {
-            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if context.is_promote => match known {
-                None => Err(api::Error::MemberNotFound),
-                Some(m) if !m.is_learner => Err(api::Error::MemberNotLearner),
-                Some(_) => Ok(()),
-            },
-            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if known.is_some() => Err(api::Error::MemberExist),
+            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if context.is_promote => {
+                match known {
+                    None => Err(api::Error::MemberNotFound),
+                    Some(m) if !m.is_learner => Err(api::Error::MemberNotLearner),
+                    Some(_) => Ok(()),
+                }
+            }
+            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if known.is_some() => {
+                Err(api::Error::MemberExist)
+            }
             ConfChangeKind::UpdateNode | ConfChangeKind::RemoveNode if known.is_none() => {
                 Err(api::Error::MemberNotFound)
             }
-            // Reject removing the last voter, because raft needs at least one. Go etcd panics on such an entry.
-            ConfChangeKind::RemoveNode if self.state.conf_state.voters == [id] => Err(api::Error::MemberNotEnoughStarted),
+            // Reject removing the last voter, because raft needs at least one. Go etcd panics on
+            // such an entry.
+            ConfChangeKind::RemoveNode if self.state.conf_state.voters == [id] => {
+                Err(api::Error::MemberNotEnoughStarted)
+            }
             _ if taken => Err(api::Error::PeerURLExist),
             ConfChangeKind::AddLearnerNode if self.learners() >= self.options.max_learners => {
                 Err(api::Error::TooManyLearners)
@@ -705,7 +826,11 @@ impl Store {
                 members.remove(&id);
                 Arc::make_mut(&mut self.state.removed).insert(id);
                 self.set(schema::MEMBERS, hex.as_bytes(), None);
-                self.set(schema::MEMBERS_REMOVED, hex.as_bytes(), Some(Bytes::from_static(b"removed")));
+                self.set(
+                    schema::MEMBERS_REMOVED,
+                    hex.as_bytes(),
+                    Some(Bytes::from_static(b"removed")),
+                );
                 return;
             }
             ConfChangeKind::UpdateNode => {
@@ -751,17 +876,23 @@ impl WriteTxn<'_> {
 
     fn current(&self, key: &Bytes) -> Result<Option<KeyValue>, Error> {
         match self.store.state.keys.get(key) {
-            Some(h) if h.last.version > 0 => load_at(&self.store.state.backend, h.last.rev).map(Some),
+            Some(h) if h.last.version > 0 => {
+                load_at(&self.store.state.backend, h.last.rev).map(Some)
+            }
             _ => Ok(None),
         }
     }
 
-    /// Returns the key's value before this write. It is always read if the response or the write requires it (`needed`). For watchers alone, it is read only from memory, because a disk read here would stall all writes.
+    /// Returns the key's value before this write. It is always read if the response or the write
+    /// requires it (`needed`). For watchers alone, it is read only from memory, because a disk read
+    /// here would stall all writes.
     fn old_value(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
         if needed || !self.store.capture_prev {
             return if needed { self.current(key) } else { Ok(None) };
         }
-        let Some(history) = self.store.state.keys.get(key).filter(|h| h.last.version > 0) else { return Ok(None) };
+        let Some(history) = self.store.state.keys.get(key).filter(|h| h.last.version > 0) else {
+            return Ok(None);
+        };
         let records = InlineReader::with_budget(&self.store.state.backend, self.prev_budget);
         let old = load_at(&records, history.last.rev);
         self.prev_budget = records.remaining();
@@ -782,7 +913,14 @@ impl WriteTxn<'_> {
         let lease = if r.ignore_lease { kept.map_or(0, |o| o.lease) } else { r.lease };
         let rev = self.next_rev();
         let (create_revision, version) = self.store.state.keys.put(&key, rev);
-        let kv = KeyValue { key: key.clone(), create_revision, mod_revision: self.main, version, value, lease };
+        let kv = KeyValue {
+            key: key.clone(),
+            create_revision,
+            mod_revision: self.main,
+            version,
+            value,
+            lease,
+        };
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, lease);
         let prev = match kv.create_revision == kv.mod_revision {
@@ -795,7 +933,8 @@ impl WriteTxn<'_> {
         Ok(pb::PutResponse { header: None, prev_kv: old.filter(|_| returns_prev_kv) })
     }
 
-    /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even if this transaction has already changed the key.
+    /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even
+    /// if this transaction has already changed the key.
     fn prev(&self, old: Option<&KeyValue>) -> Result<Prev, Error> {
         if failpoint::mutant!("prevValueStale") {
             return Ok(Prev::None);
@@ -808,17 +947,22 @@ impl WriteTxn<'_> {
         Ok(before.map_or(Prev::None, Prev::Some))
     }
 
-    fn delete_range(&mut self, r: &pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
+    fn delete_range(
+        &mut self,
+        r: &pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse, Error> {
         self.store.counts.deletes += 1;
         let keys = self.store.live_keys(r, self.main);
-        let mut response = pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
+        let mut response =
+            pb::DeleteRangeResponse { deleted: keys.len() as i64, ..Default::default() };
         for key in &keys {
             response.prev_kvs.extend(self.delete(key, r.prev_kv && self.store.is_awaited)?);
         }
         Ok(response)
     }
 
-    /// Deletes the key if it exists. Returns its old value if `prev_kv` is set; otherwise avoids blocking on the disk.
+    /// Deletes the key if it exists. Returns its old value if `prev_kv` is set; otherwise avoids
+    /// blocking on the disk.
     fn delete(&mut self, key: &Bytes, prev_kv: bool) -> Result<Option<KeyValue>, Error> {
         if self.store.state.keys.get(key).is_none_or(|h| h.last.version == 0) {
             return Ok(None);
@@ -827,7 +971,8 @@ impl WriteTxn<'_> {
         let rev = self.next_rev();
         self.store.state.keys.tombstone(key, rev);
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
-        self.store.set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });
+        self.store
+            .set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });
         if !failpoint::mutant!("leaseNotDetached") {
             self.store.detach(key);
         }
@@ -845,15 +990,24 @@ impl WriteTxn<'_> {
                 Some(Op::RequestRange(r)) => OpResponse::ResponseRange(self.range(r)?),
                 Some(Op::RequestPut(r)) => {
                     let response = self.put(r)?;
-                    OpResponse::ResponsePut(pb::PutResponse { header: Some(self.header()), ..response })
+                    OpResponse::ResponsePut(pb::PutResponse {
+                        header: Some(self.header()),
+                        ..response
+                    })
                 }
                 Some(Op::RequestDeleteRange(r)) => {
                     let response = self.delete_range(r)?;
-                    OpResponse::ResponseDeleteRange(pb::DeleteRangeResponse { header: Some(self.header()), ..response })
+                    OpResponse::ResponseDeleteRange(pb::DeleteRangeResponse {
+                        header: Some(self.header()),
+                        ..response
+                    })
                 }
                 Some(Op::RequestTxn(r)) => {
                     let response = self.txn(r, nested.next().unwrap_or(path))?;
-                    OpResponse::ResponseTxn(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), ..response })
+                    OpResponse::ResponseTxn(pb::TxnResponse {
+                        header: Some(pb::ResponseHeader::default()),
+                        ..response
+                    })
                 }
                 None => continue,
             };
@@ -862,7 +1016,8 @@ impl WriteTxn<'_> {
         Ok(pb::TxnResponse { header: None, succeeded: path.succeeded, responses })
     }
 
-    /// Returns the header for an operation inside a txn, which carries the revision that the txn has reached so far.
+    /// Returns the header for an operation inside a txn, which carries the revision that the txn
+    /// has reached so far.
     fn header(&self) -> pb::ResponseHeader {
         pb::ResponseHeader { revision: self.revision(), ..Default::default() }
     }
@@ -878,7 +1033,8 @@ impl WriteTxn<'_> {
         }
         let current = self.revision();
         let at = if r.revision <= 0 { current } else { r.revision };
-        let mut response = range(&self.store.state.keys, &self.store.state.backend, r, at, at >= current)?;
+        let mut response =
+            range(&self.store.state.keys, &self.store.state.backend, r, at, at >= current)?;
         response.header = Some(self.header());
         Ok(response)
     }

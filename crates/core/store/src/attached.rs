@@ -1,6 +1,8 @@
-//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put and delete needs the key's current lease, and reading it from the old value could require disk I/O.
+//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put and delete needs
+//! the key's current lease, and reading it from the old value could require disk I/O.
 //!
-//! Invariant: `attached` maps a key to a lease if and only if the key is in that lease's key set. Keys without a lease use no memory here.
+//! Invariant: `attached` maps a key to a lease if and only if the key is in that lease's key set.
+//! Keys without a lease use no memory here.
 
 use crate::applied::Attached;
 use crate::store::Store;
@@ -10,7 +12,8 @@ use crate::verify::violation;
 impl Weighted for i64 {}
 
 impl Store {
-    /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the key is only detached.
+    /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the
+    /// key is only detached.
     pub(crate) fn attach(&mut self, key: &[u8], lease: i64) {
         if self.attached.get(key).is_some_and(|before| *before == lease) {
             return;

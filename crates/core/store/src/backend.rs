@@ -1,6 +1,9 @@
-//! Layered reads: first the active overlay of unflushed changes, then the frozen overlay being flushed, then the backend.
+//! Layered reads: first the active overlay of unflushed changes, then the frozen overlay being
+//! flushed, then the backend.
 //!
-//! An overlay layer maps revisions to records, and keys of the other buckets to a value or a deletion marker. Records are deleted only by a compaction sweep during a flush. Layers are persistent trees, so a published state is cheap to create and never changes.
+//! An overlay layer maps revisions to records, and keys of the other buckets to a value or a
+//! deletion marker. Records are deleted only by a compaction sweep during a flush. Layers are
+//! persistent trees, so a published state is cheap to create and never changes.
 
 use crate::Error;
 use crate::index::Rev;
@@ -39,28 +42,38 @@ impl Layer {
         self.revs.is_empty() && self.other.is_empty()
     }
 
-    /// Returns the number of bytes that the layer's current contents will take in the backend. Overwritten values and deletions count as zero.
+    /// Returns the number of bytes that the layer's current contents will take in the backend.
+    /// Overwritten values and deletions count as zero.
     pub fn content_bytes(&self) -> usize {
         self.content_bytes
     }
 
     pub fn set_record(&mut self, rev: Rev, record: Record) {
         let new = pair_bytes(REVISION_BYTES, Some(&record.value));
-        let old = self.revs.insert(&rev, record).map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
+        let old = self
+            .revs
+            .insert(&rev, record)
+            .map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
         self.replace(old, new);
     }
 
     pub fn set(&mut self, bucket: &'static str, key: Bytes, value: Option<Bytes>) {
         let key_len = key.len();
         let new = pair_bytes(key_len, value.as_ref());
-        let old = self.other.insert(&(bucket, key), value).map_or(0, |old| pair_bytes(key_len, old.as_ref()));
+        let old = self
+            .other
+            .insert(&(bucket, key), value)
+            .map_or(0, |old| pair_bytes(key_len, old.as_ref()));
         self.replace(old, new);
     }
 
     /// Merges `newer` into this layer, overwriting existing entries.
     pub fn overlay(&mut self, newer: &Layer) {
         newer.revs.iter().for_each(|(rev, record)| self.set_record(*rev, record.clone()));
-        newer.other.iter().for_each(|((bucket, key), value)| self.set(bucket, key.clone(), value.clone()));
+        newer
+            .other
+            .iter()
+            .for_each(|((bucket, key), value)| self.set(bucket, key.clone(), value.clone()));
     }
 
     fn replace(&mut self, old: usize, new: usize) {
@@ -87,7 +100,8 @@ pub trait RecordReader {
     /// Returns the record that the put at `rev` wrote, if it is stored.
     fn get_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
 
-    /// Reports work other than reading records, as an equivalent number of bytes. May block to throttle the caller.
+    /// Reports work other than reading records, as an equivalent number of bytes. May block to
+    /// throttle the caller.
     fn throttle(&self, _bytes: usize) {}
 }
 
@@ -102,10 +116,12 @@ impl RecordReader for Backend {
     }
 }
 
-/// Callback that a long read invokes with the number of bytes processed. It may block to throttle the read, and returns `false` if the request was canceled.
+/// Callback that a long read invokes with the number of bytes processed. It may block to throttle
+/// the read, and returns `false` if the request was canceled.
 pub type CancelCheck<'a> = &'a (dyn Fn(usize) -> bool + 'a);
 
-/// A record reader for long reads. It may block on the disk, and calls `cancel_check` after each record.
+/// A record reader for long reads. It may block on the disk, and calls `cancel_check` after each
+/// record.
 pub struct ThrottledReader<'a> {
     pub backend: &'a Backend,
     pub cancel_check: CancelCheck<'a>,
@@ -128,7 +144,8 @@ impl RecordReader for ThrottledReader<'_> {
     }
 }
 
-/// A record reader for threads that must not block. It reads only from memory, up to a small byte budget.
+/// A record reader for threads that must not block. It reads only from memory, up to a small byte
+/// budget.
 pub struct InlineReader<'a> {
     backend: &'a Backend,
     /// Remaining read budget, in bytes.
@@ -183,18 +200,21 @@ impl RecordReader for InlineReader<'_> {
         self.spend(InlineReader::LOOKUP_COST)?;
         let value = match self.backend.unflushed(rev) {
             Some(record) => Some(record.value.clone()),
-            None => match self.backend.view.try_get(schema::KEY.as_bytes(), &revision_key(rev, false)) {
-                Ok(value) => value,
-                Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
-                Err(e) => return Err(InlineError::Failed(e.into())),
-            },
+            None => {
+                match self.backend.view.try_get(schema::KEY.as_bytes(), &revision_key(rev, false)) {
+                    Ok(value) => value,
+                    Err(bolt::Error::NotInMemory) => return Err(InlineError::WouldBlock),
+                    Err(e) => return Err(InlineError::Failed(e.into())),
+                }
+            }
         };
         self.spend(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
 }
 
-/// A reader for one-time reads of many records in ascending revision order. It does not cache leaf pages.
+/// A reader for one-time reads of many records in ascending revision order. It does not cache leaf
+/// pages.
 pub struct ScanReader<'a> {
     backend: &'a Backend,
     stored: bolt::ScanReader<'a>,
@@ -236,7 +256,9 @@ impl Backend {
         let mut pairs = stored.collect::<Result<std::collections::BTreeMap<_, _>, _>>()?;
         for layer in [&self.frozen, &self.active] {
             let from = (bucket, Bytes::new());
-            for ((_, key), value) in layer.other.range_from(&from).take_while(|((b, _), _)| *b == bucket) {
+            for ((_, key), value) in
+                layer.other.range_from(&from).take_while(|((b, _), _)| *b == bucket)
+            {
                 match value {
                     Some(value) => drop(pairs.insert(key.clone(), value.clone())),
                     None => drop(pairs.remove(key)),
@@ -249,7 +271,8 @@ impl Backend {
     /// Iterates over the revisions from `from` onward in ascending order, merging all layers.
     pub fn revisions(&self, from: Rev) -> Result<Revisions<'_>, Error> {
         let start = revision_key(from, false);
-        let stored = self.view.range(schema::KEY.as_bytes(), Bound::Included(&start), Bound::Unbounded)?;
+        let stored =
+            self.view.range(schema::KEY.as_bytes(), Bound::Included(&start), Bound::Unbounded)?;
         let mut merged = Revisions {
             stored,
             layers: [self.active.revs.range_from(&from), self.frozen.revs.range_from(&from)],
@@ -264,8 +287,12 @@ impl Backend {
 
 /// Parses a key of the `key` bucket into its revision and tombstone flag.
 pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
-    parse_revision(key)
-        .ok_or_else(|| Error::Fatal(format!("the key bucket contains b\"{}\", which is not a valid revision", key.escape_ascii())))
+    parse_revision(key).ok_or_else(|| {
+        Error::Fatal(format!(
+            "the key bucket contains b\"{}\", which is not a valid revision",
+            key.escape_ascii()
+        ))
+    })
 }
 
 type LayerIter<'a> = crate::tree::Iter<'a, Vec<Rev>, Record>;
@@ -293,8 +320,11 @@ impl Revisions<'_> {
 
     /// Returns the next revision, or `None` at the end.
     pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
-        let heads =
-            [self.next[0].map(|(r, _)| *r), self.next[1].map(|(r, _)| *r), self.next_stored.as_ref().map(|s| s.0)];
+        let heads = [
+            self.next[0].map(|(r, _)| *r),
+            self.next[1].map(|(r, _)| *r),
+            self.next_stored.as_ref().map(|s| s.0),
+        ];
         let Some(rev) = heads.iter().flatten().min().copied() else { return Ok(None) };
         let mut found = None;
         if heads[2] == Some(rev) {

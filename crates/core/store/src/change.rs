@@ -7,7 +7,8 @@ use std::sync::Arc;
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The key was created or updated. `prev` is its previous value, captured only if a watcher requested it.
+    /// The key was created or updated. `prev` is its previous value, captured only if a watcher
+    /// requested it.
     Put { kv: Arc<KeyValue>, prev: Prev },
     /// The key was deleted; `kv` holds only key and mod_revision.
     Delete { kv: Arc<KeyValue>, prev: Prev },
@@ -47,25 +48,40 @@ pub struct Change {
 impl Change {
     /// Groups events, which must be in revision order, into one `Change` per revision.
     pub fn group_by_revision(events: &[Event], yield_hook: bolt::YieldHook<'_>) -> Vec<Change> {
-        let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision).inspect(|_| yield_hook(0));
-        revisions.map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() }).collect()
+        let revisions = events
+            .chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision)
+            .inspect(|_| yield_hook(0));
+        revisions
+            .map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() })
+            .collect()
     }
 }
 
 /// Callback that receives events one at a time.
 pub type EventVisitor<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 
-/// Read access to past events and values, used to catch up unsynced watchers. Implemented by `Applied` and by test models.
+/// Read access to past events and values, used to catch up unsynced watchers. Implemented by
+/// `Applied` and by test models.
 pub trait History: Send + Sync {
     /// Returns the latest revision.
     fn revision(&self) -> i64;
-    /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing was compacted.
+    /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing
+    /// was compacted.
     fn compact_revision(&self) -> i64;
-    /// Calls `visit` in order for the events of the revisions in `[from, to]`. Stops at a revision boundary after `max_revisions` revisions or once `max_bytes` is exceeded. Returns the last revision covered, which is `to` if the scan is complete.
+    /// Calls `visit` in order for the events of the revisions in `[from, to]`. Stops at a revision
+    /// boundary after `max_revisions` revisions or once `max_bytes` is exceeded. Returns the last
+    /// revision covered, which is `to` if the scan is complete.
     ///
     /// # Errors
     /// Returns errors from the backend and from `visit`.
-    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: EventVisitor<'_>) -> Result<i64, Error>;
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        visit: EventVisitor<'_>,
+    ) -> Result<i64, Error>;
     /// Returns all changes from revision `from` onward.
     ///
     /// # Errors
@@ -78,6 +94,7 @@ pub trait History: Send + Sync {
         })?;
         Ok(Change::group_by_revision(&events, &|_| ()))
     }
-    /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision is compacted.
+    /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision
+    /// is compacted.
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error>;
 }

@@ -1,18 +1,23 @@
-//! Compaction. It first removes old revisions from the key index, then sweeps their records from the backend.
+//! Compaction. It first removes old revisions from the key index, then sweeps their records from
+//! the backend.
 //!
 //! ```text
 //! apply ─► Index phase: a few keys per step ─► Records phase: a range of revisions per flush ─► finished
 //! ```
 //!
-//! The index phase computes the revisions to keep (`KeepSet`), which is all that a sweep needs. The apply thread therefore neither reads pages nor records deletions for a compaction. Records that have not been swept yet are harmless, because reads below the compaction revision are rejected.
+//! The index phase computes the revisions to keep (`KeepSet`), which is all that a sweep needs. The
+//! apply thread therefore neither reads pages nor records deletions for a compaction. Records that
+//! have not been swept yet are harmless, because reads below the compaction revision are rejected.
 //!
-//! Invariants: a sweep commits together with or after the compaction's raft entry, and `finishedCompactRev` commits with the last sweep. After a crash the compaction restarts, as in Go etcd.
+//! Invariants: a sweep commits together with or after the compaction's raft entry, and
+//! `finishedCompactRev` commits with the last sweep. After a crash the compaction restarts, as in
+//! Go etcd.
 
 use crate::applied::{KvHash, KvHasher};
 use crate::backend::revision_of;
 use crate::index::{KeepSet, Rev};
 use crate::{Error, Store, schema};
-use bolt::{Fill, YieldHook, SweepAction, WriteTx};
+use bolt::{Fill, SweepAction, WriteTx, YieldHook};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -32,7 +37,8 @@ pub enum CompactionPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SweepLimit {
     pub records: usize,
-    /// Maximum size of the scanned records, in bytes. Bounds the pages held in memory and the retained data that is rewritten.
+    /// Maximum size of the scanned records, in bytes. Bounds the pages held in memory and the
+    /// retained data that is rewritten.
     pub bytes: usize,
 }
 
@@ -43,7 +49,8 @@ pub(crate) struct Compaction {
     phase: CompactionPhase,
     /// Key to resume at: a user key in the index phase, then a revision key in the `key` bucket.
     from: Bytes,
-    /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had finished when this one was requested.
+    /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had
+    /// finished when this one was requested.
     hasher: Option<KvHasher>,
     /// Revisions to keep. Complete and shared with the sweeps once the index phase ends.
     kept: Arc<KeepSet>,
@@ -82,12 +89,14 @@ impl SweepResult {
 }
 
 impl Store {
-    /// Returns the phase of the running compaction, if any. A compaction runs until its last sweep is durable.
+    /// Returns the phase of the running compaction, if any. A compaction runs until its last sweep
+    /// is durable.
     pub fn compaction_phase(&self) -> Option<CompactionPhase> {
         self.compaction.as_ref().map(|c| c.phase)
     }
 
-    /// Starts a compaction, or queues it after the running one. As in Go etcd, the running compaction keeps its hash, but no hash is stored for a queued one.
+    /// Starts a compaction, or queues it after the running one. As in Go etcd, the running
+    /// compaction keeps its hash, but no hash is stored for a queued one.
     pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
         if self.compaction.is_some() {
             self.next_compaction = Some(revision);
@@ -95,14 +104,23 @@ impl Store {
         }
         tracing::info!(revision, "compact tree index");
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
-        self.compaction =
-            Some(Compaction { revision, phase: CompactionPhase::Index, from: Bytes::new(), hasher, kept: Arc::default() });
+        self.compaction = Some(Compaction {
+            revision,
+            phase: CompactionPhase::Index,
+            from: Bytes::new(),
+            hasher,
+            kept: Arc::default(),
+        });
     }
 
-    /// Runs one step of the index phase, processing at most `keys` keys or revision chunks. Does nothing outside that phase.
+    /// Runs one step of the index phase, processing at most `keys` keys or revision chunks. Does
+    /// nothing outside that phase.
     pub fn compact_index(&mut self, keys: usize) {
-        let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else { return };
-        let kept = Arc::get_mut(&mut c.kept).expect("the keep set is not shared before the first sweep");
+        let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else {
+            return;
+        };
+        let kept =
+            Arc::get_mut(&mut c.kept).expect("the keep set is not shared before the first sweep");
         (c.phase, c.from) = match self.state.keys.compact(c.revision, &c.from, keys, kept) {
             Some(next) => (CompactionPhase::Index, next),
             None => (CompactionPhase::Records, Bytes::new()),
@@ -111,7 +129,11 @@ impl Store {
 
     /// Records the result of a sweep once it is durable.
     pub(crate) fn finish_sweep(&mut self, swept: SweepResult) {
-        let c = self.compaction.take().filter(|c| c.revision == swept.revision).expect("a sweep must belong to the running compaction");
+        let c = self
+            .compaction
+            .take()
+            .filter(|c| c.revision == swept.revision)
+            .expect("a sweep must belong to the running compaction");
         self.counts.compacted += swept.deleted;
         if let Some(from) = swept.next {
             self.compaction = Some(Compaction { from, hasher: swept.hasher, ..c });
@@ -145,11 +167,18 @@ impl Compaction {
 }
 
 impl Sweep {
-    /// Deletes compacted records in `tx`, which must contain all revisions up to the compaction revision. Can be retried in a new transaction if `tx` fails.
+    /// Deletes compacted records in `tx`, which must contain all revisions up to the compaction
+    /// revision. Can be retried in a new transaction if `tx` fails.
     pub fn run(&self, tx: &mut WriteTx, yield_hook: YieldHook<'_>) -> Result<SweepResult, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
-        let mut swept =
-            SweepResult { revision: self.compaction.revision, next: None, hasher: self.compaction.hasher, records: 0, bytes: 0, deleted: 0 };
+        let mut swept = SweepResult {
+            revision: self.compaction.revision,
+            next: None,
+            hasher: self.compaction.hasher,
+            records: 0,
+            bytes: 0,
+            deleted: 0,
+        };
         let mut result = Ok(());
         tx.sweep(schema::KEY.as_bytes(), &self.compaction.from, &mut |key, value| {
             yield_hook(value.len());
@@ -162,18 +191,30 @@ impl Sweep {
         if let Some(main) = swept.finished() {
             let bytes = schema::revision_key(Rev { main, sub: 0 }, false);
             failpoint::point!("compactBeforeSetFinishedCompact");
-            tx.put(schema::META.as_bytes(), schema::FINISHED_COMPACTION.into(), bytes.into(), Fill::Half)?;
+            tx.put(
+                schema::META.as_bytes(),
+                schema::FINISHED_COMPACTION.into(),
+                bytes.into(),
+                Fill::Half,
+            )?;
             failpoint::point!("compactAfterSetFinishedCompact");
         }
         Ok(swept)
     }
 
-    fn visit_record(&self, key: &[u8], value: &[u8], swept: &mut SweepResult) -> Result<SweepAction, Error> {
+    fn visit_record(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        swept: &mut SweepResult,
+    ) -> Result<SweepAction, Error> {
         let (rev, tombstone) = revision_of(key)?;
         if rev.main > self.compaction.revision {
             return Ok(SweepAction::Stop);
         }
-        if swept.records > 0 && (swept.records >= self.limit.records || swept.bytes >= self.limit.bytes) {
+        if swept.records > 0
+            && (swept.records >= self.limit.records || swept.bytes >= self.limit.bytes)
+        {
             swept.next = Some(Bytes::copy_from_slice(key));
             return Ok(SweepAction::Stop);
         }

@@ -1,4 +1,5 @@
-//! Counters of store activity since process start. They are used only for metrics and never affect behavior.
+//! Counters of store activity since process start. They are used only for metrics and never affect
+//! behavior.
 
 use api::pb::etcdserverpb::InternalRaftRequest;
 
@@ -66,13 +67,15 @@ pub struct Counts {
     pub deletes: u64,
     /// Number of txns that executed more than one operation.
     pub txns: u64,
-    /// Number of ranges executed by raft entries. Excludes reads that do not go through the raft log.
+    /// Number of ranges executed by raft entries. Excludes reads that do not go through the raft
+    /// log.
     pub ranges: u64,
     /// Total size of the keys and values written by puts, in bytes.
     pub put_bytes: u64,
     pub leases_granted: u64,
     pub leases_revoked: u64,
-    /// Histogram of granted lease TTLs with upper bounds of 1 s, 2 s, 4 s and so on. The last bucket is unbounded.
+    /// Histogram of granted lease TTLs with upper bounds of 1 s, 2 s, 4 s and so on. The last
+    /// bucket is unbounded.
     pub ttls: [u64; TTL_BOUNDS + 1],
     /// Sum of all granted lease TTLs, in seconds.
     pub ttl_sum: u64,
@@ -140,7 +143,8 @@ mod tests {
         let put = InternalRaftRequest { put: Some(Default::default()), ..Default::default() };
         assert_eq!(Kind::NAMES[Kind::of(&put) as usize], "Put");
         assert_eq!(Kind::NAMES[Kind::of(&InternalRaftRequest::default()) as usize], "unknown");
-        let test = InternalRaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
+        let test =
+            InternalRaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
         assert_eq!(Kind::NAMES[Kind::of(&test) as usize], "AuthRoleList");
     }
 }

@@ -1,6 +1,9 @@
 //! Pre-encoded responses for large ranges.
 //!
-//! Records are read in revision order, which is their order on disk, and sent in key order. A record is already an encoded `KeyValue`, so it is copied once and its page is released. Chunks for the wire are assembled on demand. A response takes its encoded size plus 16 bytes per pair in memory, regardless of how many clients share it.
+//! Records are read in revision order, which is their order on disk, and sent in key order. A
+//! record is already an encoded `KeyValue`, so it is copied once and its page is released. Chunks
+//! for the wire are assembled on demand. A response takes its encoded size plus 16 bytes per pair
+//! in memory, regardless of how many clients share it.
 //!
 //! ```text
 //! blocks  [head] [pair c │ pair a │ …] [pair b │ …] [tail]      in read order
@@ -53,7 +56,8 @@ impl RangeOutput {
     }
 }
 
-/// An encoded `RangeResponse`, byte-identical to prost's output. Clones share the bytes but [read](Self::take) them independently.
+/// An encoded `RangeResponse`, byte-identical to prost's output. Clones share the bytes but
+/// [read](Self::take) them independently.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EncodedRange {
     parts: Arc<Parts>,
@@ -71,7 +75,8 @@ struct Parts {
     bytes: usize,
 }
 
-/// A byte range within a block. 32-bit offsets suffice, because backend values are smaller than 2 GiB.
+/// A byte range within a block. 32-bit offsets suffice, because backend values are smaller than 2
+/// GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Span {
     block: usize,
@@ -102,7 +107,8 @@ impl EncodedRange {
         while chunk.len() < bytes {
             let (at, offset) = self.next;
             let span = self.parts.spans[at];
-            let rest = &self.parts.blocks[span.block][span.start as usize + offset..span.end as usize];
+            let rest =
+                &self.parts.blocks[span.block][span.start as usize + offset..span.end as usize];
             let part = rest.len().min(bytes - chunk.len());
             chunk.extend_from_slice(&rest[..part]);
             self.next = if part == rest.len() { (at + 1, 0) } else { (at, offset + part) };
@@ -123,7 +129,12 @@ impl Encoder {
     pub fn new(without_pairs: pb::RangeResponse, pairs: usize) -> Encoder {
         let head = pb::RangeResponse { header: without_pairs.header, ..Default::default() };
         let tail = pb::RangeResponse { header: None, ..without_pairs.clone() };
-        let parts = Parts { without_pairs, blocks: Vec::new(), spans: Vec::with_capacity(pairs + 2), bytes: 0 };
+        let parts = Parts {
+            without_pairs,
+            blocks: Vec::new(),
+            spans: Vec::with_capacity(pairs + 2),
+            bytes: 0,
+        };
         let mut encoder = Encoder { parts, block: Vec::new() };
         encoder.parts.spans.resize(pairs + 2, Span::default());
         encoder.add(0, head.encoded_len(), |block| head.encode_raw(block));
@@ -172,26 +183,42 @@ mod tests {
             version: n as i64,
             ..Default::default()
         };
-        pb::RangeResponse { header, kvs: (0..pairs).map(pair).collect(), more: true, count: pairs as i64 }
+        pb::RangeResponse {
+            header,
+            kvs: (0..pairs).map(pair).collect(),
+            more: true,
+            count: pairs as i64,
+        }
     }
 
     #[test]
     fn large_range_chunks_match_prost_encoding() {
         let bare = pb::RangeResponse { kvs: range(9, LARGE).kvs, ..Default::default() };
-        for range in [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare] {
+        for range in
+            [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare]
+        {
             let (expected, pairs) = (range.encode_to_vec(), range.kvs.len());
-            let RangeOutput::Large(encoded) = RangeOutput::new(range, &|_| ()) else { unreachable!("a range of {pairs} pairs must be pre-encoded") };
+            let RangeOutput::Large(encoded) = RangeOutput::new(range, &|_| ()) else {
+                unreachable!("a range of {pairs} pairs must be pre-encoded")
+            };
             assert_eq!((encoded.bytes_left(), encoded.pairs()), (expected.len(), pairs));
             for bytes in [7, LARGE, usize::MAX] {
                 let mut cursor = encoded.clone();
-                assert!(expected.chunks(bytes).all(|chunk| cursor.take(bytes) == chunk), "encoding differs for {pairs} pairs read in {bytes}-byte chunks");
-                assert!(cursor.take(bytes).is_empty() && Arc::ptr_eq(&cursor.parts, &encoded.parts));
+                assert!(
+                    expected.chunks(bytes).all(|chunk| cursor.take(bytes) == chunk),
+                    "encoding differs for {pairs} pairs read in {bytes}-byte chunks"
+                );
+                assert!(
+                    cursor.take(bytes).is_empty() && Arc::ptr_eq(&cursor.parts, &encoded.parts)
+                );
             }
         }
     }
 
     #[test]
     fn small_range_is_not_pre_encoded() {
-        assert!(matches!(RangeOutput::new(range(10, 100), &|_| ()), RangeOutput::Small(small) if small == range(10, 100)));
+        assert!(
+            matches!(RangeOutput::new(range(10, 100), &|_| ()), RangeOutput::Small(small) if small == range(10, 100))
+        );
     }
 }

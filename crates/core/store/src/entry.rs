@@ -28,7 +28,9 @@ impl std::fmt::Display for InvalidEntry {
             InvalidEntry::UnknownRequest => {
                 f.write_str("the request type is unknown; a newer etcd may have written it")
             }
-            InvalidEntry::ConfChange(cause) => write!(f, "the membership change is invalid: {cause}"),
+            InvalidEntry::ConfChange(cause) => {
+                write!(f, "the membership change is invalid: {cause}")
+            }
         }
     }
 }
@@ -36,31 +38,35 @@ impl std::fmt::Display for InvalidEntry {
 impl std::error::Error for InvalidEntry {}
 
 impl InvalidEntry {
-    /// Returns the error for an invalid entry that is committed. The member must stop, because skipping the entry could
-    /// make its state differ from that of the other members.
+    /// Returns the error for an invalid entry that is committed. The member must stop, because
+    /// skipping the entry could make its state differ from that of the other members.
     pub(crate) fn in_log(self, entry: &Entry) -> Error {
         Error::Fatal(format!(
-            "cannot apply log entry {}: {self}; replace this member, or restore the cluster from a snapshot if every member \
-             reports this error",
+            "cannot apply log entry {}: {self}; replace this member, or restore the cluster from \
+             a snapshot if every member reports this error",
             entry.index
         ))
     }
 }
 
-/// Checks that this release can apply an entry. The result depends only on the entry, not on the state of the store.
+/// Checks that this release can apply an entry. The result depends only on the entry, not on the
+/// state of the store.
 ///
-/// A member checks the entries that its peers send before it appends them to its log, because a committed entry that
-/// cannot be applied stops the member at every start.
+/// A member checks the entries that its peers send before it appends them to its log, because a
+/// committed entry that cannot be applied stops the member at every start.
 ///
 /// # Errors
-/// Returns the reason why the entry cannot be applied. Go members panic when they apply such an entry.
+/// Returns the reason why the entry cannot be applied. Go members panic when they apply such an
+/// entry.
 pub fn check_entry(entry: &Entry) -> Result<(), InvalidEntry> {
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => Ok(()),
         EntryKind::Normal if is_known(&request(entry)?) => Ok(()),
         EntryKind::Normal => Err(InvalidEntry::UnknownRequest),
         EntryKind::ConfChange => check_conf_change(entry).map_err(InvalidEntry::ConfChange),
-        EntryKind::ConfChangeV2 => Err(InvalidEntry::ConfChange("etcd does not use joint consensus".into())),
+        EntryKind::ConfChangeV2 => {
+            Err(InvalidEntry::ConfChange("etcd does not use joint consensus".into()))
+        }
     }
 }
 
@@ -91,21 +97,28 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
     if change.kind == ConfChangeKind::RemoveNode {
         return Ok(());
     }
-    let context: ChangeContext = serde_json::from_slice(&change.context).map_err(|e| e.to_string())?;
+    let context: ChangeContext =
+        serde_json::from_slice(&change.context).map_err(|e| e.to_string())?;
     if context.member.id != change.node_id {
-        return Err(format!("it names both member {:x} and member {:x}", change.node_id, context.member.id));
+        return Err(format!(
+            "it names both member {:x} and member {:x}",
+            change.node_id, context.member.id
+        ));
     }
     match change.kind {
         ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if change.node_id == 0 => {
             Err("it adds member 0".into())
         }
-        ConfChangeKind::AddLearnerNode if context.is_promote => Err("it promotes a member to a learner".into()),
+        ConfChangeKind::AddLearnerNode if context.is_promote => {
+            Err("it promotes a member to a learner".into())
+        }
         _ => Ok(()),
     }
 }
 
-/// Decodes the request of a normal entry. A v2 request, which etcd 3.5 and earlier wrote, is translated to its v3
-/// equivalent. A v3 request has a header; a v2 request names its method in field 2, which v3 requests do not use.
+/// Decodes the request of a normal entry. A v2 request, which etcd 3.5 and earlier wrote, is
+/// translated to its v3 equivalent. A v3 request has a header; a v2 request names its method in
+/// field 2, which v3 requests do not use.
 pub(crate) fn request(entry: &Entry) -> Result<pb::InternalRaftRequest, InvalidEntry> {
     match wire::decode_entry(&entry.data) {
         Ok(request) if request.header.is_some() => Ok(request),
@@ -125,10 +138,11 @@ pub fn is_v2(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal && !is_v3 && crate::v2::translate(&entry.data).is_some()
 }
 
-/// Returns the oldest etcd version that can apply the entry, or `None` if the entry names an invalid version.
+/// Returns the oldest etcd version that can apply the entry, or `None` if the entry names an
+/// invalid version.
 ///
-/// The only request newer than 3.5 is `DowngradeVersionTest` of 3.6, which can name a still newer version (etcd
-/// `wal/version.go`).
+/// The only request newer than 3.5 is `DowngradeVersionTest` of 3.6, which can name a still newer
+/// version (etcd `wal/version.go`).
 pub fn min_etcd_version(entry: &Entry) -> Option<Version> {
     let request = match entry.kind {
         EntryKind::Normal => wire::decode_entry(&entry.data).unwrap_or_default(),

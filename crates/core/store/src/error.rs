@@ -5,7 +5,8 @@ use std::path::Path;
 /// An error from a store operation.
 #[derive(Debug)]
 pub enum Error {
-    /// The request was rejected. The error has Go etcd's code and message and is returned to the client.
+    /// The request was rejected. The error has Go etcd's code and message and is returned to the
+    /// client.
     Refused(api::Error),
     /// The backend failed or is corrupted. The member must stop.
     Fatal(String),
@@ -16,7 +17,9 @@ impl Error {
     pub(crate) fn in_file(self, path: &Path) -> Error {
         let path = path.display().to_string();
         match self {
-            Error::Fatal(text) if !text.contains(&path) => Error::Fatal(format!("{text} (file {path})")),
+            Error::Fatal(text) if !text.contains(&path) => {
+                Error::Fatal(format!("{text} (file {path})"))
+            }
             other => other,
         }
     }

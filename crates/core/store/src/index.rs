@@ -1,4 +1,5 @@
-//! The in-memory index from each key to its revisions, with constant-time access to a key's latest revision.
+//! The in-memory index from each key to its revisions, with constant-time access to a key's latest
+//! revision.
 
 use crate::key_history::KeyHistory;
 use crate::tree::{Strings, Tree, Weighted};
@@ -6,7 +7,8 @@ use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Cost of modifying a key during index compaction, relative to scanning one. A modification copies a path through the tree.
+/// Cost of modifying a key during index compaction, relative to scanning one. A modification copies
+/// a path through the tree.
 const SCANS_PER_CHANGE: usize = 32;
 
 /// An MVCC revision: the main revision and the sub-revision of a change within it.
@@ -37,7 +39,8 @@ impl Item {
 #[derive(Clone, Debug, Default)]
 pub struct KeyIndex(Tree<Strings, KeyHistory>);
 
-/// A batch of revisions to load into the index. They are inserted in key order, so that adjacent keys share a tree traversal.
+/// A batch of revisions to load into the index. They are inserted in key order, so that adjacent
+/// keys share a tree traversal.
 #[derive(Debug, Default)]
 pub struct Batch {
     keys: Vec<u8>,
@@ -107,7 +110,8 @@ impl KeyIndex {
         self.0.update(key, |slot| extend(slot, Item { rev, created: 0, version: 0 }));
     }
 
-    /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions must be in ascending order, also across batches.
+    /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
+    /// must be in ascending order, also across batches.
     pub fn restore(&mut self, batch: &mut Batch) {
         let Batch { keys, items } = batch;
         let key = |&(start, end, _): &(usize, usize, Item)| &keys[start..end];
@@ -119,8 +123,14 @@ impl KeyIndex {
     }
 
     /// Iterates in ascending order over the keys in `span` that exist at revision `main`.
-    pub fn live<'a>(&'a self, span: Span<'a>, main: i64) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
-        self.all(span).filter_map(move |(key, h)| Some((key, h.at(main)?))).filter(|(_, item)| item.version > 0)
+    pub fn live<'a>(
+        &'a self,
+        span: Span<'a>,
+        main: i64,
+    ) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
+        self.all(span)
+            .filter_map(move |(key, h)| Some((key, h.at(main)?)))
+            .filter(|(_, item)| item.version > 0)
     }
 
     /// Drops the index one leaf at a time, calling `step` after each leaf that is freed.
@@ -129,7 +139,10 @@ impl KeyIndex {
     }
 
     /// Iterates in ascending order over the keys in `span`, including deleted ones.
-    pub fn all<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
+    pub fn all<'a>(
+        &'a self,
+        span: Span<'a>,
+    ) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
         // Look up a single key directly, to avoid allocating an iterator stack.
         let one = span.is_point().then(|| Some((span.key.as_ref(), self.get(span.key)?))).flatten();
         let many = (!span.is_point()).then(|| self.0.range_from(span.key));
@@ -149,8 +162,16 @@ impl KeyIndex {
         to - self.0.weight_before(span.key)
     }
 
-    /// Compacts part of the index, starting at key `from`. Scans at most `max` keys, fewer if they need changes, and removes at most `max` revision chunks. Adds the surviving revisions to `kept`. Returns the key to resume at, or `None` when finished.
-    pub fn compact(&mut self, main: i64, from: &Bytes, max: usize, kept: &mut KeepSet) -> Option<Bytes> {
+    /// Compacts part of the index, starting at key `from`. Scans at most `max` keys, fewer if they
+    /// need changes, and removes at most `max` revision chunks. Adds the surviving revisions to
+    /// `kept`. Returns the key to resume at, or `None` when finished.
+    pub fn compact(
+        &mut self,
+        main: i64,
+        from: &Bytes,
+        max: usize,
+        kept: &mut KeepSet,
+    ) -> Option<Bytes> {
         let (mut old, mut next) = (Vec::new(), None);
         for (n, (key, history)) in self.0.range_from(from).enumerate() {
             if n + old.len() * SCANS_PER_CHANGE >= max {
@@ -164,7 +185,10 @@ impl KeyIndex {
         }
         let mut budget = max;
         for key in old {
-            if !self.0.update(&key, |slot| slot.as_mut().is_none_or(|h| h.compact(main, &mut budget))) {
+            if !self
+                .0
+                .update(&key, |slot| slot.as_mut().is_none_or(|h| h.compact(main, &mut budget)))
+            {
                 return Some(key);
             }
             if self.get(&key).is_some_and(|h| h.is_fully_compacted(main)) {
@@ -180,7 +204,9 @@ impl KeyIndex {
 pub struct KeepSet(BTreeMap<(i64, Option<i64>), u64>);
 
 impl KeepSet {
-    /// Returns the word key and bit mask for a revision. One word covers sub-revision 0 of 64 main revisions, or 64 sub-revisions of one main revision, because a single delete can have a million.
+    /// Returns the word key and bit mask for a revision. One word covers sub-revision 0 of 64 main
+    /// revisions, or 64 sub-revisions of one main revision, because a single delete can have a
+    /// million.
     fn locate(rev: Rev) -> ((i64, Option<i64>), u64) {
         match rev.sub {
             0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),

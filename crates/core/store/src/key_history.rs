@@ -1,26 +1,33 @@
-//! The revision history of one key. The latest revision is stored inline, and older ones in a tree of chunks.
+//! The revision history of one key. The latest revision is stored inline, and older ones in a tree
+//! of chunks.
 //!
 //! ```text
 //! older.chunks: [1 … 32] [33 … 64] … ─ older.tail: [… n-1] ─ last: n
 //! ```
 //!
-//! Invariants: revisions ascend from the first chunk through the tail to `last`. A chunk is keyed by its first revision and is never empty. `older` is `None` if there are no older revisions. Chunks and the tail are [packed](crate::packed).
+//! Invariants: revisions ascend from the first chunk through the tail to `last`. A chunk is keyed
+//! by its first revision and is never empty. `older` is `None` if there are no older revisions.
+//! Chunks and the tail are [packed](crate::packed).
 //!
-//! A key can have millions of revisions between compactions. With a tree, lookup and removal of the oldest chunk are O(log n), a write after a clone copies only the tail, and dropping recurses only to the tree's height, so it cannot overflow the stack.
+//! A key can have millions of revisions between compactions. With a tree, lookup and removal of the
+//! oldest chunk are O(log n), a write after a clone copies only the tail, and dropping recurses
+//! only to the tree's height, so it cannot overflow the stack.
 
 use crate::index::{Item, Rev};
 use crate::packed::{self, Packed};
 use crate::tree::{Tree, Weighted};
 use std::sync::Arc;
 
-/// Size in bytes at which the tail becomes a chunk, about 30 revisions. It is small because a lookup decodes half a chunk on average, and each put decodes the whole tail.
+/// Size in bytes at which the tail becomes a chunk, about 30 revisions. It is small because a
+/// lookup decodes half a chunk on average, and each put decodes the whole tail.
 const CHUNK: usize = 128;
 
 type Chunk = Arc<[u8]>;
 
 impl Weighted for Chunk {}
 
-/// The revisions of one key, where `version` 0 marks a tombstone. Its weight in the index is 1 if the key currently exists, and 0 otherwise.
+/// The revisions of one key, where `version` 0 marks a tombstone. Its weight in the index is 1 if
+/// the key currently exists, and 0 otherwise.
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     pub last: Item,
@@ -76,12 +83,16 @@ impl KeyHistory {
     /// Returns the number of revisions.
     pub fn revisions(&self) -> usize {
         let older = self.older.as_deref();
-        let chunks = older.and_then(|older| older.chunks.as_ref()).into_iter().flat_map(|chunks| chunks.iter());
+        let chunks = older
+            .and_then(|older| older.chunks.as_ref())
+            .into_iter()
+            .flat_map(|chunks| chunks.iter());
         let chunked: usize = chunks.map(|(_, chunk)| packed::items(chunk).count()).sum();
         1 + chunked + older.map_or(0, |older| packed::items(&older.tail).count())
     }
 
-    /// Returns the revision at or below `main` that survives a compaction at `main`: the latest one, unless it is a tombstone older than `main`.
+    /// Returns the revision at or below `main` that survives a compaction at `main`: the latest
+    /// one, unless it is a tombstone older than `main`.
     pub fn kept(&self, main: i64) -> Option<Rev> {
         self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
     }
@@ -96,7 +107,9 @@ impl KeyHistory {
         self.last.rev < self.first_kept(main)
     }
 
-    /// Removes the revisions that a compaction at `main` discards, oldest first and at most `budget` chunks. Returns whether it finished. `last` is never removed; check `is_fully_compacted` to drop the whole key.
+    /// Removes the revisions that a compaction at `main` discards, oldest first and at most
+    /// `budget` chunks. Returns whether it finished. `last` is never removed; check
+    /// `is_fully_compacted` to drop the whole key.
     pub fn compact(&mut self, main: i64, budget: &mut usize) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
@@ -227,7 +240,10 @@ mod tests {
         let older = history.older.as_deref();
         let chunks = older.and_then(|o| o.chunks.as_ref()).into_iter().flat_map(|c| c.iter());
         let chunked = chunks.flat_map(|(_, chunk)| packed::items(chunk));
-        chunked.chain(older.into_iter().flat_map(|o| packed::items(&o.tail))).chain([history.last]).collect()
+        chunked
+            .chain(older.into_iter().flat_map(|o| packed::items(&o.tail)))
+            .chain([history.last])
+            .collect()
     }
 
     #[test]
@@ -260,7 +276,11 @@ mod tests {
             let done = history.compact(99_000, &mut budget);
             // A packed revision takes at least two bytes.
             assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
-            assert_eq!(history.at(99_000).unwrap().rev.main, 99_000, "the kept revision must stay readable between steps");
+            assert_eq!(
+                history.at(99_000).unwrap().rev.main,
+                99_000,
+                "the kept revision must stay readable between steps"
+            );
             rounds += 1;
             if done {
                 break;

@@ -1,13 +1,18 @@
-//! Tracks lease expiration. The member owns the lessor and passes in the current time in milliseconds.
+//! Tracks lease expiration. The member owns the lessor and passes in the current time in
+//! milliseconds.
 //!
-//! Leases expire only on the primary lessor, which is the leader's. Deadlines are kept in timing wheels, so expiration visits only due leases, ordered by deadline and ID, and a renewal moves one timer.
+//! Leases expire only on the primary lessor, which is the leader's. Deadlines are kept in timing
+//! wheels, so expiration visits only due leases, ordered by deadline and ID, and a renewal moves
+//! one timer.
 //!
-//! Invariants: a lease has a deadline and a timer in `due` if and only if the lessor is primary. It has a timer in `checkpoints` while a lease checkpoint is scheduled.
+//! Invariants: a lease has a deadline and a timer in `due` if and only if the lessor is primary. It
+//! has a timer in `checkpoints` while a lease checkpoint is scheduled.
 
 use crate::wheel::{Timer, Wheel};
 use std::collections::BTreeMap;
 
-/// Delay before an expired lease is reported again if it has not been revoked. Based on Go etcd's `expiredLeaseRetryInterval` and the timeout of the revoke proposal.
+/// Delay before an expired lease is reported again if it has not been revoked. Based on Go etcd's
+/// `expiredLeaseRetryInterval` and the timeout of the revoke proposal.
 const RETRY_MS: u64 = 7_000;
 /// Number of leases from which a new leader spreads out their expirations.
 const SPREAD_ABOVE: usize = 1_000;
@@ -19,7 +24,8 @@ pub const CHECKPOINT_MS: u64 = 5 * 60_000;
 /// The result of a lease keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease was renewed for `ttl` seconds. If `clear_checkpoint` is set, its checkpointed remaining TTL must be cleared first.
+    /// The lease was renewed for `ttl` seconds. If `clear_checkpoint` is set, its checkpointed
+    /// remaining TTL must be cleared first.
     Renewed { ttl: i64, clear_checkpoint: bool },
     /// There is no such lease.
     Unknown,
@@ -58,10 +64,17 @@ fn millis(seconds: i64) -> u64 {
 }
 
 impl Lessor {
-    /// Creates an empty, non-primary lessor. Leases with more than `checkpoint_ms` remaining are checkpointed at that interval. `None` disables lease checkpoints.
+    /// Creates an empty, non-primary lessor. Leases with more than `checkpoint_ms` remaining are
+    /// checkpointed at that interval. `None` disables lease checkpoints.
     pub fn new(checkpoint_ms: Option<u64>) -> Lessor {
         let leases = BTreeMap::new();
-        Lessor { checkpoint_ms, leases, due: Wheel::default(), checkpoints: Wheel::default(), primary: false }
+        Lessor {
+            checkpoint_ms,
+            leases,
+            due: Wheel::default(),
+            checkpoints: Wheel::default(),
+            primary: false,
+        }
     }
 
     /// Returns whether this is the leader's lessor, which expires leases.
@@ -72,7 +85,14 @@ impl Lessor {
     /// Adds a lease that was loaded from the backend.
     pub fn restore(&mut self, id: i64, ttl: i64, remaining: i64) {
         self.revoke(id);
-        let lease = LeaseState { ttl, remaining, checkpointing: false, expires_ms: None, due: None, checkpoint: None };
+        let lease = LeaseState {
+            ttl,
+            remaining,
+            checkpointing: false,
+            expires_ms: None,
+            due: None,
+            checkpoint: None,
+        };
         self.leases.insert(id, lease);
     }
 
@@ -88,7 +108,8 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
-        let checkpoint_ms = self.checkpoint_ms.map(|every| now_ms + every).filter(|at| expires_ms > *at);
+        let checkpoint_ms =
+            self.checkpoint_ms.map(|every| now_ms + every).filter(|at| expires_ms > *at);
         set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, checkpoint_ms);
     }
 
@@ -109,7 +130,8 @@ impl Lessor {
         if lease.expires_ms.is_some_and(|at| at <= now_ms) {
             return Renewal::Expired;
         }
-        // The checkpoint must be cleared, or the next leader would grant only the checkpointed remaining TTL.
+        // The checkpoint must be cleared, or the next leader would grant only the checkpointed
+        // remaining TTL.
         let clear_checkpoint = lease.remaining > 0 || lease.checkpointing;
         let ttl = lease.ttl;
         self.set_deadline(id, now_ms, now_ms.saturating_add(millis(ttl)));
@@ -123,14 +145,17 @@ impl Lessor {
         }
     }
 
-    /// Makes the lessor primary when this member becomes leader. Each lease gets its remaining TTL plus `extend_ms`. With many leases, the expirations are spread out.
+    /// Makes the lessor primary when this member becomes leader. Each lease gets its remaining TTL
+    /// plus `extend_ms`. With many leases, the expirations are spread out.
     pub fn promote(&mut self, now_ms: u64, extend_ms: u64) {
         self.primary = true;
         let mut deadlines: Vec<(u64, i64)> = self
             .leases
             .iter()
             .map(|(id, c)| (if c.remaining > 0 { c.remaining } else { c.ttl }, *id))
-            .map(|(remaining, id)| (if failpoint::mutant!("leaseExpiresAtElection") { 0 } else { remaining }, id))
+            .map(|(remaining, id)| {
+                (if failpoint::mutant!("leaseExpiresAtElection") { 0 } else { remaining }, id)
+            })
             .map(|(remaining, id)| ((now_ms + extend_ms).saturating_add(millis(remaining)), id))
             .collect();
         deadlines.sort_unstable();
@@ -147,7 +172,8 @@ impl Lessor {
         }
     }
 
-    /// Clears all deadlines when this member loses leadership, so that leases no longer expire here.
+    /// Clears all deadlines when this member loses leadership, so that leases no longer expire
+    /// here.
     pub fn demote(&mut self) {
         self.primary = false;
         self.due.clear();
@@ -158,7 +184,8 @@ impl Lessor {
         }
     }
 
-    /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease. It can be zero or negative just before revocation.
+    /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease. It can be zero
+    /// or negative just before revocation.
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
         let lease = self.leases.get(&id)?;
         Some(match lease.expires_ms {
@@ -169,12 +196,14 @@ impl Lessor {
 
     /// Returns all lease IDs, ordered by expiration time.
     pub fn leases(&self) -> Vec<i64> {
-        let mut all: Vec<(Option<u64>, i64)> = self.leases.iter().map(|(id, c)| (c.expires_ms, *id)).collect();
+        let mut all: Vec<(Option<u64>, i64)> =
+            self.leases.iter().map(|(id, c)| (c.expires_ms, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns up to `limit` expired leases. A lease that is not revoked is returned again after `RETRY_MS`.
+    /// Returns up to `limit` expired leases. A lease that is not revoked is returned again after
+    /// `RETRY_MS`.
     pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<i64> {
         let found = self.due.pop(now_ms, limit);
         for (_, id) in &found {
@@ -185,7 +214,8 @@ impl Lessor {
         found.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns whether the lease has expired. [`Lessor::time_to_live`] cannot show this, because it already returns 0 during the last second.
+    /// Returns whether the lease has expired. [`Lessor::time_to_live`] cannot show this, because it
+    /// already returns 0 during the last second.
     pub fn is_expired(&self, id: i64, now_ms: u64) -> bool {
         self.leases.get(&id).and_then(|lease| lease.expires_ms).is_some_and(|at| at <= now_ms)
     }
@@ -197,14 +227,16 @@ impl Lessor {
         for (_, id) in self.checkpoints.pop(now_ms, usize::MAX) {
             let Some(lease) = self.leases.get_mut(&id) else { continue };
             let remaining = lease.expires_ms.unwrap_or(now_ms).saturating_sub(now_ms);
-            lease.checkpoint = (remaining > every_ms).then(|| self.checkpoints.insert(now_ms + every_ms, id));
+            lease.checkpoint =
+                (remaining > every_ms).then(|| self.checkpoints.insert(now_ms + every_ms, id));
             lease.checkpointing = true;
             due.push((id, remaining.div_ceil(1000) as i64));
         }
         due
     }
 
-    /// Returns a lower bound on the time of the next expiration or lease checkpoint, or `None` if none is scheduled.
+    /// Returns a lower bound on the time of the next expiration or lease checkpoint, or `None` if
+    /// none is scheduled.
     pub fn next_deadline(&self) -> Option<u64> {
         self.due.next_deadline().into_iter().chain(self.checkpoints.next_deadline()).min()
     }
@@ -256,7 +288,8 @@ mod tests {
         assert!(l.expired(1_000_000, 9).is_empty());
     }
 
-    /// Without clearing the checkpoint, the next leader would restore the TTL that remained before the renewal.
+    /// Without clearing the checkpoint, the next leader would restore the TTL that remained before
+    /// the renewal.
     #[test]
     fn renew_clears_in_flight_checkpoint() {
         let mut l = Lessor::new(Some(1_000));
@@ -310,8 +343,14 @@ mod tests {
         }
     }
 
-    /// Returns up to `limit` leases whose deadline, selected by `at`, has passed, in deadline order.
-    fn due(model: &BTreeMap<i64, ModelLease>, now: u64, limit: usize, at: impl Fn(&ModelLease) -> Option<u64>) -> Vec<i64> {
+    /// Returns up to `limit` leases whose deadline, selected by `at`, has passed, in deadline
+    /// order.
+    fn due(
+        model: &BTreeMap<i64, ModelLease>,
+        now: u64,
+        limit: usize,
+        at: impl Fn(&ModelLease) -> Option<u64>,
+    ) -> Vec<i64> {
         let mut due: Vec<_> = model.iter().filter_map(|(id, p)| Some((at(p)?, *id))).collect();
         due.retain(|(at, _)| *at <= now);
         due.sort_unstable();

@@ -1,4 +1,5 @@
-//! The replicated state machine. Applies committed raft entries and publishes the results to readers and watchers.
+//! The replicated state machine. Applies committed raft entries and publishes the results to
+//! readers and watchers.
 //!
 //! ```text
 //! entry ─► apply ─► key index + overlay of changes ─► publish: Applied (immutable) + Change per revision ─► watch
@@ -43,7 +44,7 @@ pub use applied::{Applied, KvHash, Lease, RangeStream};
 pub use apply::{ApplyResult, ConfChangeResult, Effect, Reply};
 pub use backend::CancelCheck;
 pub use bolt::{DbSnapshot, YieldHook};
-pub use change::{Change, Event, History, Prev, EventVisitor};
+pub use change::{Change, Event, EventVisitor, History, Prev};
 pub use compaction::{CompactionPhase, SweepLimit, SweepResult};
 pub use counts::{Counts, Kind, TTL_BOUNDS};
 pub use encoded::{EncodedRange, RangeOutput};
@@ -51,6 +52,6 @@ pub use entry::{InvalidEntry, check_entry, is_v2, min_etcd_version};
 pub use error::Error;
 pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json};
 pub use published::Published;
-pub use store::{Flush, Defragment, Options, REVISION_MAX, Store, read_consistent_index};
+pub use store::{Defragment, Flush, Options, REVISION_MAX, Store, read_consistent_index};
 pub use v2::v2_snapshot_json;
 pub use v2_data::V2Data;

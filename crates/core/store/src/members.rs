@@ -5,7 +5,8 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
 use serde::{Deserialize, Serialize};
 
-/// A member as stored in the `members` bucket and in conf changes. The field order matches Go etcd's JSON.
+/// A member as stored in the `members` bucket and in conf changes. The field order matches Go
+/// etcd's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
@@ -39,22 +40,30 @@ impl Member {
         }
     }
 
-    /// Returns the member as JSON, escaping `<`, `>`, `&`, U+2028 and U+2029 like Go's `encoding/json`.
+    /// Returns the member as JSON, escaping `<`, `>`, `&`, U+2028 and U+2029 like Go's
+    /// `encoding/json`.
     pub fn json(&self) -> String {
         go_json(self)
     }
 }
 
 impl Store {
-    /// Logs a valid membership change with Go etcd's messages. Call it before the change is applied.
+    /// Logs a valid membership change with Go etcd's messages. Call it before the change is
+    /// applied.
     pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
         let [cluster_id, local_member_id, id] =
-            [self.state.identity.0, self.state.identity.1, change.node_id].map(|id| format!("{id:x}"));
+            [self.state.identity.0, self.state.identity.1, change.node_id]
+                .map(|id| format!("{id:x}"));
         let urls = |member: &Member| member.peer_urls.clone().unwrap_or_default();
         let before = self.state.members.get(&change.node_id).cloned().unwrap_or_default();
         match change.kind {
             ConfChangeKind::AddNode if context.is_promote => {
-                tracing::info!(cluster_id, local_member_id, promoted_member_id = id, "promote member");
+                tracing::info!(
+                    cluster_id,
+                    local_member_id,
+                    promoted_member_id = id,
+                    "promote member"
+                );
             }
             ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => tracing::info!(
                 cluster_id,
@@ -90,7 +99,9 @@ pub fn go_json(value: &impl Serialize) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => out.push_str(&format!("\\u{:04x}", c as u32)),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                out.push_str(&format!("\\u{:04x}", c as u32))
+            }
             c => out.push(c),
         }
     }
@@ -135,9 +146,15 @@ mod tests {
 
     #[test]
     fn member_json_matches_go() {
-        let m = Member { id: 1 << 60, peer_urls: Some(vec!["http://a:1".into()]), ..Member::default() };
+        let m =
+            Member { id: 1 << 60, peer_urls: Some(vec!["http://a:1".into()]), ..Member::default() };
         assert_eq!(m.json(), r#"{"id":1152921504606846976,"peerURLs":["http://a:1"]}"#);
-        let full = Member { name: "a<b".into(), client_urls: Some(vec!["u".into()]), is_learner: true, ..m };
+        let full = Member {
+            name: "a<b".into(),
+            client_urls: Some(vec!["u".into()]),
+            is_learner: true,
+            ..m
+        };
         assert_eq!(
             full.json(),
             r#"{"id":1152921504606846976,"peerURLs":["http://a:1"],"isLearner":true,"name":"a\u003cb","clientURLs":["u"]}"#

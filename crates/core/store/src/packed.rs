@@ -1,4 +1,5 @@
-//! Delta encoding for the ascending revisions of one key. A revision typically takes two to five bytes, which determines the memory cost of uncompacted history.
+//! Delta encoding for the ascending revisions of one key. A revision typically takes two to five
+//! bytes, which determines the memory cost of uncompacted history.
 //!
 //! ```text
 //! tag: 2 bits │ sub: 6 bits │ main - previous main │ if sub ≥ 63: sub │ if tag is Other: created │ version
@@ -40,7 +41,8 @@ impl Tag {
     }
 }
 
-/// Appends `item`, encoded relative to the previous item `last`. Pass `Item::default()` for the first item.
+/// Appends `item`, encoded relative to the previous item `last`. Pass `Item::default()` for the
+/// first item.
 pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     let mut buf = [0; ENCODED_LEN_MAX];
     let tag = Tag::of(last, item);
@@ -73,7 +75,8 @@ pub struct Items<'a> {
 
 impl Items<'_> {
     fn read_varint(&mut self) -> i64 {
-        decode_varint(&mut self.bytes).expect("packed revisions are written only by `push` and must be valid") as i64
+        decode_varint(&mut self.bytes)
+            .expect("packed revisions are written only by `push` and must be valid") as i64
     }
 }
 

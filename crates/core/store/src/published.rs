@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 #[cfg(not(feature = "interleavings"))]
 type Slot = arc_swap::ArcSwap<Applied>;
-/// The interleaving tests (docs/TESTING.md) cannot instrument `ArcSwap`, so they use a mutex. A swap is then one atomic step with a scheduling point on each side.
+/// The interleaving tests (docs/TESTING.md) cannot instrument `ArcSwap`, so they use a mutex. A
+/// swap is then one atomic step with a scheduling point on each side.
 #[cfg(feature = "interleavings")]
 type Slot = shuttle::sync::Mutex<Arc<Applied>>;
 
@@ -31,7 +32,8 @@ impl Published {
         self.0.load_full()
     }
 
-    /// Returns a short-lived guard for the latest state. Cheaper than [`Published::load_full`] as long as few guards are held at a time.
+    /// Returns a short-lived guard for the latest state. Cheaper than [`Published::load_full`] as
+    /// long as few guards are held at a time.
     pub fn load(&self) -> impl Deref<Target = Arc<Applied>> + use<> {
         self.0.load()
     }
@@ -46,8 +48,12 @@ impl Published {
 
     /// Publishes a new state. The previous one stays alive as long as a reader holds it.
     pub fn store(&self, applied: Arc<Applied>) {
-        let before = std::mem::replace(&mut *self.0.lock().expect("published state mutex poisoned"), applied);
-        // Drop the old state after unlocking, because releasing its backend view takes another lock.
+        let before = std::mem::replace(
+            &mut *self.0.lock().expect("published state mutex poisoned"),
+            applied,
+        );
+        // Drop the old state after unlocking, because releasing its backend view takes another
+        // lock.
         drop(before);
     }
 

@@ -1,4 +1,5 @@
-//! Backend bucket and key names (`server/storage/schema/bucket.go` in Go etcd), and the encoding of revision keys.
+//! Backend bucket and key names (`server/storage/schema/bucket.go` in Go etcd), and the encoding of
+//! revision keys.
 
 use crate::index::Rev;
 

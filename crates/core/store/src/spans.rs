@@ -12,7 +12,8 @@ pub enum End {
 }
 
 impl End {
-    /// Converts a request's `range_end`. An empty one selects only `key`, and a zero byte selects all keys from `key` onward.
+    /// Converts a request's `range_end`. An empty one selects only `key`, and a zero byte selects
+    /// all keys from `key` onward.
     pub fn of(key: &Bytes, range_end: &Bytes) -> End {
         match range_end.as_ref() {
             [] => End::Before([key, &[0][..]].concat().into()),
@@ -34,7 +35,8 @@ impl End {
 pub struct Spans(BTreeMap<Bytes, End>);
 
 impl Spans {
-    /// Adds a range, merging it with overlapping or adjacent ones. Ignores an empty or inverted range.
+    /// Adds a range, merging it with overlapping or adjacent ones. Ignores an empty or inverted
+    /// range.
     pub fn add(&mut self, mut begin: Bytes, mut end: End) {
         if !end.is_after(&begin) {
             return;
@@ -44,7 +46,8 @@ impl Spans {
         {
             begin = prev_begin.clone();
         }
-        while let Some((next, _)) = self.0.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next()
+        while let Some((next, _)) =
+            self.0.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next()
             && End::Before(next.clone()) <= end
         {
             let next = next.clone();
@@ -67,7 +70,8 @@ impl Spans {
             return keys.iter().any(|key| self.contains(key));
         }
         self.0.iter().any(|(begin, end)| {
-            let next = keys.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next();
+            let next =
+                keys.range::<[u8], _>((Bound::Included(begin.as_ref()), Bound::Unbounded)).next();
             next.is_some_and(|key| end.is_after(key))
         })
     }
@@ -86,7 +90,8 @@ impl Spans {
 mod tests {
     use super::*;
 
-    /// Compares the merged set with a linear scan for every combination of three ranges over a few keys.
+    /// Compares the merged set with a linear scan for every combination of three ranges over a few
+    /// keys.
     #[test]
     fn merged_spans_equal_union_of_inputs() {
         let keys: Vec<Bytes> = ["a", "a\0", "b", "c", "d"].map(Bytes::from).to_vec();
@@ -108,18 +113,25 @@ mod tests {
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
-                    // Test `contains_any` with both large and single-key sets, to cover both of its strategies.
-                    let outside: BTreeSet<Bytes> = keys.iter().filter(|key| !spans.contains(key)).cloned().collect();
+                    // Test `contains_any` with both large and single-key sets, to cover both of its
+                    // strategies.
+                    let outside: BTreeSet<Bytes> =
+                        keys.iter().filter(|key| !spans.contains(key)).cloned().collect();
                     assert!(!spans.contains_any(&outside), "{outside:?} in {a:?} {b:?} {c:?}");
                     for key in keys.iter().filter(|key| spans.contains(key)) {
                         let with_one = outside.iter().chain([key]).cloned().collect();
                         assert!(
-                            spans.contains_any(&with_one) && spans.contains_any(&[key.clone()].into()),
+                            spans.contains_any(&with_one)
+                                && spans.contains_any(&[key.clone()].into()),
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
-                    let is_disjoint = |pair: &[(&Bytes, &End)]| *pair[0].1 < End::Before(pair[1].0.clone());
-                    assert!(spans.0.iter().collect::<Vec<_>>().windows(2).all(is_disjoint), "{spans:?}");
+                    let is_disjoint =
+                        |pair: &[(&Bytes, &End)]| *pair[0].1 < End::Before(pair[1].0.clone());
+                    assert!(
+                        spans.0.iter().collect::<Vec<_>>().windows(2).all(is_disjoint),
+                        "{spans:?}"
+                    );
                 }
             }
         }

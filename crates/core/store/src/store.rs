@@ -23,7 +23,8 @@ use prost::Message as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Highest revision accepted when opening a database. It leaves about a trillion revisions before `i64` overflows.
+/// Highest revision accepted when opening a database. It leaves about a trillion revisions before
+/// `i64` overflows.
 pub const REVISION_MAX: i64 = i64::MAX - (1 << 40);
 
 /// Store configuration.
@@ -37,9 +38,11 @@ pub struct Options {
     pub quota_bytes: i64,
     /// Minimum lease TTL in seconds. Shorter TTLs are raised to it.
     pub min_lease_ttl: i64,
-    /// Maximum number of learners. It must be the same on all members, because it is enforced at apply time.
+    /// Maximum number of learners. It must be the same on all members, because it is enforced at
+    /// apply time.
     pub max_learners: usize,
-    /// The `LeaseCheckpointPersist` feature gate: persist remaining TTLs even if the cluster version is below 3.6.
+    /// The `LeaseCheckpointPersist` feature gate: persist remaining TTLs even if the cluster
+    /// version is below 3.6.
     pub lease_checkpoint_persist: bool,
 }
 
@@ -59,7 +62,8 @@ pub struct Store {
     pub(crate) partial: Option<crate::apply::PartialApply>,
     pub(crate) counts: Counts,
     pub(crate) compaction: Option<Compaction>,
-    /// Revision of the queued compaction. Only the latest request is kept, because it covers the earlier ones.
+    /// Revision of the queued compaction. Only the latest request is kept, because it covers the
+    /// earlier ones.
     pub(crate) next_compaction: Option<i64>,
     pub(crate) dirty_bytes: usize,
     /// Estimated memory use of the frozen overlay that is being flushed, in bytes.
@@ -70,7 +74,8 @@ pub struct Store {
     file: FileSize,
 }
 
-/// Backend sizes as of the store's current view. They are updated only by `finish_flush` and similar calls, so that flushed data is not counted in both the file and the frozen overlay.
+/// Backend sizes as of the store's current view. They are updated only by `finish_flush` and
+/// similar calls, so that flushed data is not counted in both the file and the frozen overlay.
 #[derive(Clone, Copy, Debug)]
 struct FileSize {
     size: u64,
@@ -89,7 +94,9 @@ impl FileSize {
 /// Fails if the database cannot be opened or read.
 pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
-    let stored = bolt::Db::open(disk, path, options)?.view().get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
+    let stored = bolt::Db::open(disk, path, options)?
+        .view()
+        .get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
     Ok(stored.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
@@ -97,7 +104,8 @@ impl Store {
     /// Opens the backend, creates missing buckets and restores the in-memory state.
     ///
     /// # Errors
-    /// Fails if the file is locked or corrupted, has an unknown schema, or uses a feature that this build lacks.
+    /// Fails if the file is locked or corrupted, has an unknown schema, or uses a feature that this
+    /// build lacks.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
         let open = || {
             let db = Db::open(disk.clone(), path, bolt_options(&options))?;
@@ -107,15 +115,18 @@ impl Store {
         open().map_err(|e| e.in_file(path))
     }
 
-    /// Loads a second, read-only store from the same file for verification. This store keeps the file lock.
+    /// Loads a second, read-only store from the same file for verification. This store keeps the
+    /// file lock.
     pub(crate) fn reopen_read_only(&self) -> Result<Store, Error> {
-        let options = bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
+        let options =
+            bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
         let db = Db::open(self.disk.clone(), &self.path, options)?;
         Store::read(self.disk.clone(), &self.path, self.options.clone(), db)
     }
 
     fn read(disk: SharedDisk, path: &Path, options: Options, db: Db) -> Result<Store, Error> {
-        let backend = Backend { active: Layer::default(), frozen: Layer::default(), view: db.view() };
+        let backend =
+            Backend { active: Layer::default(), frozen: Layer::default(), view: db.view() };
         let state = Applied {
             index: 0,
             term: 0,
@@ -162,9 +173,11 @@ impl Store {
 
     fn restore_metadata(&mut self) -> Result<(), Error> {
         let b = self.state.backend.clone();
-        let number =
-            |v: Option<Bytes>| v.and_then(|v| Some(u64::from_be_bytes(v.as_ref().try_into().ok()?))).unwrap_or(0);
-        let text = |v: Option<Bytes>| v.and_then(|v| Some(Arc::from(std::str::from_utf8(&v).ok()?)));
+        let number = |v: Option<Bytes>| {
+            v.and_then(|v| Some(u64::from_be_bytes(v.as_ref().try_into().ok()?))).unwrap_or(0)
+        };
+        let text =
+            |v: Option<Bytes>| v.and_then(|v| Some(Arc::from(std::str::from_utf8(&v).ok()?)));
         self.state.index = number(b.get(schema::META, schema::CONSISTENT_INDEX)?);
         self.frozen_index = self.state.index;
         self.state.term = number(b.get(schema::META, schema::TERM)?);
@@ -190,9 +203,14 @@ impl Store {
         self.derive_conf_state();
         for (_, value) in b.pairs(schema::LEASE)? {
             let lease = leasepb::Lease::decode(value).map_err(|e| decode_error("lease", &e))?;
-            // The minimum TTL depends on the current election timeout, which may be longer than when the lease was granted.
+            // The minimum TTL depends on the current election timeout, which may be longer than
+            // when the lease was granted.
             let ttl = lease.ttl.max(self.options.min_lease_ttl);
-            let kept = crate::applied::Lease { ttl, remaining_ttl: lease.remaining_ttl, keys: Tree::default() };
+            let kept = crate::applied::Lease {
+                ttl,
+                remaining_ttl: lease.remaining_ttl,
+                keys: Tree::default(),
+            };
             self.state.leases.insert(&lease.id, kept);
         }
         Ok(())
@@ -202,32 +220,38 @@ impl Store {
         use api::version::{SERVER, Version};
         let own = Version::parse(SERVER).expect("the server version constant is valid");
         let newer = |v: &Option<Arc<str>>| {
-            v.as_deref().and_then(Version::parse).filter(|v| (v.major, v.minor) > (own.major, own.minor))
+            v.as_deref()
+                .and_then(Version::parse)
+                .filter(|v| (v.major, v.minor) > (own.major, own.minor))
         };
         if let Some(v) = newer(&self.state.storage_version) {
             return Err(Error::Fatal(format!(
-                "version \"{v}\" is not supported: the data directory was written by a newer etcd; run that version, or \
-                 downgrade it first (etcdctl downgrade enable 3.7)"
+                "version \"{v}\" is not supported: the data directory was written by a newer \
+                 etcd; run that version, or downgrade it first (etcdctl downgrade enable 3.7)"
             )));
         }
         match newer(&self.state.cluster_version) {
             Some(v) => Err(Error::Fatal(format!(
-                "invalid downgrade; server version is lower than determined cluster version ({SERVER} < {v}); run that \
-                 version, or downgrade its cluster first (etcdctl downgrade enable 3.7)"
+                "invalid downgrade; server version is lower than determined cluster version \
+                 ({SERVER} < {v}); run that version, or downgrade its cluster first (etcdctl \
+                 downgrade enable 3.7)"
             ))),
             None => Ok(()),
         }
     }
 
-    /// Updates or removes stored members so that they match raft's `conf`. IDs that appear only in `conf` are not added, because their conf change may have been rejected at apply time.
+    /// Updates or removes stored members so that they match raft's `conf`. IDs that appear only in
+    /// `conf` are not added, because their conf change may have been rejected at apply time.
     pub fn reconcile_members(&mut self, conf: &ConfState) {
         if conf.voters.is_empty() {
-            // A cluster without voters cannot have committed anything, so this configuration carries no information.
+            // A cluster without voters cannot have committed anything, so this configuration
+            // carries no information.
             return;
         }
         let members: Vec<Member> = self.state.members.values().cloned().collect();
         for member in members {
-            let (votes, learns) = (conf.voters.contains(&member.id), conf.learners.contains(&member.id));
+            let (votes, learns) =
+                (conf.voters.contains(&member.id), conf.learners.contains(&member.id));
             if (votes || learns) && member.is_learner == learns {
                 continue;
             }
@@ -237,7 +261,9 @@ impl Store {
                 "was-learner" = member.is_learner,
                 votes,
                 learns,
-                "repaired a member whose backend record disagrees with the raft configuration (etcd #19557, #20967); do not change the membership until all other members have been replaced too"
+                "repaired a member whose backend record disagrees with the raft configuration \
+                 (etcd #19557, #20967); do not change the membership until all other members have \
+                 been replaced too"
             );
             if votes || learns {
                 let member = Member { is_learner: learns, ..member };
@@ -245,7 +271,11 @@ impl Store {
                 Arc::make_mut(&mut self.state.members).insert(member.id, member);
             } else {
                 self.set(schema::MEMBERS, key.as_bytes(), None);
-                self.set(schema::MEMBERS_REMOVED, key.as_bytes(), Some(Bytes::from_static(b"removed")));
+                self.set(
+                    schema::MEMBERS_REMOVED,
+                    key.as_bytes(),
+                    Some(Bytes::from_static(b"removed")),
+                );
                 Arc::make_mut(&mut self.state.members).remove(&member.id);
                 Arc::make_mut(&mut self.state.removed).insert(member.id);
             }
@@ -261,7 +291,12 @@ impl Store {
     /// Rebuilds the `ConfState` from the `members` bucket, which is the source of truth.
     pub(crate) fn derive_conf_state(&mut self) {
         let ids = |learner: bool| {
-            self.state.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect::<Vec<_>>()
+            self.state
+                .members
+                .values()
+                .filter(|m| m.is_learner == learner)
+                .map(|m| m.id)
+                .collect::<Vec<_>>()
         };
         let conf = ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() };
         self.state.conf_state = Arc::new(conf);
@@ -284,7 +319,8 @@ impl Store {
             };
             match tombstone || kv.lease == 0 {
                 true => drop(attached.remove(&kv.key)),
-                // Copy the key, because it is a slice of a backend page and would keep the page in memory.
+                // Copy the key, because it is a slice of a backend page and would keep the page in
+                // memory.
                 false => drop(attached.insert(Bytes::copy_from_slice(&kv.key), kv.lease)),
             }
             batch.push(&kv.key, item);
@@ -300,11 +336,13 @@ impl Store {
         self.state.revision = last.max(finished.unwrap_or(1)).max(scheduled.unwrap_or(1));
         if self.state.revision > REVISION_MAX {
             return Err(Error::Fatal(format!(
-                "the database revision {} is too close to the maximum: the database is corrupted, or was restored with too large a --bump-revision. Restore it from a snapshot",
+                "the database revision {} is too close to the maximum: the database is corrupted, \
+                 or was restored with too large a --bump-revision. Restore it from a snapshot",
                 self.state.revision
             )));
         }
-        self.state.compact_revision = finished.or(scheduled).map_or(-1, |f| f.max(scheduled.unwrap_or(f)));
+        self.state.compact_revision =
+            finished.or(scheduled).map_or(-1, |f| f.max(scheduled.unwrap_or(f)));
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
             self.begin_compaction(scheduled.unwrap_or(0), None);
         } else if let Some(finished) = finished {
@@ -335,7 +373,8 @@ impl Store {
         self.capture_prev = on;
     }
 
-    /// Returns the database size that the quota applies to, in bytes: the expected high-water mark after all pending changes are flushed, assuming that they fill free pages first.
+    /// Returns the database size that the quota applies to, in bytes: the expected high-water mark
+    /// after all pending changes are flushed, assuming that they fill free pages first.
     pub fn size(&self) -> i64 {
         self.file.size.max(self.file.in_use + self.content_bytes()) as i64
     }
@@ -354,12 +393,14 @@ impl Store {
         self.state.index != self.frozen_index || !self.state.backend.active.is_empty()
     }
 
-    /// Returns the number of bytes that the next flush will add to the backend. Deletions count as zero.
+    /// Returns the number of bytes that the next flush will add to the backend. Deletions count as
+    /// zero.
     pub fn new_bytes(&self) -> usize {
         self.state.backend.active.content_bytes()
     }
 
-    /// Returns an upper bound on the memory used by changes that await a flush, in bytes. It includes values that have since been overwritten or deleted.
+    /// Returns an upper bound on the memory used by changes that await a flush, in bytes. It
+    /// includes values that have since been overwritten or deleted.
     pub fn overlay_bytes(&self) -> usize {
         self.dirty_bytes
     }
@@ -380,7 +421,8 @@ impl Store {
 
     /// Returns an immutable copy of the state, and the changes since the previous call.
     pub fn publish(&mut self) -> (Arc<Applied>, Vec<Change>) {
-        let is_consistent = self.partial.as_ref().is_none_or(crate::apply::PartialApply::is_untouched);
+        let is_consistent =
+            self.partial.as_ref().is_none_or(crate::apply::PartialApply::is_untouched);
         assert!(is_consistent, "cannot publish a partially applied entry");
         (Arc::new(self.state.clone()), std::mem::take(&mut self.changes))
     }
@@ -411,7 +453,8 @@ impl Store {
         }
     }
 
-    /// Returns the cluster version, the minimum version across all members, once it has been decided.
+    /// Returns the cluster version, the minimum version across all members, once it has been
+    /// decided.
     pub fn cluster_version(&self) -> Option<&str> {
         self.state.cluster_version()
     }
@@ -426,16 +469,22 @@ impl Store {
         self.state.storage_version.as_deref()
     }
 
-    /// Sets the storage schema version on this member only. `None` removes the field, which the 3.5 schema does not have.
+    /// Sets the storage schema version on this member only. `None` removes the field, which the 3.5
+    /// schema does not have.
     pub fn set_storage_version(&mut self, version: Option<&str>) {
         self.state.storage_version = version.map(Into::into);
         let bytes = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
         self.set(schema::META, schema::STORAGE_VERSION, bytes);
     }
 
-    /// Stores raft's `ConfState` after a conf change, to be flushed together with the membership change.
+    /// Stores raft's `ConfState` after a conf change, to be flushed together with the membership
+    /// change.
     pub fn set_conf_state(&mut self, state: &ConfState) {
-        let json = ConfStateJson { voters: state.voters.clone(), learners: state.learners.clone(), auto_leave: false };
+        let json = ConfStateJson {
+            voters: state.voters.clone(),
+            learners: state.learners.clone(),
+            auto_leave: false,
+        };
         self.set(schema::META, schema::CONF_STATE, Some(crate::members::go_json(&json).into()));
         self.state.conf_state = Arc::new(state.clone());
     }
@@ -450,27 +499,39 @@ impl Store {
         self.counts = from.clone();
     }
 
-    // ---- flush -----------------------------------------------------------------------------------------------
+    // ---- flush
+    // -----------------------------------------------------------------------------------------------
 
-    /// Freezes the pending changes and returns a job that flushes them, or `None` if there are none. Only one flush may be in progress.
+    /// Freezes the pending changes and returns a job that flushes them, or `None` if there are
+    /// none. Only one flush may be in progress.
     pub fn freeze(&mut self) -> Option<Flush> {
         self.freeze_and_sweep(None)
     }
 
-    /// Like `freeze`, but if a compaction is in its records phase, the flush also deletes compacted records up to `limit`.
+    /// Like `freeze`, but if a compaction is in its records phase, the flush also deletes compacted
+    /// records up to `limit`.
     pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Flush> {
         assert!(!self.has_partial_apply(), "cannot flush a partially applied entry");
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
-        // The consistent index is written to the same layer as the entries' effects. It must advance even if they had none.
+        // The consistent index is written to the same layer as the entries' effects. It must
+        // advance even if they had none.
         if !self.is_dirty() && sweep.is_none() {
             return None;
         }
         let index_before = std::mem::replace(&mut self.frozen_index, self.state.index);
         assert!(self.state.backend.frozen.is_empty(), "another flush is in progress");
         failpoint::point!("commitBeforePreCommitHook");
-        self.set(schema::META, schema::CONSISTENT_INDEX, Some(self.state.index.to_be_bytes().to_vec().into()));
+        self.set(
+            schema::META,
+            schema::CONSISTENT_INDEX,
+            Some(self.state.index.to_be_bytes().to_vec().into()),
+        );
         if self.state.term > 0 {
-            self.set(schema::META, schema::TERM, Some(self.state.term.to_be_bytes().to_vec().into()));
+            self.set(
+                schema::META,
+                schema::TERM,
+                Some(self.state.term.to_be_bytes().to_vec().into()),
+            );
         }
         failpoint::point!("commitAfterPreCommitHook");
         let layer = std::mem::take(&mut self.state.backend.active);
@@ -482,7 +543,8 @@ impl Store {
         Some(Flush { layer, db: self.db.clone(), index_before, sweep, swept: None })
     }
 
-    /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the active overlay, under any newer changes.
+    /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the
+    /// active overlay, under any newer changes.
     pub fn abort_flush(&mut self, flush: Flush) {
         let Flush { layer, index_before, .. } = flush;
         self.state.backend.frozen = Layer::default();
@@ -490,11 +552,13 @@ impl Store {
         self.state.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
-        // The failed flush may have made empty commits. Refresh the view so that it does not pin the pages they freed.
+        // The failed flush may have made empty commits. Refresh the view so that it does not pin
+        // the pages they freed.
         self.refresh_view();
     }
 
-    /// Completes a durable flush: drops the frozen overlay and reads its changes from the backend from now on.
+    /// Completes a durable flush: drops the frozen overlay and reads its changes from the backend
+    /// from now on.
     pub fn finish_flush(&mut self, flush: Flush) -> Result<(), Error> {
         if let Some(swept) = flush.swept {
             self.finish_sweep(swept);
@@ -535,7 +599,8 @@ impl Store {
     }
 }
 
-/// Creates missing buckets. Writes nothing if all exist, so that a database that is later rejected stays unmodified.
+/// Creates missing buckets. Writes nothing if all exist, so that a database that is later rejected
+/// stays unmodified.
 fn create_buckets(db: &Db) -> Result<(), Error> {
     let existing = db.view().buckets()?;
     if schema::BUCKETS.iter().all(|bucket| existing.iter().any(|name| name == bucket.as_bytes())) {
@@ -549,7 +614,11 @@ fn create_buckets(db: &Db) -> Result<(), Error> {
 }
 
 fn bolt_options(options: &Options) -> bolt::Options {
-    bolt::Options { page_size: options.page_size, cache_bytes: options.cache_bytes, ..bolt::Options::default() }
+    bolt::Options {
+        page_size: options.page_size,
+        cache_bytes: options.cache_bytes,
+        ..bolt::Options::default()
+    }
 }
 
 pub(crate) fn decode_error(bucket: &str, e: &dyn std::fmt::Display) -> Error {
@@ -575,7 +644,8 @@ impl Flush {
     /// Writes all changes in one backend transaction, calling `yield_hook` between steps.
     ///
     /// # Errors
-    /// Returns `Refused` if the disk is full, which leaves the backend's contents unchanged, and `Fatal` on other I/O errors.
+    /// Returns `Refused` if the disk is full, which leaves the backend's contents unchanged, and
+    /// `Fatal` on other I/O errors.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         match self.write(yield_hook) {
             Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook),
@@ -588,7 +658,8 @@ impl Flush {
         self.swept.as_ref()
     }
 
-    /// Retries the write after two empty commits, which make the pages freed by the last two commits reusable.
+    /// Retries the write after two empty commits, which make the pages freed by the last two
+    /// commits reusable.
     fn reclaim_and_retry(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         for _ in 0..2 {
             commit(self.db.begin()?, yield_hook)?;
@@ -611,7 +682,8 @@ impl Flush {
                 None => drop(tx.delete(bucket.as_bytes(), key)?),
             }
         }
-        // Sweep after the puts, so that new records that are already compacted never reach the disk.
+        // Sweep after the puts, so that new records that are already compacted never reach the
+        // disk.
         let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, yield_hook)).transpose()?;
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {
@@ -636,7 +708,8 @@ fn commit(tx: bolt::WriteTx, yield_hook: YieldHook<'_>) -> Result<(), Error> {
     }
 }
 
-/// A job that copies the backend to a temporary file without free pages, then renames the copy over the original.
+/// A job that copies the backend to a temporary file without free pages, then renames the copy over
+/// the original.
 #[derive(Debug)]
 pub struct Defragment {
     disk: SharedDisk,
@@ -660,7 +733,8 @@ impl Defragment {
     /// Copies, syncs and renames the database. Reads and writes continue in the meantime.
     ///
     /// # Errors
-    /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file stays in use. Returns `Fatal` if the rename fails.
+    /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file
+    /// stays in use. Returns `Fatal` if the rename fails.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let db = match self.copy(yield_hook).map_err(|e| e.in_file(&self.tmp)) {
             Ok(db) => db,
@@ -673,7 +747,9 @@ impl Defragment {
         failpoint::point!("defragBeforeRename");
         self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
-            self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/"))).map_err(io(&self.path))?;
+            self.disk
+                .sync_dir(self.path.parent().unwrap_or(Path::new("/")))
+                .map_err(io(&self.path))?;
         }
         self.new_db = Some(db);
         Ok(())
@@ -683,7 +759,8 @@ impl Defragment {
         if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
             self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
         }
-        let options = bolt::Options { page_size: Some(self.from.page_size()), ..self.options.clone() };
+        let options =
+            bolt::Options { page_size: Some(self.from.page_size()), ..self.options.clone() };
         failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
         let db = Db::open(self.disk.clone(), &self.tmp, options)?;
         failpoint::point!("defragBeforeCopy");

@@ -1,11 +1,16 @@
-//! A persistent (copy-on-write) B+tree. Cloning is O(1), and later changes do not affect a clone. Unshared nodes are mutated in place.
+//! A persistent (copy-on-write) B+tree. Cloning is O(1), and later changes do not affect a clone.
+//! Unshared nodes are mutated in place.
 //!
 //! ```text
 //! Inner: lows [a  k  r]  weights [3 2 4]  children ─┐ Column: shared base ◄── a few private changes
 //! Leaf:  keys [a  c  f]  values ──────────────────── ┘
 //! ```
 //!
-//! Each inner node stores the weights of its subtrees, so counting a range takes O(log n). A write copies the shared nodes on its path, so a batch of changes after a clone copies each affected node once. That copy dominates the cost of a write, so it is kept cheap: keys stay shared until one is added or removed, and values and children are [`Column`]s, whose clones share most elements.
+//! Each inner node stores the weights of its subtrees, so counting a range takes O(log n). A write
+//! copies the shared nodes on its path, so a batch of changes after a clone copies each affected
+//! node once. That copy dominates the cost of a write, so it is kept cheap: keys stay shared until
+//! one is added or removed, and values and children are [`Column`]s, whose clones share most
+//! elements.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -18,10 +23,12 @@ pub use keys::{Keys, Strings};
 
 const MAX: usize = 64;
 const MIN: usize = MAX / 4;
-/// Number of entries that stay in the left node when ascending inserts cause a split. It is nearly full, because few keys will be inserted there later.
+/// Number of entries that stay in the left node when ascending inserts cause a split. It is nearly
+/// full, because few keys will be inserted there later.
 const APPEND_SPLIT_AT: usize = MAX - MAX / 8;
 
-/// Reserves capacity for `more` elements in multiples of `step`. `Vec`'s default doubling would waste a third of the index's memory.
+/// Reserves capacity for `more` elements in multiples of `step`. `Vec`'s default doubling would
+/// waste a third of the index's memory.
 fn reserve_in_steps<T>(elements: &mut Vec<T>, more: usize, step: usize) {
     if elements.capacity() - elements.len() < more {
         elements.reserve_exact(more.next_multiple_of(step));
@@ -91,7 +98,8 @@ impl<K: Keys, V> Default for Tree<K, V> {
 }
 
 impl<K, V> Tree<K, V> {
-    /// Drops the tree one leaf at a time, calling `step` after freeing each leaf that no clone shares.
+    /// Drops the tree one leaf at a time, calling `step` after freeing each leaf that no clone
+    /// shares.
     pub fn drop_incrementally(self, step: &dyn Fn()) {
         Node::drop_incrementally(self.root, step);
     }
@@ -100,7 +108,10 @@ impl<K, V> Tree<K, V> {
 impl<K, V> Node<K, V> {
     fn drop_incrementally(node: Arc<Self>, step: &dyn Fn()) {
         match Arc::into_inner(node) {
-            Some(Node::Inner(inner)) => inner.children.into_unshared().for_each(|child| Node::drop_incrementally(child, step)),
+            Some(Node::Inner(inner)) => inner
+                .children
+                .into_unshared()
+                .for_each(|child| Node::drop_incrementally(child, step)),
             Some(Node::Leaf(leaf)) => {
                 drop(leaf);
                 step();
@@ -123,7 +134,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
 
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         let found = self.keys.search(key);
-        // Move the value out instead of cloning it, because a second reference would trigger a needless copy-on-write.
+        // Move the value out instead of cloning it, because a second reference would trigger a
+        // needless copy-on-write.
         let mut value = found.ok().map(|at| std::mem::take(self.values.get_mut(at)));
         let before = value.as_ref().map_or(0, Weighted::weight);
         let result = change(&mut value);
@@ -147,7 +159,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
 
 impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     fn new(left: Branch<K, V>, right: Branch<K, V>) -> Inner<K, V> {
-        let mut inner = Inner { lows: Arc::default(), weights: Vec::new(), children: Column::default() };
+        let mut inner =
+            Inner { lows: Arc::default(), weights: Vec::new(), children: Column::default() };
         inner.insert(0, left);
         inner.insert(1, right);
         inner
@@ -188,7 +201,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         updated
     }
 
-    /// Updates `key` and the following items that belong to the same child. Returns the number of keys added.
+    /// Updates `key` and the following items that belong to the same child. Returns the number of
+    /// keys added.
     fn update_ascending<'k, T>(
         &mut self,
         key: &'k K::Key,
@@ -206,7 +220,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         let end = if at + 1 < lows.len() { Some(lows.get(at + 1)) } else { end };
         let node = Arc::make_mut(self.children.get_mut(at));
         let added = node.update_ascending(end, items, change);
-        let next = items.peek().map(|(key, _)| *key).filter(|next| end.is_none_or(|end| *next < end));
+        let next =
+            items.peek().map(|(key, _)| *key).filter(|next| end.is_none_or(|end| *next < end));
         let right = node.split_if_full(next);
         self.weights[at] = node.weight();
         drop(lows);
@@ -288,7 +303,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         }
     }
 
-    /// Applies the items with keys below `end`, stopping early once the node exceeds `MAX` (by at most two). Returns the number of keys added.
+    /// Applies the items with keys below `end`, stopping early once the node exceeds `MAX` (by at
+    /// most two). Returns the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
         end: Option<&K::Key>,
@@ -310,7 +326,9 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         added
     }
 
-    /// Splits an overfull node and returns the right part. `newest` is the last or next inserted key. If it indicates ascending inserts, the left node stays nearly full; otherwise the node is split in half.
+    /// Splits an overfull node and returns the right part. `newest` is the last or next inserted
+    /// key. If it indicates ascending inserts, the left node stays nearly full; otherwise the node
+    /// is split in half.
     fn split_if_full(&mut self, newest: Option<&K::Key>) -> Option<Branch<K, V>> {
         if self.len() <= MAX {
             return None;
@@ -319,7 +337,11 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
             Node::Leaf(leaf) => leaf.keys.get(leaf.keys.len() - 1),
             Node::Inner(inner) => inner.lows.get(inner.lows.len() - 1),
         };
-        let at = if newest.is_some_and(|newest| last <= newest) { APPEND_SPLIT_AT } else { self.len() / 2 };
+        let at = if newest.is_some_and(|newest| last <= newest) {
+            APPEND_SPLIT_AT
+        } else {
+            self.len() / 2
+        };
         let node = match self {
             Node::Leaf(leaf) => Node::Leaf(leaf.split(at)),
             Node::Inner(inner) => Node::Inner(inner.split(at)),
@@ -339,9 +361,16 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         #[cfg(test)]
         FLOOR_STEPS.set(FLOOR_STEPS.get() + 1);
         match self {
-            Node::Leaf(leaf) => leaf.keys.upper_bound(key).checked_sub(1).map(|at| (leaf.keys.get(at), leaf.values.get(at))),
-            // A child's lower bound can be less than its smallest key. The result is then the last entry of the previous child.
-            Node::Inner(inner) => (0..inner.lows.upper_bound(key)).rev().find_map(|at| inner.children.get(at).floor(key)),
+            Node::Leaf(leaf) => leaf
+                .keys
+                .upper_bound(key)
+                .checked_sub(1)
+                .map(|at| (leaf.keys.get(at), leaf.values.get(at))),
+            // A child's lower bound can be less than its smallest key. The result is then the last
+            // entry of the previous child.
+            Node::Inner(inner) => (0..inner.lows.upper_bound(key))
+                .rev()
+                .find_map(|at| inner.children.get(at).floor(key)),
         }
     }
 
@@ -371,7 +400,9 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|at| leaf.values.get(at)),
+                Node::Leaf(leaf) => {
+                    return leaf.keys.search(key).ok().map(|at| leaf.values.get(at));
+                }
                 Node::Inner(inner) => node = inner.children.get(inner.find(key)),
             }
         }
@@ -386,7 +417,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
         updated.result
     }
 
-    /// Like `update`, for many keys in ascending order, with duplicates allowed. Adjacent keys share one tree traversal.
+    /// Like `update`, for many keys in ascending order, with duplicates allowed. Adjacent keys
+    /// share one tree traversal.
     pub fn update_ascending<'k, T>(
         &mut self,
         items: impl Iterator<Item = (&'k K::Key, T)>,
@@ -489,8 +521,12 @@ impl<'a, K: Keys, V: Clone> Iterator for Iter<'a, K, V> {
             let at = *next;
             *next += 1;
             match node {
-                Node::Leaf(leaf) if at < leaf.values.len() => return Some((leaf.keys.get(at), leaf.values.get(at))),
-                Node::Inner(inner) if at < inner.children.len() => self.stack.push((inner.children.get(at), 0)),
+                Node::Leaf(leaf) if at < leaf.values.len() => {
+                    return Some((leaf.keys.get(at), leaf.values.get(at)));
+                }
+                Node::Inner(inner) if at < inner.children.len() => {
+                    self.stack.push((inner.children.get(at), 0))
+                }
                 _ => drop(self.stack.pop()),
             }
         }
@@ -502,7 +538,8 @@ thread_local! {
     static FLOOR_STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns the number of nodes that [`Tree::floor`] has visited on this thread, so that tests can bound lookup cost.
+/// Returns the number of nodes that [`Tree::floor`] has visited on this thread, so that tests can
+/// bound lookup cost.
 #[cfg(test)]
 pub fn floor_steps() -> usize {
     FLOOR_STEPS.get()
@@ -536,7 +573,11 @@ mod tests {
         });
         assert_eq!(Arc::strong_count(&old), left.get(), "values were freed after the last step");
         assert!(left.get() < 6000, "{} old values are still referenced", left.get());
-        assert!(tree.iter().map(|(_, value)| **value).eq((0..10_000).map(|key| if key < 5000 { 2 } else { 1 })));
+        assert!(tree.iter().map(|(_, value)| **value).eq((0..10_000).map(|key| if key < 5000 {
+            2
+        } else {
+            1
+        })));
     }
 
     #[test]
@@ -574,7 +615,8 @@ mod tests {
                 clones.push((tree.clone(), map.clone()));
             }
             if clones.len() > 8 {
-                let (tree, map): (Tree<Vec<u64>, u64>, BTreeMap<u64, u64>) = clones.remove(draw(8) as usize);
+                let (tree, map): (Tree<Vec<u64>, u64>, BTreeMap<u64, u64>) =
+                    clones.remove(draw(8) as usize);
                 assert!(tree.iter().eq(map.iter()));
             }
         }
@@ -625,10 +667,14 @@ mod tests {
         fn leaves<K: Keys, V: Clone + Weighted + Default>(node: &Node<K, V>) -> usize {
             match node {
                 Node::Leaf(_) => 1,
-                Node::Inner(inner) => (0..inner.children.len()).map(|at| leaves(inner.children.get(at))).sum(),
+                Node::Inner(inner) => {
+                    (0..inner.children.len()).map(|at| leaves(inner.children.get(at))).sum()
+                }
             }
         }
-        let fill = |keys: &mut dyn Iterator<Item = u64>| 100_000 / leaves(&build_tree(keys, &Arc::default()).root);
+        let fill = |keys: &mut dyn Iterator<Item = u64>| {
+            100_000 / leaves(&build_tree(keys, &Arc::default()).root)
+        };
         assert!(fill(&mut (0..100_000)) >= APPEND_SPLIT_AT - 1);
         let others = fill(&mut (0..100_000).map(spread));
         assert!(others >= MAX * 5 / 8, "{others}");

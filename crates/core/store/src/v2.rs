@@ -1,4 +1,5 @@
-//! Compatibility with etcd's v2 store: translates the v2 requests that 3.5 members wrote to the raft log, and produces the JSON in `.snap` files that 3.5 and 3.6 need at startup.
+//! Compatibility with etcd's v2 store: translates the v2 requests that 3.5 members wrote to the
+//! raft log, and produces the JSON in `.snap` files that 3.5 and 3.6 need at startup.
 
 use crate::Applied;
 use crate::members::{Member, go_json};
@@ -25,7 +26,9 @@ fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
         match (tag, wire) {
             (1, WireType::Varint) => id = decode_varint(&mut data).ok()?,
             (2..=4, WireType::LengthDelimited) => {
-                let len = usize::try_from(decode_varint(&mut data).ok()?).ok().filter(|l| *l <= data.len())?;
+                let len = usize::try_from(decode_varint(&mut data).ok()?)
+                    .ok()
+                    .filter(|l| *l <= data.len())?;
                 texts[tag as usize - 2] = String::from_utf8_lossy(&data[..len]).into_owned();
                 data.advance(len);
             }
@@ -33,10 +36,13 @@ fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
         }
     }
     let [method, path, value] = texts;
-    ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"].contains(&method.as_str()).then_some((id, method, path, value))
+    ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"]
+        .contains(&method.as_str())
+        .then_some((id, method, path, value))
 }
 
-/// Translates a v2 request to its v3 equivalent, as etcd 3.6 does. Requests on the v2 key space become no-ops. Returns `None` if the data is not a v2 request.
+/// Translates a v2 request to its v3 equivalent, as etcd 3.6 does. Requests on the v2 key space
+/// become no-ops. Returns `None` if the data is not a v2 request.
 pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     let (id, method, path, value) = parse(data)?;
     let header = Some(pb::RequestHeader { id, ..Default::default() });
@@ -102,7 +108,8 @@ impl TreeBuilder {
 pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     const EVENTS: usize = 1000;
     let mut tree = TreeBuilder { index: 0 };
-    let members: Map<_, _> = applied.members.values().map(|m| (format!("{:x}", m.id), tree.member(m))).collect();
+    let members: Map<_, _> =
+        applied.members.values().map(|m| (format!("{:x}", m.id), tree.member(m))).collect();
     let removed: Map<_, _> = applied
         .removed
         .iter()

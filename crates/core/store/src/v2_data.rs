@@ -1,7 +1,8 @@
 //! Counts the user data in the v2 store of etcd 3.5 and older, which later releases cannot serve.
 //!
-//! That store is not in the backend. It exists only as JSON in the newest `.snap` file, plus the v2 requests in the WAL
-//! after it. Its tree has the membership under `/0`, keys under `/1`, and v2 users and roles under `/2`.
+//! That store is not in the backend. It exists only as JSON in the newest `.snap` file, plus the v2
+//! requests in the WAL after it. Its tree has the membership under `/0`, keys under `/1`, and v2
+//! users and roles under `/2`.
 
 use api::raft::{Entry, EntryKind};
 use bytes::Bytes;
@@ -14,7 +15,8 @@ const KEYS: &str = "/1/";
 const USERS: &str = "/2/users/";
 const ROLES: &str = "/2/roles/";
 
-/// The leaves of a v2 store, by path. Directories are not tracked, because an empty one holds no data.
+/// The leaves of a v2 store, by path. Directories are not tracked, because an empty one holds no
+/// data.
 #[derive(Debug, Default)]
 pub struct V2Data(BTreeMap<String, Leaf>);
 
@@ -67,7 +69,8 @@ struct Request {
 
 impl Request {
     fn of(entry: &Entry) -> Option<Request> {
-        // A v2 request starts with its ID, field 1. Checking that first keeps v3 entries from being decoded twice.
+        // A v2 request starts with its ID, field 1. Checking that first keeps v3 entries from being
+        // decoded twice.
         let is_candidate = entry.kind == EntryKind::Normal && entry.data.first() == Some(&0x08);
         is_candidate.then(|| Request::decode(entry.data.clone()).ok())?
     }
@@ -80,11 +83,17 @@ impl V2Data {
     /// The data is not the JSON of a v2 store, or has directories nested more than about 60 deep.
     pub fn from_snapshot(json: &[u8]) -> Result<V2Data, serde_json::Error> {
         let mut data = V2Data::default();
-        let mut nodes = if json.is_empty() { Vec::new() } else { vec![serde_json::from_slice::<Tree>(json)?.root] };
+        let mut nodes = if json.is_empty() {
+            Vec::new()
+        } else {
+            vec![serde_json::from_slice::<Tree>(json)?.root]
+        };
         while let Some(node) = nodes.pop() {
             match node.children {
                 Some(children) => nodes.extend(children.into_values()),
-                None => drop(data.0.insert(node.path, Leaf { value: node.value.into(), expiration: 0 })),
+                None => {
+                    drop(data.0.insert(node.path, Leaf { value: node.value.into(), expiration: 0 }))
+                }
             }
         }
         Ok(data)
@@ -92,13 +101,15 @@ impl V2Data {
 
     /// Replays one WAL entry. Entries that are not v2 requests are ignored.
     ///
-    /// Where the outcome is unknown, the key is kept: a delete that compares indexes does not remove it, and a key from
-    /// the snapshot does not expire. The count is therefore never too low.
+    /// Where the outcome is unknown, the key is kept: a delete that compares indexes does not
+    /// remove it, and a key from the snapshot does not expire. The count is therefore never too
+    /// low.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = Request::of(entry) else { return };
         let path = String::from_utf8_lossy(&request.path).trim_end_matches('/').to_owned();
         let old = self.0.get(&path);
-        let value_matches = request.prev_value.is_empty() || old.is_some_and(|old| old.value == request.prev_value);
+        let value_matches =
+            request.prev_value.is_empty() || old.is_some_and(|old| old.value == request.prev_value);
         let mut leaf = Leaf { value: request.value, expiration: request.expiration };
         match request.method.as_str() {
             "POST" if !request.dir => drop(self.0.insert(format!("{path}/{}", entry.index), leaf)),
@@ -119,7 +130,9 @@ impl V2Data {
                     self.0.retain(|path, _| !path.starts_with(&below));
                 }
             }
-            "SYNC" => self.0.retain(|_, leaf| leaf.expiration == 0 || leaf.expiration > request.time),
+            "SYNC" => {
+                self.0.retain(|_, leaf| leaf.expiration == 0 || leaf.expiration > request.time)
+            }
             _ => {}
         }
     }
@@ -131,7 +144,9 @@ impl V2Data {
 
     /// Whether `entry` writes a v2 key, user or role.
     pub fn is_written_by(entry: &Entry) -> bool {
-        Request::of(entry).is_some_and(|r| matches!(r.method.as_str(), "PUT" | "POST") && !r.path.starts_with(b"/0/"))
+        Request::of(entry).is_some_and(|r| {
+            matches!(r.method.as_str(), "PUT" | "POST") && !r.path.starts_with(b"/0/")
+        })
     }
 
     fn count(&self, prefix: &str) -> usize {
@@ -139,10 +154,13 @@ impl V2Data {
     }
 }
 
-/// Prints the counts, such as `3 v2 keys, 1 v2 user`. Users and roles are left out if there are none.
+/// Prints the counts, such as `3 v2 keys, 1 v2 user`. Users and roles are left out if there are
+/// none.
 impl fmt::Display for V2Data {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (prefix, separator, noun) in [(KEYS, "", "key"), (USERS, ", ", "user"), (ROLES, ", ", "role")] {
+        for (prefix, separator, noun) in
+            [(KEYS, "", "key"), (USERS, ", ", "user"), (ROLES, ", ", "role")]
+        {
             let count = self.count(prefix);
             if count > 0 || prefix == KEYS {
                 write!(f, "{separator}{count} v2 {noun}{}", if count == 1 { "" } else { "s" })?;
@@ -157,7 +175,12 @@ mod tests {
     use super::*;
 
     fn request(method: &str, path: &'static str) -> Request {
-        Request { method: method.into(), path: path.into(), value: "v".into(), ..Request::default() }
+        Request {
+            method: method.into(),
+            path: path.into(),
+            value: "v".into(),
+            ..Request::default()
+        }
     }
 
     fn after(requests: Vec<Request>) -> String {
@@ -177,19 +200,37 @@ mod tests {
         let (put, delete) = (|path| request("PUT", path), |path| request("DELETE", path));
         let sync = |time| Request { time, ..request("SYNC", "") };
         for (n, (requests, expected)) in [
-            (vec![put("/1/a"), put("/1/a"), put("/0/version"), request("QGET", "/1/b")], "1 v2 key"),
+            (
+                vec![put("/1/a"), put("/1/a"), put("/0/version"), request("QGET", "/1/b")],
+                "1 v2 key",
+            ),
             (vec![request("POST", "/1/queue"), request("POST", "/1/queue")], "2 v2 keys"),
             (
-                vec![Request { dir: true, ..put("/1/a") }, Request { prev_exist: Some(true), ..put("/1/b") }],
+                vec![
+                    Request { dir: true, ..put("/1/a") },
+                    Request { prev_exist: Some(true), ..put("/1/b") },
+                ],
                 "0 v2 keys",
             ),
             (vec![put("/1/a"), delete("/1/a")], "0 v2 keys"),
-            (vec![put("/1/a"), Request { prev_value: "other".into(), ..delete("/1/a") }], "1 v2 key"),
-            (vec![put("/1/a/b"), delete("/1/a"), Request { recursive: true, ..delete("/1") }], "1 v2 key"),
-            (vec![put("/1/a/b"), put("/1/ab"), Request { recursive: true, ..delete("/1/a") }], "1 v2 key"),
+            (
+                vec![put("/1/a"), Request { prev_value: "other".into(), ..delete("/1/a") }],
+                "1 v2 key",
+            ),
+            (
+                vec![put("/1/a/b"), delete("/1/a"), Request { recursive: true, ..delete("/1") }],
+                "1 v2 key",
+            ),
+            (
+                vec![put("/1/a/b"), put("/1/ab"), Request { recursive: true, ..delete("/1/a") }],
+                "1 v2 key",
+            ),
             (vec![Request { expiration: 5, ..put("/1/a") }, sync(4)], "1 v2 key"),
             (vec![Request { expiration: 5, ..put("/1/a") }, sync(5)], "0 v2 keys"),
-            (vec![put("/2/enabled"), put("/2/users/a"), put("/2/roles/a")], "0 v2 keys, 1 v2 user, 1 v2 role"),
+            (
+                vec![put("/2/enabled"), put("/2/users/a"), put("/2/roles/a")],
+                "0 v2 keys, 1 v2 user, 1 v2 role",
+            ),
         ]
         .into_iter()
         .enumerate()

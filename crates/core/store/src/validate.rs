@@ -1,4 +1,5 @@
-//! Request validation before proposal, following Go etcd's `server/etcdserver/api/v3rpc/key.go`, and quota costs.
+//! Request validation before proposal, following Go etcd's `server/etcdserver/api/v3rpc/key.go`,
+//! and quota costs.
 
 use crate::spans::{End, Spans};
 use api::pb::etcdserverpb as pb;
@@ -37,7 +38,8 @@ pub fn check_delete_range(r: &pb::DeleteRangeRequest) -> Result<(), Error> {
     if r.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
-/// Maximum length of a user or role name in bytes, which is the backend's key size limit. Go etcd members crash when they write a longer one.
+/// Maximum length of a user or role name in bytes, which is the backend's key size limit. Go etcd
+/// members crash when they write a longer one.
 const NAME_MAX: usize = 32_768;
 
 /// Checks the name length of a new user or role.
@@ -45,11 +47,15 @@ pub fn check_name(name: &str) -> Result<(), Error> {
     if name.len() <= NAME_MAX {
         return Ok(());
     }
-    let text = format!("etcdserver: a name of {} bytes is too long; the maximum is {NAME_MAX} bytes", name.len());
+    let text = format!(
+        "etcdserver: a name of {} bytes is too long; the maximum is {NAME_MAX} bytes",
+        name.len()
+    );
     Err(Error::Coded(Code::InvalidArgument, text.into()))
 }
 
-/// Validates a txn: first the operation limit, keys and options in every branch and nested txn, then duplicate keys.
+/// Validates a txn: first the operation limit, keys and options in every branch and nested txn,
+/// then duplicate keys.
 pub fn check_txn(r: &pb::TxnRequest, budget: usize) -> Result<(), Error> {
     check_txn_level(r, budget)?;
     check_intervals(&r.success)?;
@@ -79,7 +85,8 @@ struct Touched {
     deletes: Spans,
 }
 
-/// Rejects txns that modify a key twice, with the same gaps as Go etcd's `checkIntervals`: a nested put is checked only against the deletes of its parent and of earlier siblings.
+/// Rejects txns that modify a key twice, with the same gaps as Go etcd's `checkIntervals`: a nested
+/// put is checked only against the deletes of its parent and of earlier siblings.
 fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
     let mut all = Touched::default();
     for op in ops {
@@ -113,7 +120,8 @@ fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
     Ok(all)
 }
 
-/// Merges `more` into `all` and returns whether they were disjoint. Moves the smaller set into the larger, to keep deeply nested txns cheap.
+/// Merges `more` into `all` and returns whether they were disjoint. Moves the smaller set into the
+/// larger, to keep deeply nested txns cheap.
 fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
     if more.len() > all.len() {
         std::mem::swap(all, &mut more);
@@ -123,7 +131,8 @@ fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
     all.len() == sum
 }
 
-/// Returns whether the txn or a nested txn exceeds the operation limit. This cheap check can run before all operations are inspected.
+/// Returns whether the txn or a nested txn exceeds the operation limit. This cheap check can run
+/// before all operations are inspected.
 pub fn is_oversized(r: &pb::TxnRequest, budget: usize) -> bool {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
     let within = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestTxn(r)) if is_oversized(r, budget - ops));
@@ -135,10 +144,13 @@ pub fn is_read_only(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(|op| matches!(op.request, Some(Op::RequestRange(_))))
 }
 
-/// Returns whether the txn has at least one operation and all are serializable ranges. Go etcd also treats a txn without operations as serializable, so its compares can be stale although the client did not request that. See docs/COMPAT.md.
+/// Returns whether the txn has at least one operation and all are serializable ranges. Go etcd also
+/// treats a txn without operations as serializable, so its compares can be stale although the
+/// client did not request that. See docs/COMPAT.md.
 pub fn is_serializable(r: &pb::TxnRequest) -> bool {
     let mut ops = r.success.iter().chain(&r.failure).peekable();
-    ops.peek().is_some() && ops.all(|op| matches!(&op.request, Some(Op::RequestRange(r)) if r.serializable))
+    ops.peek().is_some()
+        && ops.all(|op| matches!(&op.request, Some(Op::RequestRange(r)) if r.serializable))
 }
 
 /// Returns the quota cost of a request in bytes, which is 0 if it adds no data.

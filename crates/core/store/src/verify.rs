@@ -1,4 +1,5 @@
-//! Exhaustive invariant checks for `ETCD_VERIFY` and tests. Each check scans the whole state, so they do not run in production by default.
+//! Exhaustive invariant checks for `ETCD_VERIFY` and tests. Each check scans the whole state, so
+//! they do not run in production by default.
 
 use crate::applied::{Applied, Lease, decode_kv};
 use crate::auth::Auth;
@@ -14,7 +15,8 @@ pub(crate) fn violation<T>(detail: String) -> Result<T, Error> {
 }
 
 impl Store {
-    /// Checks that every backend page is either free, or valid and referenced exactly once. Must not run during a flush.
+    /// Checks that every backend page is either free, or valid and referenced exactly once. Must
+    /// not run during a flush.
     ///
     /// # Errors
     /// Returns `Fatal` for the first invalid page.
@@ -31,7 +33,9 @@ impl Store {
         self.verify_attached()
     }
 
-    /// Reloads the backend as a restart would, and checks that the result equals the current state. Call it after a flush. It does nothing if there are unflushed changes, because a restart would replay those from the WAL.
+    /// Reloads the backend as a restart would, and checks that the result equals the current state.
+    /// Call it after a flush. It does nothing if there are unflushed changes, because a restart
+    /// would replay those from the WAL.
     ///
     /// # Errors
     /// Returns `Fatal` with the first difference found.
@@ -45,7 +49,8 @@ impl Store {
 }
 
 impl Applied {
-    /// Checks that the key index matches the records, leases match their keys, and members match the raft configuration.
+    /// Checks that the key index matches the records, leases match their keys, and members match
+    /// the raft configuration.
     ///
     /// # Errors
     /// Returns `Fatal` with the first violation found.
@@ -60,10 +65,12 @@ impl Applied {
             self.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect()
         };
         let counted = |ids: &[u64]| -> BTreeSet<u64> { ids.iter().copied().collect() };
-        let (voters, learners) = (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
+        let (voters, learners) =
+            (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
         if (&voters, &learners) != (&members(false), &members(true)) {
             return violation(format!(
-                "the raft configuration has voters {voters:x?} and learners {learners:x?}, but the member list has {:x?} and {:x?}",
+                "the raft configuration has voters {voters:x?} and learners {learners:x?}, but \
+                 the member list has {:x?} and {:x?}",
                 members(false),
                 members(true)
             ));
@@ -74,7 +81,8 @@ impl Applied {
         }
     }
 
-    /// Checks that every revision in the index has a record, and that every record above the compaction revision is in the index.
+    /// Checks that every revision in the index has a record, and that every record above the
+    /// compaction revision is in the index.
     fn verify_records(&self) -> Result<(), Error> {
         let mut found = 0;
         let mut revisions = self.backend.revisions(Rev::default())?;
@@ -91,7 +99,8 @@ impl Applied {
                 Some(known) if known == item => found += 1,
                 known => {
                     return violation(format!(
-                        "revision {}_{} of key {:?}: the index has {known:?}, but the backend has {item:?}",
+                        "revision {}_{} of key {:?}: the index has {known:?}, but the backend has \
+                         {item:?}",
                         rev.main, rev.sub, key.key
                     ));
                 }
@@ -100,30 +109,51 @@ impl Applied {
                 self.verify_put(rev, &key)?;
             }
             if rev.main > self.revision {
-                return violation(format!("revision {} is stored, but the current revision is {}", rev.main, self.revision));
+                return violation(format!(
+                    "revision {} is stored, but the current revision is {}",
+                    rev.main, self.revision
+                ));
             }
         }
         let everything = Bytes::from_static(&[0]);
-        let all: usize = self.keys.all(Span { key: &everything, end: &everything }).map(|(_, h)| h.revisions()).sum();
+        let all: usize = self
+            .keys
+            .all(Span { key: &everything, end: &everything })
+            .map(|(_, h)| h.revisions())
+            .sum();
         let empty: usize = self.keys.get(&[]).map_or(0, |history| history.revisions());
         match all + empty == found {
             true => Ok(()),
-            false => violation(format!("the index has {} revisions, but the backend has only {found} of them", all + empty)),
+            false => violation(format!(
+                "the index has {} revisions, but the backend has only {found} of them",
+                all + empty
+            )),
         }
     }
 
-    /// Checks that a put's create revision and version follow from the key's previous revision. They cannot be checked if that revision was compacted.
+    /// Checks that a put's create revision and version follow from the key's previous revision.
+    /// They cannot be checked if that revision was compacted.
     fn verify_put(&self, rev: Rev, kv: &KeyValue) -> Result<(), Error> {
         let before = self.keys.get(&kv.key).and_then(|history| history.before(rev));
         let expected = match before {
-            Some(Item { created, version, .. }) if version > 0 => (created, version.wrapping_add(1)),
+            Some(Item { created, version, .. }) if version > 0 => {
+                (created, version.wrapping_add(1))
+            }
             None if rev.main <= self.compact_revision => (kv.create_revision, kv.version),
             _ => (rev.main, 1),
         };
         if (kv.create_revision, kv.version) != expected || kv.mod_revision != rev.main {
             return violation(format!(
-                "key {:?} at revision {} has create revision {} and mod revision {}, and has version {}; its history implies {}, {} and {}",
-                kv.key, rev.main, kv.create_revision, kv.mod_revision, kv.version, expected.0, rev.main, expected.1
+                "key {:?} at revision {} has create revision {} and mod revision {}, and has \
+                 version {}; its history implies {}, {} and {}",
+                kv.key,
+                rev.main,
+                kv.create_revision,
+                kv.mod_revision,
+                kv.version,
+                expected.0,
+                rev.main,
+                expected.1
             ));
         }
         Ok(())
@@ -133,25 +163,36 @@ impl Applied {
     fn verify_leases(&self) -> Result<(), Error> {
         let everything = Bytes::from_static(&[0]);
         let mut attached = 0;
-        for (key, item) in self.keys.live(Span { key: &everything, end: &everything }, self.revision) {
+        for (key, item) in
+            self.keys.live(Span { key: &everything, end: &everything }, self.revision)
+        {
             let id = crate::applied::load_at(&self.backend, item.rev)?.lease;
             let Some(lease) = self.leases.get(&id).filter(|_| id != 0) else { continue };
             if lease.keys.get(key).is_none() {
-                return violation(format!("key {:?} references lease {id:016x}, but is not attached to it", text(key)));
+                return violation(format!(
+                    "key {:?} references lease {id:016x}, but is not attached to it",
+                    text(key)
+                ));
             }
             attached += 1;
         }
         let held: usize = self.leases.iter().map(|(_, lease)| lease.keys.iter().count()).sum();
         match held == attached {
             true => Ok(()),
-            false => violation(format!("leases have {held} attached keys, but {attached} keys reference a lease")),
+            false => violation(format!(
+                "leases have {held} attached keys, but {attached} keys reference a lease"
+            )),
         }
     }
 
     /// Checks that `reopened`, the state loaded from the backend, equals this state.
     fn verify_equal(&self, reopened: &Applied) -> Result<(), Error> {
-        let differ = |detail: &str, now: &dyn std::fmt::Debug, after_restart: &dyn std::fmt::Debug| {
-            violation(format!("{detail} would be different after a restart: {after_restart:?} instead of {now:?}"))
+        let differ = |detail: &str,
+                      now: &dyn std::fmt::Debug,
+                      after_restart: &dyn std::fmt::Debug| {
+            violation(format!(
+                "{detail} would be different after a restart: {after_restart:?} instead of {now:?}"
+            ))
         };
         macro_rules! same {
             ($what:literal, $of:expr) => {
@@ -163,12 +204,18 @@ impl Applied {
             };
         }
         same!("the consistent index and its term", |s: &Applied| (s.index, s.term));
-        same!("the current and compaction revisions", |s: &Applied| (s.revision, s.compact_revision));
+        same!("the current and compaction revisions", |s: &Applied| (
+            s.revision,
+            s.compact_revision
+        ));
         same!("the cluster version", |s: &Applied| s.cluster_version.clone());
         same!("the storage version", |s: &Applied| s.storage_version.clone());
         same!("the alarms", |s: &Applied| s.alarms.clone());
         same!("the members", |s: &Applied| (s.members.clone(), s.removed.clone()));
-        same!("the auth status and revision", |s: &Applied| (s.auth.is_enabled(), s.auth.revision()));
+        same!("the auth status and revision", |s: &Applied| (
+            s.auth.is_enabled(),
+            s.auth.revision()
+        ));
         same!("the user and role checksums", |s: &Applied| checksums(&s.auth));
         same!("the downgrade state", |s: &Applied| s.downgrade.clone());
         same!("the leases", |s: &Applied| {
@@ -189,7 +236,8 @@ impl Applied {
     }
 }
 
-/// Returns checksums of all users and of all roles, so that a mismatch can be reported without exposing password hashes.
+/// Returns checksums of all users and of all roles, so that a mismatch can be reported without
+/// exposing password hashes.
 fn checksums(auth: &Auth) -> (u32, u32) {
     let add = |crc: u32, bytes: Vec<u8>| crc32c::crc32c_append(crc, &bytes);
     let users = auth.users().map(Message::encode_length_delimited_to_vec).fold(0, add);
@@ -234,7 +282,8 @@ mod tests {
         pb::TxnRequest { success, ..Default::default() }
     }
 
-    /// Returns a flushed store with puts, a delete, a lease with one key, and an unfinished compaction.
+    /// Returns a flushed store with puts, a delete, a lease with one key, and an unfinished
+    /// compaction.
     fn store() -> Store {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         disk.shared().create_dir_all(Path::new("/d"), 0o700).unwrap();
@@ -255,7 +304,12 @@ mod tests {
         ];
         for (index, mut request) in (1..).zip(requests) {
             request.header = Some(pb::RequestHeader { id: index, ..Default::default() });
-            let entry = Entry { term: 1, index, kind: EntryKind::Normal, data: request.encode_to_vec().into() };
+            let entry = Entry {
+                term: 1,
+                index,
+                kind: EntryKind::Normal,
+                data: request.encode_to_vec().into(),
+            };
             store.apply(&entry).unwrap();
         }
         store.compact_index(100);
@@ -289,16 +343,32 @@ mod tests {
         let cases: [Case<'_>; 9] = [
             (&|s| s.state.keys.tombstone(b"b", Rev { main: 9, sub: 0 }), "the index has"),
             (&|s| ignore(s.state.keys.put(b"new", Rev { main: 4, sub: 1 })), "the index has"),
-            (&|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))), "is not attached to it"),
             (
-                &|s| s.with_lease(7, |l| ignore(l.keys.insert(b"a".as_slice(), crate::applied::Attached))),
+                &|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))),
+                "is not attached to it",
+            ),
+            (
+                &|s| {
+                    s.with_lease(7, |l| {
+                        ignore(l.keys.insert(b"a".as_slice(), crate::applied::Attached))
+                    })
+                },
                 "leases have 2",
             ),
             (&|s| ignore(s.attached.insert(b"b".as_slice(), 8)), "key-to-lease map does not match"),
-            (&|s| Arc::make_mut(&mut s.state.conf_state).voters.push(5), "the raft configuration has"),
+            (
+                &|s| Arc::make_mut(&mut s.state.conf_state).voters.push(5),
+                "the raft configuration has",
+            ),
             (&|s| s.state.revision = 5, "the current revision is 5"),
-            (&|s| s.state.cluster_version = Some("3.7.0".into()), "the cluster version would be different"),
-            (&|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((1, 1))), "the alarms would be different"),
+            (
+                &|s| s.state.cluster_version = Some("3.7.0".into()),
+                "the cluster version would be different",
+            ),
+            (
+                &|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((1, 1))),
+                "the alarms would be different",
+            ),
         ];
         for (number, (corrupt, name)) in cases.iter().enumerate() {
             let mut store = store();
@@ -311,13 +381,23 @@ mod tests {
     #[test]
     fn record_with_wrong_version_is_reported() {
         let mut store = store();
-        let kv = KeyValue { key: "a".into(), create_revision: 6, mod_revision: 6, version: 4, ..KeyValue::default() };
+        let kv = KeyValue {
+            key: "a".into(),
+            create_revision: 6,
+            mod_revision: 6,
+            version: 4,
+            ..KeyValue::default()
+        };
         let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
         store.set_record(Rev { main: 6, sub: 0 }, record);
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);
-        let keys: Vec<Bytes> =
-            store.state.keys.all(Span { key: &everything, end: &everything }).map(|(key, _)| text(key)).collect();
+        let keys: Vec<Bytes> = store
+            .state
+            .keys
+            .all(Span { key: &everything, end: &everything })
+            .map(|(key, _)| text(key))
+            .collect();
         assert_eq!(keys, ["a", "b", "c"]);
         // Rebuild the index from the records, as a restart would.
         store.state.keys = Default::default();
@@ -325,7 +405,10 @@ mod tests {
         while let Some((rev, tombstone, value)) = revisions.advance().unwrap() {
             let kv = decode_kv(&value).unwrap();
             let version = if tombstone { 0 } else { kv.version };
-            batch.push(&kv.key, Item { rev, created: if tombstone { 0 } else { kv.create_revision }, version });
+            batch.push(
+                &kv.key,
+                Item { rev, created: if tombstone { 0 } else { kv.create_revision }, version },
+            );
         }
         store.state.keys.restore(&mut batch);
         let text = store.verify().unwrap_err().to_string();

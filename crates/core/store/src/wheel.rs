@@ -1,4 +1,5 @@
-//! A hierarchical timing wheel, for large numbers of timers that are usually rescheduled before they fire.
+//! A hierarchical timing wheel, for large numbers of timers that are usually rescheduled before
+//! they fire.
 //!
 //! ```text
 //! level 0   64 slots of 1 ms            a timer's level is the highest 6-bit group in which its
@@ -10,12 +11,15 @@
 //!   insert ──► slot ──────────────────────────────────────────────────────────► ready ──► pop
 //! ```
 //!
-//! Inserting, rescheduling and canceling a future timer are O(1). A timer cascades at most once per level. A bitmap of occupied slots lets the clock skip empty periods in one step.
+//! Inserting, rescheduling and canceling a future timer are O(1). A timer cascades at most once per
+//! level. A bitmap of occupied slots lets the clock skip empty periods in one step.
 //!
 //! Invariants:
 //! * A timer is in `ready` if its deadline is at or before `elapsed`, and in a slot otherwise.
-//! * At each level, only slots after the one that contains `elapsed` are occupied. The first occupied slot of the lowest nonempty level is therefore the earliest.
-//! * Timers are popped in `(deadline, item)` order, never early, and by the first `pop` at or after their deadline whose limit allows it. The order does not depend on when the wheel is polled.
+//! * At each level, only slots after the one that contains `elapsed` are occupied. The first
+//!   occupied slot of the lowest nonempty level is therefore the earliest.
+//! * Timers are popped in `(deadline, item)` order, never early, and by the first `pop` at or after
+//!   their deadline whose limit allows it. The order does not depend on when the wheel is polled.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +52,8 @@ struct Entry<T> {
     location: Location,
     /// Incremented each time the entry is released, to detect stale handles.
     generation: u32,
-    /// Links in the slot's doubly linked list. In a free entry, `next` points to the next free entry.
+    /// Links in the slot's doubly linked list. In a free entry, `next` points to the next free
+    /// entry.
     prev: u32,
     next: u32,
 }
@@ -91,7 +96,8 @@ impl<T: Copy + Ord> Wheel<T> {
         Timer { index, generation: self.entries[index as usize].generation }
     }
 
-    /// Changes a timer's deadline, keeping its handle valid. Returns `false` if the handle is stale.
+    /// Changes a timer's deadline, keeping its handle valid. Returns `false` if the handle is
+    /// stale.
     pub fn rearm(&mut self, timer: Timer, deadline_ms: u64) -> bool {
         let found = self.is_set(timer);
         if found {
@@ -122,7 +128,8 @@ impl<T: Copy + Ord> Wheel<T> {
         }
     }
 
-    /// Removes and returns up to `limit` timers that are due at or before `now_ms`, in `(deadline, item)` order. If the clock goes backward, no additional timers become due.
+    /// Removes and returns up to `limit` timers that are due at or before `now_ms`, in
+    /// `(deadline, item)` order. If the clock goes backward, no additional timers become due.
     pub fn pop(&mut self, now_ms: u64, limit: usize) -> Vec<(u64, T)> {
         self.advance(now_ms, limit);
         let mut popped = Vec::new();
@@ -137,7 +144,9 @@ impl<T: Copy + Ord> Wheel<T> {
         popped
     }
 
-    /// Returns a lower bound on the next deadline, or `None` if there are no timers. It is exact within the current 64 ms window, and otherwise the start of the earliest occupied slot. A caller that repeatedly sleeps until this time and then pops never misses a deadline.
+    /// Returns a lower bound on the next deadline, or `None` if there are no timers. It is exact
+    /// within the current 64 ms window, and otherwise the start of the earliest occupied slot. A
+    /// caller that repeatedly sleeps until this time and then pops never misses a deadline.
     pub fn next_deadline(&self) -> Option<u64> {
         match self.ready.first() {
             Some((deadline, ..)) => Some(*deadline),
@@ -149,7 +158,9 @@ impl<T: Copy + Ord> Wheel<T> {
     fn advance(&mut self, now_ms: u64, enough: usize) {
         while self.ready.len() < enough {
             match self.earliest() {
-                Some((level, slot)) if self.slot_start(level, slot) <= now_ms => self.cascade(level, slot),
+                Some((level, slot)) if self.slot_start(level, slot) <= now_ms => {
+                    self.cascade(level, slot)
+                }
                 _ => {
                     self.elapsed = self.elapsed.max(now_ms);
                     return;
@@ -179,7 +190,8 @@ impl<T: Copy + Ord> Wheel<T> {
     fn slot_start(&self, level: usize, slot: usize) -> u64 {
         let shift = (level * SLOT_BITS) as u32;
         let above = shift + SLOT_BITS as u32;
-        let prefix = self.elapsed.checked_shr(above).and_then(|high| high.checked_shl(above)).unwrap_or(0);
+        let prefix =
+            self.elapsed.checked_shr(above).and_then(|high| high.checked_shl(above)).unwrap_or(0);
         prefix | (slot as u64) << shift
     }
 
@@ -241,7 +253,14 @@ impl<T: Copy + Ord> Wheel<T> {
         }
         let index = self.entries.len() as u32;
         assert!(index < NONE, "too many timers: the limit is 2^32 - 1");
-        self.entries.push(Entry { deadline, item, location: Location::Free, generation: 0, prev: NONE, next: NONE });
+        self.entries.push(Entry {
+            deadline,
+            item,
+            location: Location::Free,
+            generation: 0,
+            prev: NONE,
+            next: NONE,
+        });
         index
     }
 
@@ -272,7 +291,12 @@ mod tests {
     /// Generates delays that are short, long, near slot boundaries, or maximal.
     fn spans() -> impl Strategy<Value = u64> {
         let edge = |(bit, off): (u32, u64)| (1_u64 << bit).saturating_add(off).saturating_sub(2);
-        prop_oneof![0..200_u64, 0..1_000_000_u64, (0..64_u32, 0..4_u64).prop_map(edge), Just(u64::MAX)]
+        prop_oneof![
+            0..200_u64,
+            0..1_000_000_u64,
+            (0..64_u32, 0..4_u64).prop_map(edge),
+            Just(u64::MAX)
+        ]
     }
 
     fn steps() -> impl Strategy<Value = Step> {
@@ -301,7 +325,8 @@ mod tests {
         fn run(&mut self, step: Step) {
             match step {
                 Step::Insert { ahead } => {
-                    let (deadline, item) = (self.now.saturating_add(ahead), self.timers.len() as u32);
+                    let (deadline, item) =
+                        (self.now.saturating_add(ahead), self.timers.len() as u32);
                     self.timers.push((self.wheel.insert(deadline, item), deadline));
                     self.model.insert((deadline, item));
                 }
@@ -319,7 +344,10 @@ mod tests {
                 Step::Cancel { which } if !self.timers.is_empty() => {
                     let item = which % self.timers.len();
                     let (timer, deadline) = self.timers[item];
-                    assert_eq!(self.wheel.cancel(timer), self.model.remove(&(deadline, item as u32)));
+                    assert_eq!(
+                        self.wheel.cancel(timer),
+                        self.model.remove(&(deadline, item as u32))
+                    );
                 }
                 Step::Rearm { .. } | Step::Cancel { .. } => {}
                 Step::Pop { jump, limit } => {
@@ -350,13 +378,18 @@ mod tests {
             let first = self.model.first().map(|(deadline, _)| *deadline);
             let bound = self.wheel.next_deadline();
             assert_eq!(bound.is_some(), first.is_some());
-            assert!(bound <= first, "next_deadline {bound:?} is later than the first deadline {first:?}");
+            assert!(
+                bound <= first,
+                "next_deadline {bound:?} is later than the first deadline {first:?}"
+            );
             let set = self.wheel.entries.iter().filter(|e| e.location != Location::Free).count();
             assert_eq!(set, self.model.len());
             for (level, l) in self.wheel.levels.iter().enumerate() {
                 for (slot, head) in l.heads.iter().enumerate() {
                     assert_eq!(*head != NONE, l.occupied & (1 << slot) != 0);
-                    assert!(*head == NONE || self.wheel.slot_start(level, slot) > self.wheel.elapsed);
+                    assert!(
+                        *head == NONE || self.wheel.slot_start(level, slot) > self.wheel.elapsed
+                    );
                 }
             }
         }
@@ -400,9 +433,16 @@ mod tests {
         }
         let popped = wheel.pop(u64::MAX, 3);
         assert_eq!(popped, [(0, 0), (10, 1), (20, 2)]);
-        assert!(wheel.ready.len() < SLOTS && wheel.elapsed < 64, "the remaining timers must still be in their slots");
+        assert!(
+            wheel.ready.len() < SLOTS && wheel.elapsed < 64,
+            "the remaining timers must still be in their slots"
+        );
         wheel.insert(25, 77);
-        assert_eq!(wheel.pop(u64::MAX, 2), [(25, 77), (30, 3)], "a timer inserted later must still be popped in deadline order");
+        assert_eq!(
+            wheel.pop(u64::MAX, 2),
+            [(25, 77), (30, 3)],
+            "a timer inserted later must still be popped in deadline order"
+        );
     }
 
     #[test]

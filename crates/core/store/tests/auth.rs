@@ -1,4 +1,6 @@
-//! Tests that applied entries change and enforce users, roles and permissions as in Go etcd (`auth/store.go`, `apply/auth.go`). Includes regression tests for etcd security advisories about missing checks at apply time.
+//! Tests that applied entries change and enforce users, roles and permissions as in Go etcd
+//! (`auth/store.go`, `apply/auth.go`). Includes regression tests for etcd security advisories about
+//! missing checks at apply time.
 
 mod world;
 
@@ -8,7 +10,7 @@ use api::pb::etcdserverpb as pb;
 use disk::{OpenOptions, SimDisk, SimOptions};
 use pb::request_op::Request as Op;
 use std::path::Path;
-use store::auth::{Claim, AccessType};
+use store::auth::{AccessType, Claim};
 use store::{Options, Reply};
 use world::{World, delete, nested, put};
 
@@ -16,7 +18,11 @@ use world::{World, delete, nested, put};
 const HASH: &str = "JDJhJDA0JGFiYw==";
 
 fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
-    Permission { perm_type: kind as i32, key: key.to_owned().into(), range_end: range_end.to_owned().into() }
+    Permission {
+        perm_type: kind as i32,
+        key: key.to_owned().into(),
+        range_end: range_end.to_owned().into(),
+    }
 }
 
 /// A test store that applies requests as the root user by default.
@@ -36,13 +42,21 @@ impl Admin {
         self.0.apply_as("root", revision, fill)
     }
 
-    fn apply_as(&mut self, user: &str, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Result<Reply, Error> {
+    fn apply_as(
+        &mut self,
+        user: &str,
+        fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) -> Result<Reply, Error> {
         let revision = self.revision();
         self.0.apply_as(user, revision, fill)
     }
 
     fn add_user(&mut self, name: &str) -> Result<Reply, Error> {
-        let add = pb::AuthUserAddRequest { name: name.into(), hashed_password: HASH.into(), ..Default::default() };
+        let add = pb::AuthUserAddRequest {
+            name: name.into(),
+            hashed_password: HASH.into(),
+            ..Default::default()
+        };
         self.apply(|r| r.auth_user_add = Some(add))
     }
 
@@ -92,7 +106,8 @@ impl Admin {
         self.apply_as(user, |r| r.txn = Some(pb::TxnRequest { success, ..Default::default() }))
     }
 
-    /// Returns a store with auth enabled, a root user, and a user `alice` whose role `r` has `permissions`.
+    /// Returns a store with auth enabled, a root user, and a user `alice` whose role `r` has
+    /// `permissions`.
     fn with_alice(permissions: &[Permission]) -> Admin {
         let mut admin = Admin::new();
         admin.add_user("root").unwrap();
@@ -112,8 +127,12 @@ impl Admin {
         let (copy, bytes) = (Path::new("/copy"), self.0.disk.read_whole(Path::new("/db")).unwrap());
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         disk.open(copy, OpenOptions::create_new()).unwrap().write_at(&bytes, 0).unwrap();
-        let options =
-            bolt::Options { cache_bytes: 1 << 20, read_only: true, no_sync: true, ..bolt::Options::default() };
+        let options = bolt::Options {
+            cache_bytes: 1 << 20,
+            read_only: true,
+            no_sync: true,
+            ..bolt::Options::default()
+        };
         let db = bolt::Db::open(disk, copy, options).unwrap();
         db.view().get(bucket.as_bytes(), key.as_bytes()).unwrap().map(|v| v.to_vec())
     }
@@ -162,8 +181,15 @@ fn invalid_changes_return_go_errors() {
     assert_eq!(admin.grant("s", permission(Type::Read, "a", "")), Err(Error::RoleNotFound));
     assert_eq!(admin.grant("r", permission(Type::Read, "b", "a")), Err(Error::InvalidAuthMgmt));
     let nothing = pb::AuthRoleGrantPermissionRequest { name: "r".into(), perm: None };
-    assert_eq!(admin.apply(|r| r.auth_role_grant_permission = Some(nothing)), Err(Error::PermissionNotGiven));
-    let bad = pb::AuthUserAddRequest { name: "bob".into(), hashed_password: "*".into(), ..Default::default() };
+    assert_eq!(
+        admin.apply(|r| r.auth_role_grant_permission = Some(nothing)),
+        Err(Error::PermissionNotGiven)
+    );
+    let bad = pb::AuthUserAddRequest {
+        name: "bob".into(),
+        hashed_password: "*".into(),
+        ..Default::default()
+    };
     let text = "auth: authentication failed, password was given for no password user";
     assert_eq!(admin.apply(|r| r.auth_user_add = Some(bad)), Err(Error::Other(text.into())));
     assert_eq!(admin.revision(), before);
@@ -194,11 +220,18 @@ fn root_user_and_role_are_protected_while_enabled() {
 
 #[test]
 fn stored_records_match_go_encoding() {
-    let mut admin = Admin::with_alice(&[permission(Type::Readwrite, "k", "l"), permission(Type::Read, "a", "")]);
+    let mut admin = Admin::with_alice(&[
+        permission(Type::Readwrite, "k", "l"),
+        permission(Type::Read, "a", ""),
+    ]);
     let no_password = Some(UserAddOptions { no_password: true });
-    let add = pb::AuthUserAddRequest { name: "bob".into(), options: no_password, ..Default::default() };
+    let add =
+        pb::AuthUserAddRequest { name: "bob".into(), options: no_password, ..Default::default() };
     admin.apply(|r| r.auth_user_add = Some(add)).unwrap();
-    assert_eq!(admin.record("authUsers", "alice").unwrap(), b"\x0a\x05alice\x12\x0a$2a$04$abc\x1a\x01r\x22\x00");
+    assert_eq!(
+        admin.record("authUsers", "alice").unwrap(),
+        b"\x0a\x05alice\x12\x0a$2a$04$abc\x1a\x01r\x22\x00"
+    );
     assert_eq!(admin.record("authUsers", "bob").unwrap(), b"\x0a\x03bob\x22\x02\x08\x01");
     assert_eq!(
         admin.record("authRoles", "r").unwrap(),
@@ -209,7 +242,10 @@ fn stored_records_match_go_encoding() {
     admin.delete_role("r").unwrap();
     admin.disable().unwrap();
     assert_eq!(admin.record("authRoles", "r"), None);
-    assert_eq!(admin.record("authUsers", "alice").unwrap(), b"\x0a\x05alice\x12\x0a$2a$04$abc\x22\x00");
+    assert_eq!(
+        admin.record("authUsers", "alice").unwrap(),
+        b"\x0a\x05alice\x12\x0a$2a$04$abc\x22\x00"
+    );
     assert_eq!(admin.record("auth", "authEnabled").unwrap(), [0]);
     assert_eq!(admin.record("auth", "authRevision").unwrap(), 11u64.to_be_bytes());
 }
@@ -222,7 +258,8 @@ fn new_store_persists_auth_revision_one() {
 
 #[test]
 fn users_roles_and_permissions_survive_a_restart() {
-    let admin = Admin::with_alice(&[permission(Type::Read, "a", "c"), permission(Type::Read, "c", "e")]);
+    let admin =
+        Admin::with_alice(&[permission(Type::Read, "a", "c"), permission(Type::Read, "c", "e")]);
     let mut world = admin.0.restart(Options::default());
     let auth = world.publish().0.auth().clone();
     let alice = |revision| Claim { user: "alice".into(), revision };
@@ -233,7 +270,10 @@ fn users_roles_and_permissions_survive_a_restart() {
     assert_eq!(auth.check(&alice(7), b"a", b"e", AccessType::Read), Err(Error::AuthOldRevision));
     assert_eq!(auth.check(&Claim::default(), b"a", b"e", AccessType::Read), Err(Error::UserEmpty));
     assert_eq!(auth.check_admin(&alice(8)), Err(Error::PermissionDenied));
-    assert_eq!(auth.check_admin(&Claim { user: "bob".into(), revision: 8 }), Err(Error::UserNotFound));
+    assert_eq!(
+        auth.check_admin(&Claim { user: "bob".into(), revision: 8 }),
+        Err(Error::UserNotFound)
+    );
     assert_eq!(auth.check_admin(&Claim { user: "root".into(), revision: 1 }), Ok(()));
 }
 
@@ -243,25 +283,36 @@ fn entry_with_old_auth_revision_is_rejected() {
     let claimed = admin.revision();
     admin.add_role("other").unwrap();
     let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-    assert_eq!(admin.0.apply_as("alice", claimed, |r| r.put = Some(put.clone())), Err(Error::AuthOldRevision));
+    assert_eq!(
+        admin.0.apply_as("alice", claimed, |r| r.put = Some(put.clone())),
+        Err(Error::AuthOldRevision)
+    );
     admin.apply_as("alice", |r| r.put = Some(put.clone())).unwrap();
     admin.delete_user("alice").unwrap();
-    assert_eq!(admin.apply_as("alice", |r| r.put = Some(put.clone())), Err(Error::PermissionDenied));
+    assert_eq!(
+        admin.apply_as("alice", |r| r.put = Some(put.clone())),
+        Err(Error::PermissionDenied)
+    );
     assert_eq!(admin.0.apply(|r| r.put = Some(put)), Err(Error::UserEmpty));
 }
 
 #[test]
 fn only_the_first_permission_with_a_key_is_replaced() {
-    let mut admin = Admin::with_alice(&[permission(Type::Read, "k", ""), permission(Type::Read, "k", "l")]);
+    let mut admin =
+        Admin::with_alice(&[permission(Type::Read, "k", ""), permission(Type::Read, "k", "l")]);
     admin.grant("r", permission(Type::Write, "k", "l")).unwrap();
     admin.grant("r", permission(Type::Readwrite, "k", "")).unwrap();
     let get = pb::AuthRoleGetRequest { role: "r".into() };
-    let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else { unreachable!("RoleGet must succeed for root") };
+    let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else {
+        unreachable!("RoleGet must succeed for root")
+    };
     let expected = [(Type::Readwrite, ""), (Type::Read, "l"), (Type::Write, "l")];
     assert_eq!(role.perm, expected.map(|(kind, end)| permission(kind, "k", end)));
     admin.revoke("r", "k", "l").unwrap();
     let get = pb::AuthRoleGetRequest { role: "r".into() };
-    let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else { unreachable!("RoleGet must succeed for root") };
+    let Ok(Reply::AuthRoleGet(role)) = admin.apply(|r| r.auth_role_get = Some(get)) else {
+        unreachable!("RoleGet must succeed for root")
+    };
     assert_eq!(role.perm, [permission(Type::Readwrite, "k", "")]);
 }
 
@@ -273,11 +324,20 @@ fn users_can_get_only_themselves_and_their_roles() {
     let role = |role: &str| Some(pb::AuthRoleGetRequest { role: role.into() });
     admin.apply_as("alice", |r| r.auth_user_get = user("alice")).unwrap();
     admin.apply_as("alice", |r| r.auth_role_get = role("r")).unwrap();
-    assert_eq!(admin.apply_as("alice", |r| r.auth_user_get = user("root")), Err(Error::PermissionDenied));
-    assert_eq!(admin.apply_as("alice", |r| r.auth_role_get = role("other")), Err(Error::PermissionDenied));
-    let list = |r: &mut pb::InternalRaftRequest| r.auth_user_list = Some(pb::AuthUserListRequest {});
+    assert_eq!(
+        admin.apply_as("alice", |r| r.auth_user_get = user("root")),
+        Err(Error::PermissionDenied)
+    );
+    assert_eq!(
+        admin.apply_as("alice", |r| r.auth_role_get = role("other")),
+        Err(Error::PermissionDenied)
+    );
+    let list =
+        |r: &mut pb::InternalRaftRequest| r.auth_user_list = Some(pb::AuthUserListRequest {});
     assert_eq!(admin.apply_as("alice", list), Err(Error::PermissionDenied));
-    let Ok(Reply::AuthUserList(users)) = admin.apply(list) else { unreachable!("UserList must succeed for root") };
+    let Ok(Reply::AuthUserList(users)) = admin.apply(list) else {
+        unreachable!("UserList must succeed for root")
+    };
     assert_eq!(users.users, ["alice", "root"]);
 }
 
@@ -289,7 +349,9 @@ fn token_suffix_is_previous_raft_index() {
         simple_token: "abcdefghijklmnop".into(),
         ..Default::default()
     };
-    let Ok(Reply::Authenticate { response, auth_revision }) = admin.apply(|r| r.authenticate = Some(login("alice"))) else {
+    let Ok(Reply::Authenticate { response, auth_revision }) =
+        admin.apply(|r| r.authenticate = Some(login("alice")))
+    else {
         unreachable!("Authenticate must succeed for a user with a password")
     };
     assert_eq!((response.token.as_str(), auth_revision), ("abcdefghijklmnop.6", 6));
@@ -302,24 +364,44 @@ fn token_suffix_is_previous_raft_index() {
 #[test]
 fn single_key_permission_does_not_allow_ranges() {
     let mut admin = Admin::with_alice(&[permission(Type::Readwrite, "k", "")]);
-    for (range_end, allowed) in [("", true), ("k\0", true), ("\0", false), ("l", false), ("kk", false)] {
+    for (range_end, allowed) in
+        [("", true), ("k\0", true), ("\0", false), ("l", false), ("kk", false)]
+    {
         let expected = if allowed { Ok(()) } else { Err(Error::PermissionDenied) };
-        assert_eq!(admin.txn_as("alice", vec![op_range("k", range_end)]).map(drop), expected, "{range_end:?}");
-        assert_eq!(admin.txn_as("alice", vec![delete("k", range_end)]).map(drop), expected, "{range_end:?}");
+        assert_eq!(
+            admin.txn_as("alice", vec![op_range("k", range_end)]).map(drop),
+            expected,
+            "{range_end:?}"
+        );
+        assert_eq!(
+            admin.txn_as("alice", vec![delete("k", range_end)]).map(drop),
+            expected,
+            "{range_end:?}"
+        );
     }
 }
 
-/// An operation inside a txn needs the same permissions as on its own. Go etcd failed to check nested txns (GHSA-rfx7-8w68-q57q, CVE-2026-33343), and the leases and previous values of puts in txns (GHSA-x35m-3gp4-4fh5, CVE-2026-44283).
+/// An operation inside a txn needs the same permissions as on its own. Go etcd failed to check
+/// nested txns (GHSA-rfx7-8w68-q57q, CVE-2026-33343), and the leases and previous values of puts in
+/// txns (GHSA-x35m-3gp4-4fh5, CVE-2026-44283).
 #[test]
 fn txn_operations_need_same_permissions_as_standalone() {
-    let granted =
-        [permission(Type::Write, "w", ""), permission(Type::Read, "r", ""), permission(Type::Readwrite, "x", "")];
+    let granted = [
+        permission(Type::Write, "w", ""),
+        permission(Type::Read, "r", ""),
+        permission(Type::Readwrite, "x", ""),
+    ];
     let mut admin = Admin::with_alice(&granted);
     admin.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })).unwrap();
     let attached = pb::PutRequest { key: "secret".into(), lease: 5, ..Default::default() };
     admin.apply(|r| r.put = Some(attached)).unwrap();
     let with = |key: &str, prev_kv, lease| {
-        Op::RequestPut(pb::PutRequest { key: key.to_owned().into(), prev_kv, lease, ..Default::default() })
+        Op::RequestPut(pb::PutRequest {
+            key: key.to_owned().into(),
+            prev_kv,
+            lease,
+            ..Default::default()
+        })
     };
     let cases = [
         (put("w", "v"), true),
@@ -333,7 +415,11 @@ fn txn_operations_need_same_permissions_as_standalone() {
         (delete("w", ""), true),
         (delete("r", ""), false),
         (
-            Op::RequestDeleteRange(pb::DeleteRangeRequest { key: "w".into(), prev_kv: true, ..Default::default() }),
+            Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: "w".into(),
+                prev_kv: true,
+                ..Default::default()
+            }),
             false,
         ),
     ];
@@ -344,7 +430,11 @@ fn txn_operations_need_same_permissions_as_standalone() {
             // Both branches are checked, regardless of which one runs.
             let failure = vec![pb::RequestOp { request: Some(op.clone()) }];
             let txn = pb::TxnRequest { failure, ..Default::default() };
-            assert_eq!(admin.apply_as("alice", |r| r.txn = Some(txn)).map(drop), expected, "{op:?}");
+            assert_eq!(
+                admin.apply_as("alice", |r| r.txn = Some(txn)).map(drop),
+                expected,
+                "{op:?}"
+            );
         }
     }
     let compare = vec![pb::Compare { key: "secret".into(), ..Default::default() }];
@@ -356,13 +446,16 @@ fn txn_operations_need_same_permissions_as_standalone() {
 fn lease_revoke_requires_write_on_all_attached_keys() {
     let mut admin = Admin::with_alice(&[permission(Type::Write, "mine", "")]);
     admin.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })).unwrap();
-    let attach = |key: &str| pb::PutRequest { key: key.to_owned().into(), lease: 5, ..Default::default() };
+    let attach =
+        |key: &str| pb::PutRequest { key: key.to_owned().into(), lease: 5, ..Default::default() };
     admin.apply_as("alice", |r| r.put = Some(attach("mine"))).unwrap();
     admin.apply(|r| r.put = Some(attach("theirs"))).unwrap();
-    let revoke = |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 });
+    let revoke =
+        |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 });
     assert_eq!(admin.apply_as("alice", revoke), Err(Error::PermissionDenied));
     assert_eq!(admin.0.apply(revoke), Err(Error::UserEmpty));
-    let unknown = |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 6 });
+    let unknown =
+        |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 6 });
     assert_eq!(admin.apply_as("alice", unknown), Err(Error::LeaseNotFound));
     // A member revokes expired leases as root, which is allowed at any auth revision.
     admin.0.apply_as("root", 1, revoke).unwrap();
@@ -372,7 +465,11 @@ fn lease_revoke_requires_write_on_all_attached_keys() {
 fn alarms_are_checked_before_permissions() {
     let mut admin = Admin::with_alice(&[permission(Type::Write, "k", "")]);
     let activate = pb::alarm_request::AlarmAction::Activate as i32;
-    let raise = |alarm: pb::AlarmType| pb::AlarmRequest { action: activate, member_id: 1, alarm: alarm as i32 };
+    let raise = |alarm: pb::AlarmType| pb::AlarmRequest {
+        action: activate,
+        member_id: 1,
+        alarm: alarm as i32,
+    };
     let put = || Some(pb::PutRequest { key: "secret".into(), ..Default::default() });
     assert_eq!(admin.apply_as("alice", |r| r.put = put()), Err(Error::PermissionDenied));
     admin.apply(|r| r.alarm = Some(raise(pb::AlarmType::Nospace))).unwrap();
@@ -381,7 +478,8 @@ fn alarms_are_checked_before_permissions() {
     assert_eq!(admin.apply_as("alice", |r| r.put = put()), Err(Error::Corrupt));
 }
 
-/// Names are backend keys, which are limited to 32,768 bytes. Go etcd members crash when they write a longer name, and again on every restart.
+/// Names are backend keys, which are limited to 32,768 bytes. Go etcd members crash when they write
+/// a longer name, and again on every restart.
 #[test]
 fn overlong_name_is_rejected_at_apply() {
     let mut world = World::new(Options::default());
@@ -390,7 +488,10 @@ fn overlong_name_is_rejected_at_apply() {
         let options = Some(api::pb::authpb::UserAddOptions { no_password: true });
         let user = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
         assert_eq!(world.apply(|r| r.auth_user_add = Some(user)).is_ok(), fits);
-        assert_eq!(world.apply(|r| r.auth_role_add = Some(pb::AuthRoleAddRequest { name })).is_ok(), fits);
+        assert_eq!(
+            world.apply(|r| r.auth_role_add = Some(pb::AuthRoleAddRequest { name })).is_ok(),
+            fits
+        );
     }
     world.flush();
 }

@@ -3,12 +3,15 @@
 mod world;
 
 use api::pb::etcdserverpb as pb;
-use store::{History as _, Options, CompactionPhase, SweepLimit};
+use store::{CompactionPhase, History as _, Options, SweepLimit};
 use world::World;
 
 /// Runs the current compaction to the end of `phase` and returns the number of steps taken.
 fn steps(world: &mut World, phase: CompactionPhase, batch: usize) -> usize {
-    std::iter::from_fn(|| (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))).count()
+    std::iter::from_fn(|| {
+        (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))
+    })
+    .count()
 }
 
 #[test]
@@ -21,7 +24,8 @@ fn both_phases_run_in_bounded_steps() {
         world.put("hot", "v").unwrap();
     }
     world.schedule_compaction(world.store.header().revision).unwrap();
-    // One step removes 100 of the first key's 199 revision chunks, then four steps cover all 301 keys.
+    // One step removes 100 of the first key's 199 revision chunks, then four steps cover all 301
+    // keys.
     assert_eq!(steps(&mut world, CompactionPhase::Index, 100), 1 + 4);
     assert_eq!(steps(&mut world, CompactionPhase::Records, 100), 6700 / 100);
     assert_eq!((world.store.counts().compacted, world.store.counts().compactions), (6399, 1));
@@ -46,7 +50,12 @@ fn key_stays_readable_during_incremental_compaction() {
         }
     }
     assert_eq!(
-        world.publish().0.range(&pb::RangeRequest { key: "hot".into(), ..Default::default() }).unwrap().count,
+        world
+            .publish()
+            .0
+            .range(&pb::RangeRequest { key: "hot".into(), ..Default::default() })
+            .unwrap()
+            .count,
         1
     );
 }
@@ -100,7 +109,10 @@ fn running_compaction_keeps_hash_when_others_are_queued() {
     while !world.compaction_step(1) {}
     assert_eq!(world.hash_kv(10), expected);
     let (_, compacted) = world.hash_kv(30);
-    assert_eq!(compacted, 30, "queued compactions store no hash, so this one must be computed on demand");
+    assert_eq!(
+        compacted, 30,
+        "queued compactions store no hash, so this one must be computed on demand"
+    );
     // The queued compactions still removed their records.
     let mut other = with_history();
     other.compact(30);
@@ -113,7 +125,8 @@ fn sweep_respects_byte_limit_but_scans_at_least_one_record() {
     (0..20).for_each(|_| drop(world.put("k", vec![7; 10_000]).unwrap()));
     world.schedule_compaction(21).unwrap();
     steps(&mut world, CompactionPhase::Index, 1000);
-    let swept = [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
+    let swept =
+        [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
     assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 14], None));
 }
 
@@ -140,7 +153,10 @@ fn sweep_is_retried_after_aborted_flush_or_restart() {
         assert_ne!(backend_hash(&mut world), backend_hash(&mut undisturbed));
         while !world.compaction_step(7) {}
         assert_eq!(backend_hash(&mut world), backend_hash(&mut undisturbed));
-        assert!(restarts || world.hash_kv(30) == undisturbed.hash_kv(30), "each record must be hashed exactly once");
+        assert!(
+            restarts || world.hash_kv(30) == undisturbed.hash_kv(30),
+            "each record must be hashed exactly once"
+        );
         assert_eq!(world.restart(Options::default()).store.compaction_phase(), None);
     }
 }
@@ -157,7 +173,8 @@ fn compaction_removes_only_overwritten_records_of_a_txn() {
     world.store.verify().unwrap();
 }
 
-/// In this case Go etcd deletes the put's record but keeps the key in its index, so the next read of the key crashes the server (docs/COMPAT.md).
+/// In this case Go etcd deletes the put's record but keeps the key in its index, so the next read
+/// of the key crashes the server (docs/COMPAT.md).
 #[test]
 fn key_deleted_and_put_in_one_txn_survives_compaction() {
     let mut world = World::new(Options::default());

@@ -1,4 +1,5 @@
-//! Checks under many thread interleavings that a published state never changes while a reader holds it, even as flushes run and pages are reused (docs/TESTING.md).
+//! Checks under many thread interleavings that a published state never changes while a reader holds
+//! it, even as flushes run and pages are reused (docs/TESTING.md).
 
 mod world;
 
@@ -46,23 +47,36 @@ fn step(world: &mut World, n: i64) {
 fn check(applied: &Applied, expected: &Expected) {
     let newest = applied.revision();
     for revision in [0, (newest - 1).max(applied.compact_revision()).max(1)] {
-        let request = pb::RangeRequest { key: "k".into(), range_end: "l".into(), revision, ..Default::default() };
+        let request = pb::RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            revision,
+            ..Default::default()
+        };
         let range = applied.range(&request).unwrap();
         let text = |bytes: &bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-        let found: BTreeMap<_, _> = range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect();
+        let found: BTreeMap<_, _> =
+            range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect();
         let at = if revision == 0 { newest } else { revision };
-        assert_eq!(&found, &expected[at as usize], "wrong data at revision {at} in the state published at revision {newest}");
+        assert_eq!(
+            &found, &expected[at as usize],
+            "wrong data at revision {at} in the state published at revision {newest}"
+        );
     }
 }
 
-/// Repeatedly loads and checks the published state. Returns the loaded states, so that the caller keeps them alive.
+/// Repeatedly loads and checks the published state. Returns the loaded states, so that the caller
+/// keeps them alive.
 fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     let mut held = Vec::new();
     let mut last: Arc<Applied> = published.load_full();
     for _ in 0..LOADS_PER_READER {
         check(&last, expected);
         let next = published.load_full();
-        assert!(next.revision() >= last.revision() && next.index() >= last.index(), "the published revision or index went backward");
+        assert!(
+            next.revision() >= last.revision() && next.index() >= last.index(),
+            "the published revision or index went backward"
+        );
         check(&last, expected);
         held.push(std::mem::replace(&mut last, next));
     }
@@ -81,10 +95,12 @@ fn flush_worker(jobs: &Receiver<Flush>, done: &Sender<Flush>) {
     }
 }
 
-/// Mimics the apply thread: applies entries, publishes, starts a flush when none is running, and completes finished flushes.
+/// Mimics the apply thread: applies entries, publishes, starts a flush when none is running, and
+/// completes finished flushes.
 fn scenario() {
     let expected = Arc::new(expected());
-    let mut world = World::new(Options { cache_bytes: 0, page_size: Some(1024), ..Options::default() });
+    let mut world =
+        World::new(Options { cache_bytes: 0, page_size: Some(1024), ..Options::default() });
     step(&mut world, 0);
     let published = Arc::new(Published::new(world.publish().0));
     let ((jobs, job_queue), (done, done_queue)) = (channel(), channel());
@@ -107,7 +123,9 @@ fn scenario() {
             writing = false;
         }
         if !writing
-            && let Some(job) = world.store.freeze_and_sweep(Some(store::SweepLimit { records: 2, bytes: usize::MAX }))
+            && let Some(job) = world
+                .store
+                .freeze_and_sweep(Some(store::SweepLimit { records: 2, bytes: usize::MAX }))
         {
             jobs.send(job).unwrap();
             writing = true;
@@ -128,7 +146,8 @@ fn scenario() {
     check(&published.load(), &expected);
 }
 
-/// Runs the scenario under `iterations` schedules per scheduler, derived from `seed`, and counts them in `started`.
+/// Runs the scenario under `iterations` schedules per scheduler, derived from `seed`, and counts
+/// them in `started`.
 fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
@@ -137,8 +156,10 @@ fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
         started.fetch_add(1, Relaxed);
         scenario();
     };
-    // The PCT scheduler stalls threads for long periods, and the random one switches often. They find different bugs.
-    Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config.clone()).run(counted.clone());
+    // The PCT scheduler stalls threads for long periods, and the random one switches often. They
+    // find different bugs.
+    Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config.clone())
+        .run(counted.clone());
     Runner::new(RandomScheduler::new_from_seed(seed, iterations), config).run(counted);
 }
 

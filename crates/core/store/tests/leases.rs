@@ -40,17 +40,25 @@ fn remaining_ttl_is_persisted_below_3_6_only_with_feature_gate() {
 
 /// Returns a put whose value fills most of a page, so that one cached page cannot serve other keys.
 fn put(key: &str, lease: i64) -> pb::PutRequest {
-    pb::PutRequest { key: key.to_owned().into(), value: vec![b'v'; 3000].into(), lease, ..Default::default() }
+    pb::PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'v'; 3000].into(),
+        lease,
+        ..Default::default()
+    }
 }
 
 /// Returns each lease ID with its attached keys, concatenated.
 fn attached(world: &mut World) -> Vec<(i64, String)> {
     let (applied, _) = world.publish();
-    let text = |keys: Vec<bytes::Bytes>| keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
+    let text = |keys: Vec<bytes::Bytes>| {
+        keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect()
+    };
     applied.leases().map(|(id, lease)| (id, text(lease.keys()))).collect()
 }
 
-/// Apply must not block on reading old values from disk. Like Go etcd, it determines a key's existence and lease from memory.
+/// Apply must not block on reading old values from disk. Like Go etcd, it determines a key's
+/// existence and lease from memory.
 #[test]
 fn puts_and_deletes_read_no_old_values() {
     let mut world = World::new(Options::default());
@@ -65,8 +73,12 @@ fn puts_and_deletes_read_no_old_values() {
     for offset in (0..length).step_by(4096) {
         world.disk.inject(Fault::Read { path: "/db".into(), offset });
     }
-    let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    assert!(world.publish().0.range(&all).is_err(), "the injected faults must make value reads fail");
+    let all =
+        pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
+    assert!(
+        world.publish().0.range(&all).is_err(),
+        "the injected faults must make value reads fail"
+    );
     assert_eq!(attached(&mut world), [(7, "abcd".into()), (8, "e".into())]);
     // Move one key to another lease, detach one, and keep one on the same lease.
     for (key, lease) in [("a", 8), ("b", 0), ("c", 7)] {

@@ -1,4 +1,6 @@
-//! Tests `prev_kv` in watch events (`sendLoop` in Go etcd's `v3rpc/watch.go`). It is the key's value at the previous revision, or absent for a newly created key. Synced and unsynced watchers must get the same result.
+//! Tests `prev_kv` in watch events (`sendLoop` in Go etcd's `v3rpc/watch.go`). It is the key's
+//! value at the previous revision, or absent for a newly created key. Synced and unsynced watchers
+//! must get the same result.
 
 mod world;
 
@@ -35,7 +37,8 @@ fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
     hub
 }
 
-/// Runs the history reads that the hub requests, and returns the sent events formatted as `kind key revision previous`.
+/// Runs the history reads that the hub requests, and returns the sent events formatted as
+/// `kind key revision previous`.
 fn sent_events(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> Vec<String> {
     let mut events = Vec::new();
     while !out.is_empty() {
@@ -44,7 +47,12 @@ fn sent_events(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> V
             match effect {
                 Effect::Send { response, .. } => events.extend(response.events.iter().map(line)),
                 Effect::SendBurst { burst, .. } => {
-                    events.extend(burst.responses().flat_map(|response| response.events).map(|event| line(&event)));
+                    events.extend(
+                        burst
+                            .responses()
+                            .flat_map(|response| response.events)
+                            .map(|event| line(&event)),
+                    );
                 }
                 Effect::ReadHistory { job } => {
                     hub.handle(Input::HistoryRead(job.run(&**applied).unwrap()), &mut next);
@@ -61,7 +69,10 @@ fn line(event: &mvccpb::Event) -> String {
     let kv = event.kv.as_ref().unwrap();
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let kind = ["put", "delete"][event.r#type as usize];
-    let before = event.prev_kv.as_ref().map_or("-".into(), |p| format!("{}@{}", text(&p.value), p.mod_revision));
+    let before = event
+        .prev_kv
+        .as_ref()
+        .map_or("-".into(), |p| format!("{}@{}", text(&p.value), p.mod_revision));
     format!("{kind} {} {} {before}", text(&kv.key), kv.mod_revision)
 }
 
@@ -100,7 +111,10 @@ fn synced_watcher_gets_value_at_previous_revision() {
     let (applied, changes) = world.publish();
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
-    assert!(out.iter().all(|e| matches!(e, Effect::SendBurst { .. })), "events must be sent without a history read");
+    assert!(
+        out.iter().all(|e| matches!(e, Effect::SendBurst { .. })),
+        "events must be sent without a history read"
+    );
     assert_eq!(sent_events(&mut hub, &applied, out), EXPECTED);
 }
 

@@ -45,20 +45,32 @@ impl Rng {
     }
 }
 
-/// Runs random read-only txns inline and compares each result with [`Applied::read_txn`]. Returns how many were served inline.
+/// Runs random read-only txns inline and compares each result with [`Applied::read_txn`]. Returns
+/// how many were served inline.
 fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
     let ranges = |rng: &mut Rng| -> Vec<pb::RequestOp> {
-        let op = |rng: &mut Rng| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(rng.request())) };
+        let op = |rng: &mut Rng| pb::RequestOp {
+            request: Some(pb::request_op::Request::RequestRange(rng.request())),
+        };
         (0..rng.below(3)).map(|_| op(rng)).collect()
     };
     let txns = std::iter::repeat_with(|| {
         let create = pb::compare::TargetUnion::CreateRevision(0);
-        let compare = pb::Compare { key: rng.key(), target: 1, target_union: Some(create), ..Default::default() };
+        let compare = pb::Compare {
+            key: rng.key(),
+            target: 1,
+            target_union: Some(create),
+            ..Default::default()
+        };
         pb::TxnRequest { compare: vec![compare], success: ranges(rng), failure: ranges(rng) }
     });
     let served = |r: &pb::TxnRequest| match applied.try_read_txn_inline(r) {
         Some(inline) => {
-            assert_eq!(inline.map_err(|e| e.to_string()), applied.read_txn(r).map_err(|e| e.to_string()), "{r:?}");
+            assert_eq!(
+                inline.map_err(|e| e.to_string()),
+                applied.read_txn(r).map_err(|e| e.to_string()),
+                "{r:?}"
+            );
             true
         }
         None => false,
@@ -66,12 +78,17 @@ fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
     txns.take(1000).filter(served).count()
 }
 
-/// Runs random ranges inline and compares each result with [`Applied::range`]. Returns the requests that were served inline.
+/// Runs random ranges inline and compares each result with [`Applied::range`]. Returns the requests
+/// that were served inline.
 fn check_inline_ranges(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest> {
     let requests = std::iter::repeat_with(|| rng.request()).take(3000);
     let served = requests.filter(|r| match applied.try_range_inline(r) {
         Some(inline) => {
-            assert_eq!(inline.map_err(|e| e.to_string()), applied.range(r).map_err(|e| e.to_string()), "{r:?}");
+            assert_eq!(
+                inline.map_err(|e| e.to_string()),
+                applied.range(r).map_err(|e| e.to_string()),
+                "{r:?}"
+            );
             true
         }
         None => false,
@@ -103,15 +120,19 @@ fn inline_range_matches_regular_range() {
         }
         let (applied, _) = world.publish();
         // Read all keys to warm the page cache.
-        let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let all =
+            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         applied.range(&all).unwrap();
         let served = check_inline_ranges(&applied, &mut rng);
-        assert!(served.iter().filter(|r| r.range_end.is_empty()).count() > 1000, "cached single-key reads must be served inline");
+        assert!(
+            served.iter().filter(|r| r.range_end.is_empty()).count() > 1000,
+            "cached single-key reads must be served inline"
+        );
         assert!(served.iter().filter(|r| !r.range_end.is_empty()).count() > 100);
         assert!(check_inline_txns(&applied, &mut rng) > 100);
-        let short = served
-            .iter()
-            .all(|r| r.range_end.is_empty() || r.count_only || applied.range(r).unwrap().kvs.len() <= 16);
+        let short = served.iter().all(|r| {
+            r.range_end.is_empty() || r.count_only || applied.range(r).unwrap().kvs.len() <= 16
+        });
         assert!(short, "a range of more than 16 keys must not be served inline");
     }
 }
@@ -122,12 +143,18 @@ fn range_needing_disk_read_is_not_served_inline() {
     world = world.restart(Options { cache_bytes: 0, ..Options::default() });
     world.disk.inject(Fault::ColdCache);
     let (applied, _) = world.publish();
-    let live = |r: &pb::RangeRequest| applied.range(r).is_ok_and(|response| !r.keys_only && !response.kvs.is_empty());
+    let live = |r: &pb::RangeRequest| {
+        applied.range(r).is_ok_and(|response| !r.keys_only && !response.kvs.is_empty())
+    };
     assert!(!check_inline_ranges(&applied, &mut rng).iter().any(live));
     let one = pb::RangeRequest { key: "new".into(), ..Default::default() };
     world.put("new", "v").unwrap();
     let (applied, _) = world.publish();
-    assert_eq!(applied.try_range_inline(&one).unwrap().unwrap().kvs[0].value, "v", "an unflushed key must be served inline");
+    assert_eq!(
+        applied.try_range_inline(&one).unwrap().unwrap().kvs[0].value,
+        "v",
+        "an unflushed key must be served inline"
+    );
 }
 
 #[test]
@@ -143,10 +170,16 @@ fn expensive_range_is_not_served_inline() {
     }
     let (applied, _) = world.publish();
     let is_inline = |key: &str, end: &str, limit| {
-        let (key, range_end) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
-        applied.try_range_inline(&pb::RangeRequest { key, range_end, limit, ..Default::default() }).is_some()
+        let (key, range_end) =
+            (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
+        applied
+            .try_range_inline(&pb::RangeRequest { key, range_end, limit, ..Default::default() })
+            .is_some()
     };
-    assert!(!is_inline("consumed", "consumee", 1), "skipping 1000 deleted keys is too expensive to run inline");
+    assert!(
+        !is_inline("consumed", "consumee", 1),
+        "skipping 1000 deleted keys is too expensive to run inline"
+    );
     assert!(is_inline("consumed998", "consumee", 1));
     assert!(!is_inline("large", "largf", 0), "160 kB of values exceeds the inline budget");
     assert!(is_inline("large", "largf", 2));
@@ -160,7 +193,13 @@ fn small_limit_in_default_order_is_served_inline() {
     let (applied, _) = world.publish();
     let is_inline = |sort_order, sort_target| {
         let all = Bytes::from_static(&[0]);
-        let r = pb::RangeRequest { key: all.clone(), range_end: all, limit: 2, sort_order, ..Default::default() };
+        let r = pb::RangeRequest {
+            key: all.clone(),
+            range_end: all,
+            limit: 2,
+            sort_order,
+            ..Default::default()
+        };
         applied.try_range_inline(&pb::RangeRequest { sort_target, ..r }).is_some()
     };
     assert!(is_inline(0, 0) && is_inline(1, 0) && is_inline(0, 3));
@@ -180,7 +219,11 @@ fn range_stream_matches_regular_range() {
             kvs.extend(chunk.kvs);
             chunks += 1;
         }
-        assert_eq!(kvs, applied.range(&r).map(|expected| expected.kvs).unwrap_or_default(), "{r:?}");
+        assert_eq!(
+            kvs,
+            applied.range(&r).map(|expected| expected.kvs).unwrap_or_default(),
+            "{r:?}"
+        );
         streamed += usize::from(chunks > 1);
     }
     assert!(streamed > 50, "only {streamed} streams had more than one chunk");
@@ -192,11 +235,20 @@ fn range_stream_keeps_its_revision_until_compacted() {
     for n in 0..40 {
         world.put(&format!("{n:02}"), "old").unwrap();
     }
-    let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
+    let all = pb::RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..pb::RangeRequest::default()
+    };
     let (applied, _) = world.publish();
     let expected = applied.range(&all).unwrap();
     let [mut stream, mut overtaken] = [(); 2].map(|()| applied.range_stream(&all, 500).unwrap());
-    let mut chunks = vec![stream.try_next_chunk_inline(&applied).expect("a chunk of ten small keys must be served inline").unwrap()];
+    let mut chunks = vec![
+        stream
+            .try_next_chunk_inline(&applied)
+            .expect("a chunk of ten small keys must be served inline")
+            .unwrap(),
+    ];
     while !stream.is_done() {
         world.put("39", "new").unwrap();
         world.put("385", "new").unwrap();
@@ -210,7 +262,8 @@ fn range_stream_keeps_its_revision_until_compacted() {
     assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
 }
 
-/// Records are stored in revision order, so reading them in that order touches each page once, regardless of key order.
+/// Records are stored in revision order, so reading them in that order touches each page once,
+/// regardless of key order.
 #[test]
 fn range_reads_records_in_revision_order() {
     let mut world = World::new(Options::default());
@@ -221,8 +274,13 @@ fn range_reads_records_in_revision_order() {
     world.flush();
     let (applied, _) = world.publish();
     let read = std::cell::RefCell::new(Vec::new());
-    let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
-    // Index work is reported as 8 KiB, more than any record here, which distinguishes it from record reads.
+    let all = pb::RangeRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        ..pb::RangeRequest::default()
+    };
+    // Index work is reported as 8 KiB, more than any record here, which distinguishes it from
+    // record reads.
     let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
     let record_cost = |bytes| {
         match is_record(bytes) {
@@ -237,15 +295,24 @@ fn range_reads_records_in_revision_order() {
         read.borrow().is_sorted() && read.borrow().len() == 500,
         "records must be read in write order, which is ascending size: {read:?}"
     );
-    assert!(steps.get() >= 4 * 500 / 256, "finding, listing, sorting and allocating must all yield: {steps:?}");
+    assert!(
+        steps.get() >= 4 * 500 / 256,
+        "finding, listing, sorting and allocating must all yield: {steps:?}"
+    );
     // A canceled range stops reading records.
     let records_read = std::cell::Cell::new(0);
-    let cancel_check = |bytes| !is_record(bytes) || records_read.replace(records_read.get() + 1) < 10;
+    let cancel_check =
+        |bytes| !is_record(bytes) || records_read.replace(records_read.get() + 1) < 10;
     let canceled = applied.range_throttled(&all, &cancel_check);
-    assert!(matches!(canceled, Err(store::Error::Refused(api::Error::Canceled))) && records_read.get() == 11, "{canceled:?}");
+    assert!(
+        matches!(canceled, Err(store::Error::Refused(api::Error::Canceled)))
+            && records_read.get() == 11,
+        "{canceled:?}"
+    );
 }
 
-/// Returns a store with thousands of puts in random key order, some flushed and some still in the overlay.
+/// Returns a store with thousands of puts in random key order, some flushed and some still in the
+/// overlay.
 fn many_keys() -> (World, Rng) {
     let (mut world, mut rng) = history(Options::default());
     for n in 0..3000 {

@@ -64,13 +64,20 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
     }
     world.put("last", "v").unwrap();
     world.compact(world.store.header().revision);
-    assert!(sizes(&world.store).0 <= full + (64 << 10), "100 deletions must not grow the size significantly");
+    assert!(
+        sizes(&world.store).0 <= full + (64 << 10),
+        "100 deletions must not grow the size significantly"
+    );
     world.flush();
     let (mark, in_use) = sizes(&world.store);
     assert!(in_use < full / 4, "{in_use} bytes in use");
     for n in 0..50 {
         world.put(&format!("n{n}"), vec![b'v'; VALUE]).unwrap();
-        assert_eq!(sizes(&world.store).0, mark, "new data must fill free pages below the high-water mark");
+        assert_eq!(
+            sizes(&world.store).0,
+            mark,
+            "new data must fill free pages below the high-water mark"
+        );
     }
 }
 
@@ -84,6 +91,9 @@ fn running_flush_is_not_counted_twice() {
     let mut flush = world.store.freeze().unwrap();
     assert!(sizes(&world.store).0 - before.0 < 4096, "freezing must not change the size");
     flush.run(&|_| ()).unwrap();
-    assert!(sizes(&world.store).0 - before.0 < 4096, "the size must not change before finish_flush");
+    assert!(
+        sizes(&world.store).0 - before.0 < 4096,
+        "the size must not change before finish_flush"
+    );
     world.store.finish_flush(flush).unwrap();
 }

@@ -1,6 +1,7 @@
 //! Tests the memory held by shared watch events when clients stop reading.
 //!
-//! Go etcd used to send slow watchers ever larger event batches, each of which retained its whole backing array (etcd issues 17563 and 21355).
+//! Go etcd used to send slow watchers ever larger event batches, each of which retained its whole
+//! backing array (etcd issues 17563 and 21355).
 
 mod world;
 
@@ -16,7 +17,8 @@ const STREAMS: u64 = 4;
 const WATCHERS: u64 = 1000;
 const VALUE: usize = 16 << 10;
 const PUTS: usize = 3000;
-/// Bytes by which one response may exceed the outbox limit: one history read (`BYTES_PER_READ`) plus per-event overhead.
+/// Bytes by which one response may exceed the outbox limit: one history read (`BYTES_PER_READ`)
+/// plus per-event overhead.
 const ONE_READ: usize = (4 << 20) + (512 << 10);
 
 /// A fake transport that buffers the unread responses of each stream.
@@ -38,7 +40,9 @@ impl Transport {
                         let result = job.run(&*world.publish().0).unwrap();
                         hub.handle(Input::HistoryRead(result), &mut next);
                     }
-                    Effect::Send { stream, response } => self.waiting.entry(stream).or_default().push(response),
+                    Effect::Send { stream, response } => {
+                        self.waiting.entry(stream).or_default().push(response)
+                    }
                     Effect::SendBurst { stream, burst } => {
                         *self.bursts.entry(stream).or_default() += 1;
                         self.waiting.entry(stream).or_default().extend(burst.responses());
@@ -50,7 +54,8 @@ impl Transport {
         }
     }
 
-    /// Returns the bytes held by all buffered responses: the event structs, plus each shared value once.
+    /// Returns the bytes held by all buffered responses: the event structs, plus each shared value
+    /// once.
     fn held(&self) -> usize {
         let mut values = BTreeMap::new();
         let mut parts = 0;
@@ -70,7 +75,8 @@ fn put(world: &mut World, n: usize) {
     }
 }
 
-/// Half of the watchers start at old revisions, and the other half fall behind new writes. Memory stays bounded while no client reads, and all events arrive once reading resumes.
+/// Half of the watchers start at old revisions, and the other half fall behind new writes. Memory
+/// stays bounded while no client reads, and all events arrive once reading resumes.
 #[test]
 fn slow_watchers_stay_within_memory_limit() {
     let mut world = World::new(Options { cache_bytes: 1 << 20, ..Options::default() });
@@ -119,12 +125,20 @@ fn slow_watchers_stay_within_memory_limit() {
         transport.run_effects(&mut hub, &mut world, out);
         if n % 250 == 0 {
             peak = peak.max(transport.held());
-            assert!(peak <= limit, "{peak} bytes are buffered for {STREAMS} streams after {n} puts; the limit is {limit}");
+            assert!(
+                peak <= limit,
+                "{peak} bytes are buffered for {STREAMS} streams after {n} puts; the limit is \
+                 {limit}"
+            );
         }
         assert!(transport.bursts.values().all(|bursts| *bursts <= OUTBOX_MAX));
     }
     assert!(peak > limit / 8, "only {peak} bytes were buffered, so the limit was not exercised");
-    assert!(hub.counts().slow > WATCHERS as usize / 2, "only {} watchers are unsynced", hub.counts().slow);
+    assert!(
+        hub.counts().slow > WATCHERS as usize / 2,
+        "only {} watchers are unsynced",
+        hub.counts().slow
+    );
     resume_reading(&mut hub, &mut world, &mut transport);
 }
 
@@ -140,9 +154,11 @@ fn resume_reading(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
         let mut out = Vec::new();
         for (stream, responses) in waiting {
             for response in &responses {
-                let revisions = response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision);
+                let revisions =
+                    response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision);
                 for revision in revisions {
-                    let (_, last) = seen.entry((stream, response.watch_id)).or_insert((revision, revision - 1));
+                    let (_, last) =
+                        seen.entry((stream, response.watch_id)).or_insert((revision, revision - 1));
                     assert_eq!(revision, *last + 1, "{stream:?}, watcher {}", response.watch_id);
                     *last = revision;
                 }

@@ -45,7 +45,10 @@ impl WalError {
 }
 
 /// Returns a `map_err` closure that adds the path and the operation to an I/O error.
-pub(crate) fn io_at<'a>(path: &'a Path, op: &'static str) -> impl FnOnce(io::Error) -> WalError + 'a {
+pub(crate) fn io_at<'a>(
+    path: &'a Path,
+    op: &'static str,
+) -> impl FnOnce(io::Error) -> WalError + 'a {
     move |source| WalError::Io { path: path.to_path_buf(), op, source }
 }
 
@@ -54,47 +57,61 @@ impl fmt::Display for WalError {
         match self {
             WalError::Corrupt { path, offset, reason } => write!(
                 f,
-                "wal: {} is corrupted at offset {offset}: {reason}. Remove this member and add it again, or restore a backup of the data directory",
+                "wal: {} is corrupted at offset {offset}: {reason}. Remove this member and add it \
+                 again, or restore a backup of the data directory",
                 path.display()
             ),
             WalError::TornTail { path, offset } => write!(
                 f,
-                "wal: the last record of {} (offset {offset}) is incomplete after a crash. Start the member to repair it",
+                "wal: the last record of {} (offset {offset}) is incomplete after a crash. Start \
+                 the member to repair it",
                 path.display()
             ),
             WalError::MetadataConflict { path, offset } => write!(
                 f,
-                "wal: conflicting metadata found in {} at offset {offset}: the directory contains segments from different members. Remove those that belong to other members",
+                "wal: conflicting metadata found in {} at offset {offset}: the directory contains \
+                 segments from different members. Remove those that belong to other members",
                 path.display()
             ),
             WalError::SnapshotNotFound { dir, index, term } => write!(
                 f,
-                "wal: snapshot not found: {} has no record of the snapshot at index {index}, term {term}. Restore the WAL that belongs to this data directory",
+                "wal: snapshot not found: {} has no record of the snapshot at index {index}, term \
+                 {term}. Restore the WAL that belongs to this data directory",
                 dir.display()
             ),
             WalError::SnapshotMismatch { path, offset, index, term, expected_term } => write!(
                 f,
-                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index {index} with term {term}, not {expected_term}. Restore the WAL that belongs to this data directory",
+                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index \
+                 {index} with term {term}, not {expected_term}. Restore the WAL that belongs to \
+                 this data directory",
                 path.display()
             ),
             WalError::Locked { path } => write!(
                 f,
-                "wal: file already locked: another process has {} open. Stop it, or use another data directory",
+                "wal: file already locked: another process has {} open. Stop it, or use another \
+                 data directory",
                 path.display()
             ),
             WalError::Gap { path, offset, reason } => write!(
                 f,
-                "wal: {} at offset {offset}: {reason}. Restore the missing segments, or remove this member and add it again",
+                "wal: {} at offset {offset}: {reason}. Restore the missing segments, or remove \
+                 this member and add it again",
                 path.display()
             ),
-            WalError::NotFound { dir, reason } => write!(f, "wal: file not found: {}: {reason}", dir.display()),
+            WalError::NotFound { dir, reason } => {
+                write!(f, "wal: file not found: {}: {reason}", dir.display())
+            }
             WalError::DirNotEmpty { dir, name } => write!(
                 f,
-                "wal: cannot create a WAL in {}: the directory contains {name:?}. Use a directory that is empty or does not exist yet",
+                "wal: cannot create a WAL in {}: the directory contains {name:?}. Use a directory \
+                 that is empty or does not exist yet",
                 dir.display()
             ),
             WalError::TooLarge { bytes, limit } => {
-                write!(f, "wal: a record of {bytes} bytes is larger than the limit of {limit} bytes")
+                write!(
+                    f,
+                    "wal: a record of {bytes} bytes is larger than the limit of {limit} bytes"
+                )
             }
             WalError::Poisoned { path } => write!(
                 f,
@@ -103,7 +120,8 @@ impl fmt::Display for WalError {
             ),
             WalError::Io { path, op, source } => write!(
                 f,
-                "wal: cannot {op} {}: {source}. Check the disk's health, free space and permissions",
+                "wal: cannot {op} {}: {source}. Check the disk's health, free space and \
+                 permissions",
                 path.display()
             ),
         }

@@ -1,4 +1,5 @@
-//! Raw iteration over WAL records, for diagnostic tools. Nothing is repaired. A checksum mismatch is reported and does not stop the iteration.
+//! Raw iteration over WAL records, for diagnostic tools. Nothing is repaired. A checksum mismatch
+//! is reported and does not stop the iteration.
 
 use crate::error::io_at;
 use crate::record::{FRAME_HEADER_BYTES, RECORD_BYTES_MAX, decode_frame_header, has_zero_sector};
@@ -50,7 +51,11 @@ pub enum WalEnd {
 ///
 /// # Errors
 /// Fails only on I/O errors.
-pub fn inspect(disk: &SharedDisk, dir: &Path, visit: &mut dyn FnMut(InspectedRecord)) -> Result<WalEnd, WalError> {
+pub fn inspect(
+    disk: &SharedDisk,
+    dir: &Path,
+    visit: &mut dyn FnMut(InspectedRecord),
+) -> Result<WalEnd, WalError> {
     let mut names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     names.retain(|name| name.ends_with(".wal"));
     names.sort_unstable();
@@ -59,7 +64,8 @@ pub fn inspect(disk: &SharedDisk, dir: &Path, visit: &mut dyn FnMut(InspectedRec
         let path = dir.join(name);
         let file = disk.open(&path, OpenOptions::read()).map_err(io_at(&path, "open"))?;
         let len = file.len().map_err(io_at(&path, "stat"))?;
-        let mut segment = Segment { file: &*file, name, len, offset: 0, is_last: n + 1 == names.len() };
+        let mut segment =
+            Segment { file: &*file, name, len, offset: 0, is_last: n + 1 == names.len() };
         loop {
             match segment.next(&mut crc).map_err(io_at(&path, "read"))? {
                 Step::Record(record) => visit(record),
@@ -97,7 +103,10 @@ impl Segment<'_> {
             return Ok(Step::End);
         }
         if remaining < FRAME_HEADER_BYTES {
-            return Ok(Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {}", self.location()))));
+            return Ok(Step::Stop(WalEnd::Truncated(format!(
+                "unexpected EOF: {}",
+                self.location()
+            ))));
         }
         self.file.read_exact_at(&mut word, self.offset)?;
         let word = u64::from_le_bytes(word);
@@ -105,9 +114,13 @@ impl Segment<'_> {
             return Ok(Step::End);
         }
         let (size, padding, _) = decode_frame_header(word);
-        if size.saturating_add(padding) > remaining - FRAME_HEADER_BYTES || size > RECORD_BYTES_MAX {
+        if size.saturating_add(padding) > remaining - FRAME_HEADER_BYTES || size > RECORD_BYTES_MAX
+        {
             let prefix = "unexpected EOF: [wal] max entry size limit exceeded: a record of";
-            return Ok(Step::Stop(WalEnd::Truncated(format!("{prefix} {size} bytes {}", self.location()))));
+            return Ok(Step::Stop(WalEnd::Truncated(format!(
+                "{prefix} {size} bytes {}",
+                self.location()
+            ))));
         }
         // The size is at most 512 MiB, so it fits in `usize`.
         let mut payload = vec![0; (size + padding) as usize];
@@ -117,7 +130,8 @@ impl Segment<'_> {
 
     fn record(&mut self, payload: &[u8], size: usize, crc: &mut u32) -> Step {
         let torn = self.is_last && has_zero_sector(payload, self.offset + FRAME_HEADER_BYTES);
-        let truncated = |location: String| Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {location}")));
+        let truncated =
+            |location: String| Step::Stop(WalEnd::Truncated(format!("unexpected EOF: {location}")));
         let record = match walpb::Record::decode(&payload[..size]) {
             Ok(record) => record,
             Err(_) if torn => return truncated(self.location()),

@@ -11,8 +11,11 @@
 //!
 //! Invariants:
 //!
-//! - Records appended before a successful [`Wal::sync`] survive any crash, and replay returns only records that were appended.
-//! - The tail of a reopened WAL is durable only after `Recovery::finish` has rewritten and synced it, because an earlier failed sync may have left clean pages in the page cache that never reached the disk.
+//! - Records appended before a successful [`Wal::sync`] survive any crash, and replay returns only
+//!   records that were appended.
+//! - The tail of a reopened WAL is durable only after `Recovery::finish` has rewritten and synced
+//!   it, because an earlier failed sync may have left clean pages in the page cache that never
+//!   reached the disk.
 //! - After a failed write or sync, every further call fails.
 
 mod error;
@@ -24,9 +27,9 @@ pub mod snap;
 mod writer;
 
 pub use error::WalError;
-pub use inspect::{RecordContent, WalEnd, InspectedRecord, inspect};
+pub use inspect::{InspectedRecord, RecordContent, WalEnd, inspect};
 pub use replay::{Replay, exists, read_between, valid_snapshots};
-pub use writer::{TornRecord, Recovery, RECORD_OVERHEAD_BYTES, Wal};
+pub use writer::{RECORD_OVERHEAD_BYTES, Recovery, TornRecord, Wal};
 
 use api::pb::walpb;
 use api::raft::{ConfState, Malformed};
@@ -38,28 +41,36 @@ use prost::Message as _;
 pub struct WalSnapshot {
     pub index: u64,
     pub term: u64,
-    /// Cluster configuration at the snapshot. `None` only at index 0 and in WALs written before etcd 3.5.
+    /// Cluster configuration at the snapshot. `None` only at index 0 and in WALs written before
+    /// etcd 3.5.
     pub conf_state: Option<ConfState>,
 }
 
 impl WalSnapshot {
     fn encode(&self) -> Vec<u8> {
         let conf_state = self.conf_state.as_ref().map(ConfState::to_pb);
-        walpb::Snapshot { index: Some(self.index), term: Some(self.term), conf_state }.encode_to_vec()
+        walpb::Snapshot { index: Some(self.index), term: Some(self.term), conf_state }
+            .encode_to_vec()
     }
 
     fn decode(bytes: Bytes) -> Result<WalSnapshot, Malformed> {
         let s = walpb::Snapshot::decode(bytes)?;
-        Ok(WalSnapshot { index: s.index(), term: s.term(), conf_state: s.conf_state.map(ConfState::from_pb) })
+        Ok(WalSnapshot {
+            index: s.index(),
+            term: s.term(),
+            conf_state: s.conf_state.map(ConfState::from_pb),
+        })
     }
 }
 
 /// Options for writing a WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
-    /// Preallocated size of a segment, in bytes. The first sync at or beyond this offset starts a new segment.
+    /// Preallocated size of a segment, in bytes. The first sync at or beyond this offset starts a
+    /// new segment.
     pub segment_bytes: u64,
-    /// Size of the append buffer, in bytes. A full buffer is written to the file without waiting for a sync.
+    /// Size of the append buffer, in bytes. A full buffer is written to the file without waiting
+    /// for a sync.
     pub buffer_bytes: usize,
 }
 

@@ -10,7 +10,8 @@ use prost::Message as _;
 use prost::encoding::encode_varint;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a WAL record, in bytes. Real requests are far smaller. The limit keeps a corrupted length field from causing a huge allocation.
+/// Maximum size of a WAL record, in bytes. Real requests are far smaller. The limit keeps a
+/// corrupted length field from causing a huge allocation.
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 << 20;
 const SECTOR: u64 = 512;
 pub(crate) const FRAME_HEADER_BYTES: u64 = 8;
@@ -62,10 +63,14 @@ impl Encoder {
         self.frame(kind, Some((data, &[])));
     }
 
-    /// Appends a raft entry. Equivalent to `record(Kind::Entry, &entry.encode())`, but copies the payload only once.
+    /// Appends a raft entry. Equivalent to `record(Kind::Entry, &entry.encode())`, but copies the
+    /// payload only once.
     pub(crate) fn entry(&mut self, entry: &Entry) -> Result<(), WalError> {
         if entry.data.len() as u64 > RECORD_BYTES_MAX - 128 {
-            return Err(WalError::TooLarge { bytes: entry.data.len() as u64, limit: RECORD_BYTES_MAX - 128 });
+            return Err(WalError::TooLarge {
+                bytes: entry.data.len() as u64,
+                limit: RECORD_BYTES_MAX - 128,
+            });
         }
         let mut head = std::mem::take(&mut self.scratch);
         head.clear();
@@ -132,10 +137,23 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Creates a reader at the start of a segment. A torn record is tolerated only if `last_segment` is set.
-    pub(crate) fn new(path: &Path, file: &'a dyn File, last_segment: bool) -> Result<Reader<'a>, WalError> {
+    /// Creates a reader at the start of a segment. A torn record is tolerated only if
+    /// `last_segment` is set.
+    pub(crate) fn new(
+        path: &Path,
+        file: &'a dyn File,
+        last_segment: bool,
+    ) -> Result<Reader<'a>, WalError> {
         let len = file.len().map_err(io_at(path, "stat"))?;
-        Ok(Reader { path: path.to_path_buf(), file, len, offset: 0, last_segment, chunk: Vec::new(), chunk_at: 0 })
+        Ok(Reader {
+            path: path.to_path_buf(),
+            file,
+            len,
+            offset: 0,
+            last_segment,
+            chunk: Vec::new(),
+            chunk_at: 0,
+        })
     }
 
     /// Returns the offset just past the last valid record.
@@ -161,7 +179,9 @@ impl<'a> Reader<'a> {
         }
         let (size, padding, well_formed) = decode_frame_header(word);
         if size > RECORD_BYTES_MAX {
-            return Err(self.corrupt(format!("record size of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}")));
+            return Err(self.corrupt(format!(
+                "record size of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}"
+            )));
         }
         if !well_formed {
             return Err(self.corrupt(format!("the length field {word:#018x} is malformed")));
@@ -177,7 +197,9 @@ impl<'a> Reader<'a> {
                 self.offset = at + FRAME_HEADER_BYTES + size + padding;
                 Ok(Step::Record(kind, data))
             }
-            Err(_) if torn_possible && has_zero_sector(payload, at + FRAME_HEADER_BYTES) => Ok(Step::Torn),
+            Err(_) if torn_possible && has_zero_sector(payload, at + FRAME_HEADER_BYTES) => {
+                Ok(Step::Torn)
+            }
             Err(reason) => Err(self.corrupt(reason)),
         }
     }
@@ -190,9 +212,11 @@ impl<'a> Reader<'a> {
         WalError::corrupt(&self.path, self.offset, reason)
     }
 
-    /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that the file is long enough.
+    /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that
+    /// the file is long enough.
     fn bytes(&mut self, at: u64, n: usize) -> Result<&[u8], WalError> {
-        let inside = at >= self.chunk_at && at + n as u64 <= self.chunk_at + self.chunk.len() as u64;
+        let inside =
+            at >= self.chunk_at && at + n as u64 <= self.chunk_at + self.chunk.len() as u64;
         if !inside {
             let want = n.max(READ_CHUNK).min((self.len - at) as usize);
             self.chunk.clear();
@@ -205,7 +229,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Decodes a frame's length field into the record size, the padding, and whether the field is well formed.
+/// Decodes a frame's length field into the record size, the padding, and whether the field is well
+/// formed.
 pub(crate) fn decode_frame_header(word: u64) -> (u64, u64, bool) {
     let (size, top) = (word & !(0xff << 56), word >> 56);
     let padding = padding(size);
@@ -229,7 +254,10 @@ impl UnverifiedRecord {
         }
         let record = walpb::Record::decode(&rest[..size as usize]).ok()?;
         let (kind, crc) = (Kind::from_number(record.r#type())?, record.crc());
-        Some((UnverifiedRecord { kind, data: record.data.unwrap_or_default(), crc }, (FRAME_HEADER_BYTES + size + padding) as usize))
+        Some((
+            UnverifiedRecord { kind, data: record.data.unwrap_or_default(), crc },
+            (FRAME_HEADER_BYTES + size + padding) as usize,
+        ))
     }
 
     pub(crate) fn follows(&self, prev: &UnverifiedRecord) -> bool {
@@ -240,10 +268,12 @@ impl UnverifiedRecord {
 /// Decodes a record and verifies it against the running CRC.
 fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
     let record = walpb::Record::decode(bytes).map_err(|e| format!("cannot decode record: {e}"))?;
-    let kind = Kind::from_number(record.r#type()).ok_or_else(|| format!("unknown record type {}", record.r#type()))?;
+    let kind = Kind::from_number(record.r#type())
+        .ok_or_else(|| format!("unknown record type {}", record.r#type()))?;
     let (stored, data) = (record.crc(), record.data.unwrap_or_default());
     if kind == Kind::Crc {
-        // The running CRC is still 0 if reading started at this segment, so there is nothing to compare.
+        // The running CRC is still 0 if reading started at this segment, so there is nothing to
+        // compare.
         if *crc != 0 && *crc != stored || !data.is_empty() {
             return Err(format!("crc mismatch: running crc {:08x}, stored {stored:08x}", *crc));
         }
@@ -258,7 +288,8 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
     Ok((kind, data))
 }
 
-/// Returns whether the payload, which starts at file offset `at`, is all zeros within any disk sector. Go etcd detects torn writes the same way.
+/// Returns whether the payload, which starts at file offset `at`, is all zeros within any disk
+/// sector. Go etcd detects torn writes the same way.
 pub(crate) fn has_zero_sector(payload: &[u8], at: u64) -> bool {
     let first = ((SECTOR - at % SECTOR) as usize).min(payload.len());
     let (head, rest) = payload.split_at(first);

@@ -1,7 +1,7 @@
 //! WAL replay.
 
 use crate::error::io_at;
-use crate::record::{FRAME_HEADER_BYTES, Kind, UnverifiedRecord, Reader, Step};
+use crate::record::{FRAME_HEADER_BYTES, Kind, Reader, Step, UnverifiedRecord};
 use crate::segment::{self, Segment};
 use crate::{TornRecord, WalError, WalSnapshot};
 use api::raft::{Entry, HardState, Malformed};
@@ -78,7 +78,9 @@ pub(crate) fn torn_record(segments: &[Segment], end: End) -> Result<Option<TornR
     Ok(Some(TornRecord { path: tail.path.clone(), offset: end.offset, commit }))
 }
 
-/// Returns the highest commit index in the `HardState` records after the unreadable record at `offset`. The running CRC is unknown past that point, so a record counts only if its CRC follows from that of the preceding record.
+/// Returns the highest commit index in the `HardState` records after the unreadable record at
+/// `offset`. The running CRC is unknown past that point, so a record counts only if its CRC follows
+/// from that of the preceding record.
 fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let mut bytes = vec![0; (len - offset).min(TORN_SCAN_BYTES_MAX) as usize];
@@ -88,7 +90,9 @@ fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
         let (chained, end) = chain_at(rest);
         // Skip the first record, because its checksum cannot be verified without its predecessor.
         let states = chained.iter().skip(1).filter(|record| record.kind == Kind::State);
-        let commits = states.filter_map(|record| HardState::decode(record.data.clone()).ok()).map(|state| state.commit);
+        let commits = states
+            .filter_map(|record| HardState::decode(record.data.clone()).ok())
+            .map(|state| state.commit);
         commit = commits.fold(commit, u64::max);
         // Frames are aligned to eight bytes.
         at += end.max(FRAME_HEADER_BYTES as usize);
@@ -96,7 +100,8 @@ fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
     Ok(commit)
 }
 
-/// Returns the run of records with consistent CRCs at the start of `bytes`, and its length in bytes. A run of fewer than two records is returned as empty.
+/// Returns the run of records with consistent CRCs at the start of `bytes`, and its length in
+/// bytes. A run of fewer than two records is returned as empty.
 fn chain_at(bytes: &[u8]) -> (Vec<UnverifiedRecord>, usize) {
     let (mut chain, mut end) = (Vec::<UnverifiedRecord>::new(), 0);
     while let Some((record, size)) = UnverifiedRecord::parse(&bytes[end..]) {
@@ -115,7 +120,8 @@ pub(crate) struct Collector<'a> {
     metadata: Option<Bytes>,
     hard_state: HardState,
     entries: Vec<Entry>,
-    /// Index of the last entry read, if that entry belongs to a divergent raft log that the snapshot replaced.
+    /// Index of the last entry read, if that entry belongs to a divergent raft log that the
+    /// snapshot replaced.
     replaced: Option<u64>,
     matched: bool,
     /// Index of the last entry or snapshot record. Determines the name of the next segment.
@@ -136,22 +142,33 @@ impl<'a> Collector<'a> {
         }
     }
 
-    pub(crate) fn visit(&mut self, location: &Location<'_>, kind: Kind, data: Bytes) -> Result<(), WalError> {
+    pub(crate) fn visit(
+        &mut self,
+        location: &Location<'_>,
+        kind: Kind,
+        data: Bytes,
+    ) -> Result<(), WalError> {
         match kind {
             Kind::Metadata => self.metadata(location, data),
-            Kind::Entry => self.entry(location, Entry::decode(data).map_err(|e| location.corrupt(&e))?),
+            Kind::Entry => {
+                self.entry(location, Entry::decode(data).map_err(|e| location.corrupt(&e))?)
+            }
             Kind::State => {
                 self.hard_state = decode_state(location, data)?;
                 Ok(())
             }
-            Kind::Snapshot => self.snapshot(location, &WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
+            Kind::Snapshot => self
+                .snapshot(location, &WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
             Kind::Crc => Ok(()),
         }
     }
 
     fn metadata(&mut self, location: &Location<'_>, data: Bytes) -> Result<(), WalError> {
         if self.metadata.as_ref().is_some_and(|known| *known != data) {
-            return Err(WalError::MetadataConflict { path: location.path.to_path_buf(), offset: location.offset });
+            return Err(WalError::MetadataConflict {
+                path: location.path.to_path_buf(),
+                offset: location.offset,
+            });
         }
         self.metadata = Some(data);
         Ok(())
@@ -159,7 +176,11 @@ impl<'a> Collector<'a> {
 
     /// Adds an entry, overwriting any earlier entries at the same or a higher index.
     ///
-    /// If the overwriting entry is at or before the snapshot index, or a database snapshot from the leader replaced the whole raft log, stale entries must be detected by term. Terms never decrease in a raft log, so an entry after the snapshot with an older term is stale, as are the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then understates its last term and can vote for a candidate that lacks committed entries.
+    /// If the overwriting entry is at or before the snapshot index, or a database snapshot from the
+    /// leader replaced the whole raft log, stale entries must be detected by term. Terms never
+    /// decrease in a raft log, so an entry after the snapshot with an older term is stale, as are
+    /// the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then
+    /// understates its last term and can vote for a candidate that lacks committed entries.
     fn entry(&mut self, location: &Location<'_>, entry: Entry) -> Result<(), WalError> {
         self.last_index = entry.index;
         let (start, index) = (self.start, entry.index);
@@ -174,7 +195,11 @@ impl<'a> Collector<'a> {
         if self.replaced.is_none() && position > self.entries.len() as u64 {
             let expected = start.index + self.entries.len() as u64 + 1;
             let reason = format!("found entry {index}, but entry {expected} is missing");
-            return Err(WalError::Gap { path: location.path.to_path_buf(), offset: location.offset, reason });
+            return Err(WalError::Gap {
+                path: location.path.to_path_buf(),
+                offset: location.offset,
+                reason,
+            });
         }
         self.entries.truncate(usize::try_from(position).unwrap_or(usize::MAX));
         if self.replaced.is_none() {
@@ -189,11 +214,19 @@ impl<'a> Collector<'a> {
             return Ok(());
         }
         if s.term != self.start.term {
-            let (path, offset, expected_term) = (location.path.to_path_buf(), location.offset, self.start.term);
-            return Err(WalError::SnapshotMismatch { path, offset, index: s.index, term: s.term, expected_term });
+            let (path, offset, expected_term) =
+                (location.path.to_path_buf(), location.offset, self.start.term);
+            return Err(WalError::SnapshotMismatch {
+                path,
+                offset,
+                index: s.index,
+                term: s.term,
+                expected_term,
+            });
         }
         self.matched = true;
-        // A snapshot record after stale entries came from the leader. Later entries follow the snapshot and are valid.
+        // A snapshot record after stale entries came from the leader. Later entries follow the
+        // snapshot and are valid.
         self.replaced = None;
         Ok(())
     }
@@ -204,12 +237,14 @@ impl<'a> Collector<'a> {
             return Err(WalError::SnapshotNotFound { dir: dir.to_path_buf(), index, term });
         }
         let reason = "the WAL has no metadata record";
-        let metadata = self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
+        let metadata =
+            self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), reason })?;
         Ok(Replay { metadata, hard_state: self.hard_state, entries: self.entries })
     }
 }
 
-/// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions write all three fields. This detects a corrupted record type, which the checksum does not cover.
+/// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions
+/// write all three fields. This detects a corrupted record type, which the checksum does not cover.
 fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalError> {
     let state = HardState::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
     if state.encode() != data {
@@ -218,35 +253,48 @@ fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalEr
     Ok(state)
 }
 
-/// Replays the WAL without locking it. Also returns the segments read and the end of their valid records.
+/// Replays the WAL without locking it. Also returns the segments read and the end of their valid
+/// records.
 pub(crate) fn read_only(
     disk: &SharedDisk,
     dir: &Path,
     at: &WalSnapshot,
 ) -> Result<(Replay, Vec<Segment>, End), WalError> {
     let names = segment::list_from(disk.as_ref(), dir, at.index)?;
-    let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
+    let segments: Result<Vec<_>, _> =
+        names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let segments = segments?;
     let mut collector = Collector::new(at);
     let end = scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
     Ok((collector.finish(dir)?, segments, end))
 }
 
-/// Reads the metadata, the last `HardState` and the entries in `first..end` without modifying or repairing the WAL. No snapshot record is required at the start index.
+/// Reads the metadata, the last `HardState` and the entries in `first..end` without modifying or
+/// repairing the WAL. No snapshot record is required at the start index.
 ///
 /// # Errors
 /// Fails if no segment covers `first`, if entries are missing, or if the WAL is corrupted.
-pub fn read_between(disk: &SharedDisk, dir: &Path, first: u64, end: Option<u64>) -> Result<Replay, WalError> {
+pub fn read_between(
+    disk: &SharedDisk,
+    dir: &Path,
+    first: u64,
+    end: Option<u64>,
+) -> Result<Replay, WalError> {
     let before = WalSnapshot { index: first.saturating_sub(1), ..WalSnapshot::default() };
     let names = segment::list_from(disk.as_ref(), dir, before.index)?;
-    let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
+    let segments: Result<Vec<_>, _> =
+        names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let mut collector = Collector::new(&before);
     collector.matched = true;
     scan(&segments?, &mut |location, kind, data| match kind {
         Kind::Snapshot => Ok(()),
         Kind::Entry => {
             let entry = Entry::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
-            if end.is_some_and(|end| entry.index >= end) { Ok(()) } else { collector.visit(&location, kind, data) }
+            if end.is_some_and(|end| entry.index >= end) {
+                Ok(())
+            } else {
+                collector.visit(&location, kind, data)
+            }
         }
         _ => collector.visit(&location, kind, data),
     })?;
@@ -261,17 +309,24 @@ pub fn exists(disk: &SharedDisk, dir: &Path) -> Result<bool, WalError> {
     Ok(!segment::list(disk.as_ref(), dir)?.is_empty())
 }
 
-/// Returns the raft snapshots that a member can restart from, oldest first. A snapshot qualifies if the last `HardState` commits its index and all entries written after it have a higher index. Takes no lock, and treats a torn record as the end of the WAL.
+/// Returns the raft snapshots that a member can restart from, oldest first. A snapshot qualifies if
+/// the last `HardState` commits its index and all entries written after it have a higher index.
+/// Takes no lock, and treats a torn record as the end of the WAL.
 pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let names = segment::list(disk.as_ref(), dir)?;
     segment::check_sequence(dir, &names)?;
-    let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
+    let segments: Result<Vec<_>, _> =
+        names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
     let (mut snapshots, mut commit) = (Vec::new(), 0);
     scan(&segments?, &mut |location, kind, data| {
         match kind {
-            Kind::Snapshot => snapshots.push(WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?),
+            Kind::Snapshot => {
+                snapshots.push(WalSnapshot::decode(data).map_err(|e| location.corrupt(&e))?)
+            }
             Kind::State => commit = decode_state(&location, data)?.commit,
-            // If the member crashed between recording a leader's snapshot and the `HardState` that commits it, it may later have received the same entries by replication. That snapshot was never installed, so ignore it.
+            // If the member crashed between recording a leader's snapshot and the `HardState` that
+            // commits it, it may later have received the same entries by replication. That snapshot
+            // was never installed, so ignore it.
             Kind::Entry => {
                 let index = Entry::decode(data).map_err(|e| location.corrupt(&e))?.index;
                 snapshots.retain(|s: &WalSnapshot| s.index < index);

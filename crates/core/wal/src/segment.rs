@@ -48,11 +48,19 @@ pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalE
     Ok(names)
 }
 
-/// Lists the segments from the last one that starts at or before `index`. Fails if their sequence numbers have a gap.
-pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<SegmentName>, WalError> {
+/// Lists the segments from the last one that starts at or before `index`. Fails if their sequence
+/// numbers have a gap.
+pub(crate) fn list_from(
+    disk: &dyn Disk,
+    dir: &Path,
+    index: u64,
+) -> Result<Vec<SegmentName>, WalError> {
     let mut names = list(disk, dir)?;
     if names.is_empty() {
-        return Err(WalError::NotFound { dir: dir.to_path_buf(), reason: "no WAL segment in the directory" });
+        return Err(WalError::NotFound {
+            dir: dir.to_path_buf(),
+            reason: "no WAL segment in the directory",
+        });
     }
     let reason = "no segment covers the start index";
     let first = names.iter().rposition(|n| n.index <= index);
@@ -66,7 +74,8 @@ pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<S
 pub(crate) fn check_sequence(dir: &Path, names: &[SegmentName]) -> Result<(), WalError> {
     for pair in names.windows(2) {
         if pair[0].seq.checked_add(1) != Some(pair[1].seq) {
-            let reason = format!("segment {:016x} follows segment {:016x}", pair[1].seq, pair[0].seq);
+            let reason =
+                format!("segment {:016x} follows segment {:016x}", pair[1].seq, pair[0].seq);
             return Err(WalError::Gap { path: pair[1].path(dir), offset: 0, reason });
         }
     }
@@ -74,14 +83,22 @@ pub(crate) fn check_sequence(dir: &Path, names: &[SegmentName]) -> Result<(), Wa
 }
 
 /// Opens a segment for reading, without a lock.
-pub(crate) fn open_read(disk: &dyn Disk, dir: &Path, name: SegmentName) -> Result<Segment, WalError> {
+pub(crate) fn open_read(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: SegmentName,
+) -> Result<Segment, WalError> {
     let path = name.path(dir);
     let file = disk.open(&path, OpenOptions::read()).map_err(io_at(&path, "open"))?;
     Ok(Segment { name, path, file })
 }
 
 /// Opens a segment for writing and locks it.
-pub(crate) fn open_locked(disk: &dyn Disk, dir: &Path, name: SegmentName) -> Result<Segment, WalError> {
+pub(crate) fn open_locked(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: SegmentName,
+) -> Result<Segment, WalError> {
     let path = name.path(dir);
     let file = disk.open(&path, OpenOptions::write()).map_err(io_at(&path, "open"))?;
     lock(&path, file.as_ref())?;

@@ -1,4 +1,5 @@
-//! `.snap` files: raft snapshots on disk, `<term>-<index>.snap`, each a `snappb.Snapshot{crc, data}`.
+//! `.snap` files: raft snapshots on disk, `<term>-<index>.snap`, each a
+//! `snappb.Snapshot{crc, data}`.
 //!
 //! Files are created atomically: a file is complete and synced before it gets its final name.
 
@@ -12,7 +13,8 @@ use disk::{OpenOptions, SharedDisk};
 use prost::Message as _;
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a `.snap` file to read, in bytes. A real one contains only the membership and is a few KB.
+/// Maximum size of a `.snap` file to read, in bytes. A real one contains only the membership and is
+/// a few KB.
 const SNAP_BYTES_MAX: u64 = 512 << 20;
 /// Permission bits of `.snap` files before the umask, as in Go etcd.
 const FILE_MODE: u32 = 0o666;
@@ -56,7 +58,8 @@ impl Snapshotter {
         let path = self.dir.join(name);
         let bytes = self.disk.read(&path, SNAP_BYTES_MAX).map_err(io_at(&path, "read"))?;
         let broken = |reason: String| WalError::corrupt(&path, 0, reason);
-        let wrapped = snappb::Snapshot::decode(bytes.as_slice()).map_err(|e| broken(e.to_string()))?;
+        let wrapped =
+            snappb::Snapshot::decode(bytes.as_slice()).map_err(|e| broken(e.to_string()))?;
         let (crc, data) = (wrapped.crc(), wrapped.data.unwrap_or_default());
         if data.is_empty() || crc == 0 {
             return Err(broken("empty snapshot".to_owned()));
@@ -76,7 +79,8 @@ impl Snapshotter {
         Ok(names)
     }
 
-    /// Returns the newest readable raft snapshot that the WAL records. Corrupted files get a `.broken` suffix.
+    /// Returns the newest readable raft snapshot that the WAL records. Corrupted files get a
+    /// `.broken` suffix.
     pub fn newest_available(&self, recorded: &[WalSnapshot]) -> Result<Option<Snapshot>, WalError> {
         for name in self.list()? {
             match self.load(&name) {
@@ -86,31 +90,43 @@ impl Snapshotter {
                         return Ok(Some(s));
                     }
                 }
-                Err(WalError::Corrupt { path, reason, .. }) => self.rename_broken(&path, &reason)?,
+                Err(WalError::Corrupt { path, reason, .. }) => {
+                    self.rename_broken(&path, &reason)?
+                }
                 Err(e) => return Err(e),
             }
         }
         Ok(None)
     }
 
-    /// Deletes the oldest `.snap` files in excess of `max` (0 keeps all). Also deletes received database snapshots at or below the `applied` index, which are obsolete.
+    /// Deletes the oldest `.snap` files in excess of `max` (0 keeps all). Also deletes received
+    /// database snapshots at or below the `applied` index, which are obsolete.
     ///
-    /// `recorded` is the index of the newest raft snapshot in the WAL. Its file is always kept because Go etcd restarts from it, even if crashes left newer files that the WAL does not record.
+    /// `recorded` is the index of the newest raft snapshot in the WAL. Its file is always kept
+    /// because Go etcd restarts from it, even if crashes left newer files that the WAL does not
+    /// record.
     pub fn purge(&self, max: usize, applied: u64, recorded: u64) -> Result<(), WalError> {
         let names = self.names()?;
         let snaps: Vec<&String> = names.iter().filter(|n| is_snap(n)).collect();
         let surplus = if max == 0 { 0 } else { snaps.len().saturating_sub(max) };
-        let older = snaps[..surplus].iter().copied().filter(|n| snap_index(n).is_some_and(|index| index < recorded));
-        let db_snapshots = names.iter().filter(|n| db_snapshot_index(n).is_some_and(|index| index <= applied));
+        let older = snaps[..surplus]
+            .iter()
+            .copied()
+            .filter(|n| snap_index(n).is_some_and(|index| index < recorded));
+        let db_snapshots =
+            names.iter().filter(|n| db_snapshot_index(n).is_some_and(|index| index <= applied));
         let all: Vec<&String> = older.chain(db_snapshots).collect();
         self.remove(&all, "purged")
     }
 
-    /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag. Also deletes all received database snapshots except the one at `keep_index`; raft triggers a new transfer if it needs one.
+    /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag.
+    /// Also deletes all received database snapshots except the one at `keep_index`; raft triggers a
+    /// new transfer if it needs one.
     pub fn remove_orphans(&self, keep_index: Option<u64>) -> Result<(), WalError> {
         let names = self.names()?;
         let is_leftover = |name: &&String| {
-            let is_unwanted = db_snapshot_index(name).is_some_and(|index| Some(index) != keep_index);
+            let is_unwanted =
+                db_snapshot_index(name).is_some_and(|index| Some(index) != keep_index);
             is_unwanted || name.starts_with("tmp") || name.starts_with("db.tmp")
         };
         let leftovers: Vec<&String> = names.iter().filter(is_leftover).collect();

@@ -7,8 +7,8 @@
 
 use crate::error::io_at;
 use crate::record::{Encoder, Kind};
-use crate::replay::{Collector, End, Replay, torn_record, read_only, scan};
-use crate::segment::{self, FILE_MODE, SegmentName, Segment};
+use crate::replay::{Collector, End, Replay, read_only, scan, torn_record};
+use crate::segment::{self, FILE_MODE, Segment, SegmentName};
 use crate::{WalError, WalOptions, WalSnapshot};
 use api::raft::{Entry, HardState};
 use bytes::Bytes;
@@ -17,9 +17,11 @@ use std::path::{Path, PathBuf};
 
 const DIR_MODE: u32 = 0o700;
 const COPY_CHUNK: usize = 1 << 20;
-/// Number of bytes to zero ahead of the write offset at a time, about 1 ms of work on a slow disk. Capped at a quarter of a segment, which matters for the simulator's small segments.
+/// Number of bytes to zero ahead of the write offset at a time, about 1 ms of work on a slow disk.
+/// Capped at a quarter of a segment, which matters for the simulator's small segments.
 const ZEROS_AHEAD: u64 = 128 << 10;
-/// Maximum size of a write that triggers zeroing ahead, in bytes. For larger writes, zeroing would double the data written and speed up only a few syncs.
+/// Maximum size of a write that triggers zeroing ahead, in bytes. For larger writes, zeroing would
+/// double the data written and speed up only a few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
 /// Maximum size of a WAL record excluding the entry's payload, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -31,7 +33,8 @@ pub struct Wal {
     options: WalOptions,
     metadata: Bytes,
     hard_state: HardState,
-    /// Index of the last appended entry or snapshot record. Determines the name of the next segment.
+    /// Index of the last appended entry or snapshot record. Determines the name of the next
+    /// segment.
     last_index: u64,
     /// Locked segments; the last one is the tail.
     segments: Vec<Segment>,
@@ -55,7 +58,12 @@ struct PreallocatedSegment {
 
 impl Wal {
     /// Atomically creates a new WAL in `dir`, which must not already contain one.
-    pub fn create(disk: SharedDisk, dir: &Path, metadata: Bytes, options: WalOptions) -> Result<Wal, WalError> {
+    pub fn create(
+        disk: SharedDisk,
+        dir: &Path,
+        metadata: Bytes,
+        options: WalOptions,
+    ) -> Result<Wal, WalError> {
         if crate::exists(&disk, dir)? {
             let source = std::io::ErrorKind::AlreadyExists.into();
             return Err(WalError::Io { path: dir.to_path_buf(), op: "create a WAL in", source });
@@ -65,7 +73,8 @@ impl Wal {
         encoder.record(Kind::Metadata, &metadata);
         encoder.record(Kind::Snapshot, &WalSnapshot::default().encode());
         let name = SegmentName { seq: 0, index: 0 };
-        let file = create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
+        let file =
+            create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
         let offset = encoder.buffer.len() as u64;
         encoder.buffer.clear();
         Ok(Wal {
@@ -87,10 +96,12 @@ impl Wal {
         })
     }
 
-    /// Opens and replays the WAL and repairs a torn tail. Combines `Recovery::open` and `Recovery::finish`.
+    /// Opens and replays the WAL and repairs a torn tail. Combines `Recovery::open` and
+    /// `Recovery::finish`.
     ///
     /// # Errors
-    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot `at`, and on I/O errors.
+    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot `at`, and on I/O
+    /// errors.
     pub fn open(
         disk: SharedDisk,
         dir: &Path,
@@ -101,16 +112,22 @@ impl Wal {
         Ok((recovery.finish(options)?, replay))
     }
 
-    /// Replays the WAL without locking or modifying it. A torn record is treated as the end of the WAL.
+    /// Replays the WAL without locking or modifying it. A torn record is treated as the end of the
+    /// WAL.
     pub fn read_only(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<Replay, WalError> {
         Ok(read_only(disk, dir, at)?.0)
     }
 
-    /// Like [`Wal::read_only`], but also describes the torn record that ended the replay, if any. See `Recovery::torn_record`.
+    /// Like [`Wal::read_only`], but also describes the torn record that ended the replay, if any.
+    /// See `Recovery::torn_record`.
     ///
     /// # Errors
     /// Fails if the WAL is corrupted or does not contain the snapshot `at`, and on I/O errors.
-    pub fn inspect(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Replay, Option<TornRecord>), WalError> {
+    pub fn inspect(
+        disk: &SharedDisk,
+        dir: &Path,
+        at: &WalSnapshot,
+    ) -> Result<(Replay, Option<TornRecord>), WalError> {
         let (replay, segments, end) = read_only(disk, dir, at)?;
         Ok((replay, torn_record(&segments, end)?))
     }
@@ -139,7 +156,10 @@ impl Wal {
             return Ok(());
         }
         let tail = self.tail();
-        let result = tail.file.write_at(&self.encoder.buffer, self.offset).map_err(io_at(&tail.path, "write to"));
+        let result = tail
+            .file
+            .write_at(&self.encoder.buffer, self.offset)
+            .map_err(io_at(&tail.path, "write to"));
         self.poison_on_error(result)?;
         let written = self.encoder.buffer.len() as u64;
         self.offset += written;
@@ -167,10 +187,14 @@ impl Wal {
         Ok(())
     }
 
-    /// Durably records a raft snapshot. Its `.snap` file must already be durable, and its index must be committed.
+    /// Durably records a raft snapshot. Its `.snap` file must already be durable, and its index
+    /// must be committed.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         self.check_not_poisoned()?;
-        assert!(snapshot.index == 0 || snapshot.conf_state.is_some(), "a WAL snapshot record must have a ConfState");
+        assert!(
+            snapshot.index == 0 || snapshot.conf_state.is_some(),
+            "a WAL snapshot record must have a ConfState"
+        );
         let record = snapshot.encode();
         self.cut_if_needed(record.len())?;
         self.encoder.record(Kind::Snapshot, &record);
@@ -178,7 +202,8 @@ impl Wal {
         if failpoint::mutant!("snapshotRecordSyncSkipped") { self.flush() } else { self.sync() }
     }
 
-    /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next segment is already preallocated.
+    /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next
+    /// segment is already preallocated.
     pub fn tail_space(&self) -> Option<(u64, u64)> {
         let bytes = self.options.segment_bytes;
         self.next.is_none().then(|| (bytes.saturating_sub(self.offset), bytes))
@@ -189,12 +214,15 @@ impl Wal {
         self.options.segment_bytes
     }
 
-    /// Returns the free space on the WAL's file system in bytes, or `u64::MAX` if it is unknown, so that writes are still attempted.
+    /// Returns the free space on the WAL's file system in bytes, or `u64::MAX` if it is unknown, so
+    /// that writes are still attempted.
     pub fn available(&self) -> u64 {
         self.disk.available(&self.dir).unwrap_or(u64::MAX)
     }
 
-    /// Returns how many bytes can be appended, even in a single batch, given `available` bytes of free disk space. The estimate allows for segments that are left half empty because a large entry does not fit.
+    /// Returns how many bytes can be appended, even in a single batch, given `available` bytes of
+    /// free disk space. The estimate allows for segments that are left half empty because a large
+    /// entry does not fit.
     pub fn append_capacity(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
         let remaining = segment.saturating_sub(self.offset);
@@ -204,7 +232,8 @@ impl Wal {
         }
     }
 
-    /// Preallocates the next segment, so that appends do not wait for the allocation. The WAL remains usable on failure.
+    /// Preallocates the next segment, so that appends do not wait for the allocation. The WAL
+    /// remains usable on failure.
     pub fn prepare_next(&mut self) -> Result<(), WalError> {
         self.check_not_poisoned()?;
         if self.next.is_some() {
@@ -220,7 +249,8 @@ impl Wal {
     /// Unlocks the segments that are not needed to replay from the raft snapshot at `index`.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
         self.check_not_poisoned()?;
-        let first_after = self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
+        let first_after =
+            self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
         self.segments.drain(..first_after.saturating_sub(1));
         Ok(())
     }
@@ -233,13 +263,17 @@ impl Wal {
         for name in &names[..surplus] {
             let locked_by_us = self.segments.iter().any(|s| s.name == *name);
             if locked_by_us
-                || matches!(segment::open_locked(self.disk.as_ref(), &self.dir, *name), Err(WalError::Locked { .. }))
+                || matches!(
+                    segment::open_locked(self.disk.as_ref(), &self.dir, *name),
+                    Err(WalError::Locked { .. })
+                )
             {
                 break;
             }
             let path = name.path(&self.dir);
             self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
-            // Delete oldest first and sync after each file, so that a crash cannot leave a gap in the sequence.
+            // Delete oldest first and sync after each file, so that a crash cannot leave a gap in
+            // the sequence.
             if !failpoint::mutant!("purgeSyncSkipped") {
                 self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
             }
@@ -258,10 +292,14 @@ impl Wal {
         Ok(())
     }
 
-    /// Starts a new segment if a record with `bytes` of payload does not fit in the tail, because writing past the preallocated size can fail on a full disk. Only an oversized first record extends past that size.
+    /// Starts a new segment if a record with `bytes` of payload does not fit in the tail, because
+    /// writing past the preallocated size can fail on a full disk. Only an oversized first record
+    /// extends past that size.
     fn cut_if_needed(&mut self, bytes: usize) -> Result<(), WalError> {
         let end = self.offset + self.encoder.buffer.len() as u64;
-        if end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes || end <= self.header_end {
+        if end + (bytes + RECORD_OVERHEAD_BYTES) as u64 <= self.options.segment_bytes
+            || end <= self.header_end
+        {
             return Ok(());
         }
         match failpoint::mutant!("fullSegmentSyncSkipped") {
@@ -275,7 +313,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Zeroes preallocated blocks ahead of the write offset, without changing the file's contents. The first sync of a preallocated block also waits for a file system metadata update, which doubles its latency. Zeroing ahead pays that cost once for many blocks, like an incremental version of PostgreSQL's `wal_init_zero`.
+    /// Zeroes preallocated blocks ahead of the write offset, without changing the file's contents.
+    /// The first sync of a preallocated block also waits for a file system metadata update, which
+    /// doubles its latency. Zeroing ahead pays that cost once for many blocks, like an incremental
+    /// version of PostgreSQL's `wal_init_zero`.
     fn zero_ahead(&mut self) -> Result<(), WalError> {
         if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
             return Ok(());
@@ -283,16 +324,20 @@ impl Wal {
         let step = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
         self.zeroed = self.offset.next_multiple_of(step).min(self.options.segment_bytes);
         let tail = self.tail();
-        let result =
-            tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
-        // Zeroing is optional. On btrfs and zfs, preallocation does not reserve space, so the zeros may not fit although records still do.
+        let result = tail
+            .file
+            .write_zeros(self.offset, self.zeroed - self.offset)
+            .map_err(io_at(&tail.path, "write to"));
+        // Zeroing is optional. On btrfs and zfs, preallocation does not reserve space, so the zeros
+        // may not fit although records still do.
         if result.as_ref().is_err_and(WalError::is_disk_full) {
             return Ok(());
         }
         self.poison_on_error(result)
     }
 
-    /// Closes the tail segment and starts the next one. Everything appended must already be durable.
+    /// Closes the tail segment and starts the next one. Everything appended must already be
+    /// durable.
     fn cut(&mut self) -> Result<(), WalError> {
         let tail = self.tail();
         tail.file.set_len(self.offset).map_err(io_at(&tail.path, "truncate"))?;
@@ -301,7 +346,8 @@ impl Wal {
         }
         let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
         self.prepare_next()?;
-        let PreallocatedSegment { path, file } = self.next.take().expect("prepare_next sets the next segment");
+        let PreallocatedSegment { path, file } =
+            self.next.take().expect("prepare_next sets the next segment");
         self.encoder.crc_record();
         self.encoder.record(Kind::Metadata, &self.metadata);
         if !self.hard_state.is_empty() {
@@ -329,7 +375,11 @@ impl Wal {
     }
 
     fn check_not_poisoned(&self) -> Result<(), WalError> {
-        if self.poisoned { Err(WalError::Poisoned { path: self.tail().path.clone() }) } else { Ok(()) }
+        if self.poisoned {
+            Err(WalError::Poisoned { path: self.tail().path.clone() })
+        } else {
+            Ok(())
+        }
     }
 
     fn poison_on_error(&mut self, result: Result<(), WalError>) -> Result<(), WalError> {
@@ -342,7 +392,8 @@ impl Wal {
     }
 }
 
-/// A WAL that has been locked and replayed but not modified, so the caller can still reject it before it is repaired.
+/// A WAL that has been locked and replayed but not modified, so the caller can still reject it
+/// before it is repaired.
 pub struct Recovery {
     disk: SharedDisk,
     dir: PathBuf,
@@ -357,20 +408,40 @@ impl Recovery {
     /// Locks the WAL and replays it from the raft snapshot `at`.
     ///
     /// # Errors
-    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot, and on I/O errors.
-    pub fn open(disk: SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Recovery, Replay), WalError> {
+    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot, and on I/O
+    /// errors.
+    pub fn open(
+        disk: SharedDisk,
+        dir: &Path,
+        at: &WalSnapshot,
+    ) -> Result<(Recovery, Replay), WalError> {
         let names = segment::list_from(disk.as_ref(), dir, at.index)?;
-        let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_locked(disk.as_ref(), dir, *n)).collect();
+        let segments: Result<Vec<_>, _> =
+            names.iter().map(|n| segment::open_locked(disk.as_ref(), dir, *n)).collect();
         let segments = segments?;
         let mut collector = Collector::new(at);
-        let end = scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
+        let end =
+            scan(&segments, &mut |location, kind, data| collector.visit(&location, kind, data))?;
         let last_index = collector.last_index;
         let replay = collector.finish(dir)?;
         let (metadata, hard_state) = (replay.metadata.clone(), replay.hard_state);
-        Ok((Recovery { disk, dir: dir.to_path_buf(), segments, end, last_index, metadata, hard_state }, replay))
+        Ok((
+            Recovery {
+                disk,
+                dir: dir.to_path_buf(),
+                segments,
+                end,
+                last_index,
+                metadata,
+                hard_state,
+            },
+            replay,
+        ))
     }
 
-    /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the middle of the WAL looks like a torn final write. The caller can distinguish the two because records from later syncs follow only the former.
+    /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the
+    /// middle of the WAL looks like a torn final write. The caller can distinguish the two because
+    /// records from later syncs follow only the former.
     ///
     /// # Errors
     /// Fails on I/O errors.
@@ -378,7 +449,8 @@ impl Recovery {
         torn_record(&self.segments, self.end)
     }
 
-    /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy of the segment as `<name>.broken`), then rewrites and syncs the tail.
+    /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy
+    /// of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///
     /// # Errors
     /// Fails on I/O errors.
@@ -397,7 +469,8 @@ impl Recovery {
             segments,
             offset: end.offset,
             zeroed: 0,
-            // The header size of a reopened segment is not tracked. At worst, the segment is cut early.
+            // The header size of a reopened segment is not tracked. At worst, the segment is cut
+            // early.
             header_end: 0,
             encoder: Encoder::new(end.crc),
             unsynced: false,
@@ -414,14 +487,16 @@ pub struct TornRecord {
     pub path: PathBuf,
     /// Byte offset of the torn record in its segment.
     pub offset: u64,
-    /// Highest commit index in the readable `HardState` records after the torn record, or 0 if there are none.
+    /// Highest commit index in the readable `HardState` records after the torn record, or 0 if
+    /// there are none.
     pub commit: u64,
 }
 
 /// Removes unused preallocated segments (`0.tmp` and `1.tmp`, the same names as in Go etcd).
 fn remove_temp_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.read_dir(dir).map_err(io_at(dir, "list"))? {
-        let prepared = name.strip_suffix(".tmp").is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()));
+        let prepared =
+            name.strip_suffix(".tmp").is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()));
         if prepared {
             let path = dir.join(name);
             disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
@@ -430,16 +505,21 @@ fn remove_temp_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Fails if the directory contains anything other than `.tmp` files, `.broken` files and `lost+found`, which ext4 creates at the root of a file system.
+/// Fails if the directory contains anything other than `.tmp` files, `.broken` files and
+/// `lost+found`, which ext4 creates at the root of a file system.
 fn check_dir_unused(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
-    match names.into_iter().find(|n| !n.ends_with(".tmp") && !n.ends_with(".broken") && n != "lost+found") {
+    match names
+        .into_iter()
+        .find(|n| !n.ends_with(".tmp") && !n.ends_with(".broken") && n != "lost+found")
+    {
         Some(name) => Err(WalError::DirNotEmpty { dir: dir.to_path_buf(), name }),
         None => Ok(()),
     }
 }
 
-/// Creates the WAL directory and its first segment, which is renamed into place once complete. Go etcd renames the directory instead, which does not work for mount points and symlinks.
+/// Creates the WAL directory and its first segment, which is renamed into place once complete. Go
+/// etcd renames the directory instead, which does not work for mount points and symlinks.
 fn create_directory(
     disk: &dyn Disk,
     dir: &Path,
@@ -468,23 +548,35 @@ fn new_file(disk: &dyn Disk, path: &Path, bytes: u64) -> Result<Box<dyn File>, W
     if disk.exists(path).map_err(io_at(path, "stat"))? {
         disk.remove_file(path).map_err(io_at(path, "remove"))?;
     }
-    let file = disk.open(path, OpenOptions::create_new().mode(FILE_MODE)).map_err(io_at(path, "create"))?;
+    let file = disk
+        .open(path, OpenOptions::create_new().mode(FILE_MODE))
+        .map_err(io_at(path, "create"))?;
     segment::lock(path, file.as_ref())?;
     if let Err(e) = file.allocate(bytes) {
-        // Remove the partially allocated file so that it does not use space on a full disk. A failure here is harmless.
+        // Remove the partially allocated file so that it does not use space on a full disk. A
+        // failure here is harmless.
         drop(disk.remove_file(path));
         return Err(io_at(path, "allocate")(e));
     }
     Ok(file)
 }
 
-/// Rewrites the valid part of the tail segment, zeroes the rest and syncs the file. A torn segment is backed up first. The unused part stays allocated, because another writer could take the space on a full disk.
-fn repair_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_bytes: u64) -> Result<(), WalError> {
+/// Rewrites the valid part of the tail segment, zeroes the rest and syncs the file. A torn segment
+/// is backed up first. The unused part stays allocated, because another writer could take the space
+/// on a full disk.
+fn repair_tail(
+    disk: &dyn Disk,
+    dir: &Path,
+    tail: &Segment,
+    end: End,
+    segment_bytes: u64,
+) -> Result<(), WalError> {
     if end.torn {
         back_up_torn_segment(disk, tail)?;
         tracing::info!(path = %tail.path.display(), offset = end.offset, error = "unexpected EOF", "repaired WAL");
     }
-    // After a failed sync, the kernel marks the unwritten pages clean. Rewrite them so that the next sync persists them.
+    // After a failed sync, the kernel marks the unwritten pages clean. Rewrite them so that the
+    // next sync persists them.
     if !failpoint::mutant!("tailRewriteSkipped") {
         copy_bytes(tail, end.offset, &tail.path, tail.file.as_ref())?;
     }
@@ -492,7 +584,8 @@ fn repair_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_by
     if tail.file.len().map_err(io_at(&tail.path, "stat"))? > len {
         tail.file.set_len(len).map_err(io_at(&tail.path, "truncate"))?;
     }
-    // Evict the file so that the next read comes from disk. If a sync failed during the previous startup, the zeros written then exist only in the page cache.
+    // Evict the file so that the next read comes from disk. If a sync failed during the previous
+    // startup, the zeros written then exist only in the page cache.
     tail.file.evict();
     clear_from(tail, end.offset)?;
     if end.offset < segment_bytes {
@@ -526,12 +619,15 @@ fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Copies a torn segment to `<name>.broken` for later diagnosis. Skips the copy if the disk is full, because recovery does not need it.
+/// Copies a torn segment to `<name>.broken` for later diagnosis. Skips the copy if the disk is
+/// full, because recovery does not need it.
 fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
     let mut broken = tail.path.as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
-    let copy = disk.open(&broken, OpenOptions::create().mode(FILE_MODE)).map_err(io_at(&broken, "create"))?;
+    let copy = disk
+        .open(&broken, OpenOptions::create().mode(FILE_MODE))
+        .map_err(io_at(&broken, "create"))?;
     copy.set_len(0).map_err(io_at(&broken, "truncate"))?;
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let written = copy_bytes(tail, len, &broken, copy.as_ref());
@@ -545,7 +641,8 @@ fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError>
     }
 }
 
-/// Copies the first `len` bytes of a segment to the same offsets in `to`, which may be the segment itself.
+/// Copies the first `len` bytes of a segment to the same offsets in `to`, which may be the segment
+/// itself.
 fn copy_bytes(from: &Segment, len: u64, to_path: &Path, to: &dyn File) -> Result<(), WalError> {
     let mut chunk = vec![0; COPY_CHUNK.min(len as usize)];
     let mut at = 0;

@@ -1,4 +1,5 @@
-//! WAL tests on a simulated disk: byte format, round trips, a crash at every operation and corruption at every offset.
+//! WAL tests on a simulated disk: byte format, round trips, a crash at every operation and
+//! corruption at every offset.
 
 use api::raft::{ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
@@ -34,7 +35,11 @@ fn start() -> WalSnapshot {
 }
 
 fn at(index: u64, term: u64) -> WalSnapshot {
-    WalSnapshot { index, term, conf_state: Some(ConfState { voters: vec![1], ..ConfState::default() }) }
+    WalSnapshot {
+        index,
+        term,
+        conf_state: Some(ConfState { voters: vec![1], ..ConfState::default() }),
+    }
 }
 
 fn open(disk: &SharedDisk, at: &WalSnapshot) -> Result<(Wal, Replay), WalError> {
@@ -51,13 +56,20 @@ fn new_segment_matches_go_format() {
     let mut wal = create(&disk).unwrap();
     wal.append(&HardState { term: 1, vote: 0, commit: 1 }, &[]).unwrap();
     wal.sync().unwrap();
-    let bytes = sim.read_whole(&Path::new(DIR).join("0000000000000000-0000000000000000.wal")).unwrap();
+    let bytes =
+        sim.read_whole(&Path::new(DIR).join("0000000000000000-0000000000000000.wal")).unwrap();
     assert_eq!(bytes.len(), 2048);
     assert_eq!(bytes[..16], [4, 0, 0, 0, 0, 0, 0, 0x84, 0x08, 4, 0x10, 0, 0, 0, 0, 0]);
     assert_eq!(bytes[24..27], [0x08, 1, 0x10]);
     let tail = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
-    assert!(bytes[..tail].windows(6).any(|w| w == [0x1a, 4, 0x08, 0, 0x10, 0]), "missing snapshot record {{0, 0}}");
-    assert!(bytes[..tail].windows(8).any(|w| w == [0x1a, 6, 0x08, 1, 0x10, 0, 0x18, 1]), "missing HardState record");
+    assert!(
+        bytes[..tail].windows(6).any(|w| w == [0x1a, 4, 0x08, 0, 0x10, 0]),
+        "missing snapshot record {{0, 0}}"
+    );
+    assert!(
+        bytes[..tail].windows(8).any(|w| w == [0x1a, 6, 0x08, 1, 0x10, 0, 0x18, 1]),
+        "missing HardState record"
+    );
 }
 
 #[test]
@@ -75,7 +87,9 @@ fn reads_segment_written_by_go() {
 
     // Writing the same records gives the same bytes.
     let (again, disk) = second_sim();
-    let mut wal = Wal::create(disk.clone(), Path::new(DIR), replay.metadata.clone(), WalOptions::default()).unwrap();
+    let mut wal =
+        Wal::create(disk.clone(), Path::new(DIR), replay.metadata.clone(), WalOptions::default())
+            .unwrap();
     wal.append(&HardState::default(), &replay.entries[..1]).unwrap();
     wal.sync().unwrap();
     let ours = again.read_whole(&path).unwrap();
@@ -93,14 +107,18 @@ fn records_round_trip_across_segments() {
     let mut wal = create(&disk).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|i| entry(1, i, (i as usize * 37) % 400)).collect();
     for e in &entries {
-        wal.append(&HardState { term: 1, vote: 1, commit: e.index - 1 }, std::slice::from_ref(e)).unwrap();
+        wal.append(&HardState { term: 1, vote: 1, commit: e.index - 1 }, std::slice::from_ref(e))
+            .unwrap();
         wal.prepare_next().unwrap();
         wal.sync().unwrap();
     }
     wal.save_snapshot(&at(40, 1)).unwrap();
     wal.append(&HardState::default(), &[entry(2, 58, 9)]).unwrap();
     wal.close().unwrap();
-    assert!(sim.list().len() > 4 && sim.list().iter().all(|p| p.extension().is_some_and(|e| e == "wal")));
+    assert!(
+        sim.list().len() > 4
+            && sim.list().iter().all(|p| p.extension().is_some_and(|e| e == "wal"))
+    );
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start(), at(40, 1)]);
 
     let mut expected = entries[..57].to_vec();
@@ -111,8 +129,14 @@ fn records_round_trip_across_segments() {
     assert_eq!(replay.entries, expected[40..]);
     assert_eq!(replay.hard_state, HardState { term: 1, vote: 1, commit: 59 });
     assert!(matches!(open(&disk, &at(40, 1)), Err(WalError::Locked { .. })));
-    assert!(matches!(Wal::read_only(&disk, Path::new(DIR), &at(40, 2)), Err(WalError::SnapshotMismatch { .. })));
-    assert!(matches!(Wal::read_only(&disk, Path::new(DIR), &at(41, 1)), Err(WalError::SnapshotNotFound { .. })));
+    assert!(matches!(
+        Wal::read_only(&disk, Path::new(DIR), &at(40, 2)),
+        Err(WalError::SnapshotMismatch { .. })
+    ));
+    assert!(matches!(
+        Wal::read_only(&disk, Path::new(DIR), &at(41, 1)),
+        Err(WalError::SnapshotNotFound { .. })
+    ));
 
     let before = sim.list().len();
     wal.release_to(40).unwrap();
@@ -124,7 +148,8 @@ fn records_round_trip_across_segments() {
     assert_eq!(open(&disk, &at(40, 1)).unwrap().1.entries, expected[40..]);
 }
 
-/// Regression test for cluster simulator seed 11917: when a member's raft log ended at its snapshot, replay resurrected entries that a leader had overwritten.
+/// Regression test for cluster simulator seed 11917: when a member's raft log ended at its
+/// snapshot, replay resurrected entries that a leader had overwritten.
 #[test]
 fn replay_from_snapshot_drops_overwritten_entries() {
     let (_sim, disk) = sim(1);
@@ -144,14 +169,19 @@ fn replay_from_snapshot_drops_overwritten_entries() {
     // A snapshot from the leader replaces the whole raft log.
     wal.save_snapshot(&at(10, 4)).unwrap();
     drop(wal);
-    assert_eq!(Wal::read_only(&disk, Path::new(DIR), &at(9, 2)).unwrap().entries, [entry(3, 10, 9), entry(3, 11, 9)]);
+    assert_eq!(
+        Wal::read_only(&disk, Path::new(DIR), &at(9, 2)).unwrap().entries,
+        [entry(3, 10, 9), entry(3, 11, 9)]
+    );
     assert_eq!(open(&disk, &at(10, 4)).unwrap().1.entries, []);
 }
 
-/// Leaders of several terms overwrite the member's entries at and after the index of its later snapshot.
+/// Leaders of several terms overwrite the member's entries at and after the index of its later
+/// snapshot.
 #[test]
 fn replay_drops_entries_appended_after_overwritten_entries() {
-    // Each case lists the term and index range of each append, then the entries expected after the snapshot at index 5, term 5.
+    // Each case lists the term and index range of each append, then the entries expected after the
+    // snapshot at index 5, term 5.
     type History<'a> = &'a [(u64, std::ops::RangeInclusive<u64>)];
     let cases: [(History<'_>, &[(u64, u64)]); 5] = [
         (&[(4, 1..=6), (6, 7..=7), (5, 5..=5)], &[]),
@@ -185,17 +215,25 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
 fn failed_sync_poisons_wal_and_reopen_persists_tail() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
-    // The entry must span several pages, because truncating the file would rewrite the last page anyway.
+    // The entry must span several pages, because truncating the file would rewrite the last page
+    // anyway.
     wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &[entry(1, 1, 9000)]).unwrap();
     sim.inject(Fault::Sync { after: 0 });
     assert!(matches!(wal.sync(), Err(WalError::Io { .. })));
     assert!(matches!(wal.sync(), Err(WalError::Poisoned { .. })));
-    assert!(matches!(wal.append(&HardState::default(), &[entry(1, 2, 1)]), Err(WalError::Poisoned { .. })));
+    assert!(matches!(
+        wal.append(&HardState::default(), &[entry(1, 2, 1)]),
+        Err(WalError::Poisoned { .. })
+    ));
     drop(wal);
     let (_, replay) = open(&disk, &start()).unwrap();
     assert_eq!(replay.entries, [entry(1, 1, 9000)]);
     sim.reboot(Crash::Lose);
-    assert_eq!(open(&disk, &start()).unwrap().1.entries, [entry(1, 1, 9000)], "entries returned by open must be durable");
+    assert_eq!(
+        open(&disk, &start()).unwrap().1.entries,
+        [entry(1, 1, 9000)],
+        "entries returned by open must be durable"
+    );
 }
 
 #[test]
@@ -203,19 +241,28 @@ fn open_zeroes_tail_again_after_failed_sync() {
     const PAGE: u64 = 4096;
     let (sim, disk) = sim(1);
     let options = WalOptions { segment_bytes: 4 * PAGE, ..OPTIONS };
-    append_one_by_one(&mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(), 1..=3);
+    append_one_by_one(
+        &mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(),
+        1..=3,
+    );
     // Simulate a torn write whose first sectors were lost in a power failure.
     let path = sim.list()[0].clone();
     let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
     file.write_at(&[7; 512], 2 * PAGE).and_then(|()| file.sync_data()).unwrap();
     sim.inject(Fault::Evict);
     sim.inject(Fault::Sync { after: 0 });
-    let open = || Wal::open(disk.clone(), Path::new(DIR), &start(), options).map(|(_, replay)| replay.entries.len());
+    let open = || {
+        Wal::open(disk.clone(), Path::new(DIR), &start(), options)
+            .map(|(_, replay)| replay.entries.len())
+    };
     assert!(matches!(open(), Err(WalError::Io { .. })));
     assert_eq!(open().unwrap(), 3);
     sim.reboot(Crash::Lose);
     let unused = &sim.read_whole(&path).unwrap()[PAGE as usize..];
-    assert!(unused.iter().all(|byte| *byte == 0), "the segment must be zeroed after the last record");
+    assert!(
+        unused.iter().all(|byte| *byte == 0),
+        "the segment must be zeroed after the last record"
+    );
 }
 
 /// The batches appended to the WAL, and how many of them were synced.
@@ -232,7 +279,8 @@ fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
     model.created = true;
     for round in 0..14u64 {
         let state = HardState { term: 1, vote: 1, commit: round * 2 };
-        let entries = [entry(1, round * 2 + 1, (round as usize * 97) % 900), entry(1, round * 2 + 2, 600)];
+        let entries =
+            [entry(1, round * 2 + 1, (round as usize * 97) % 900), entry(1, round * 2 + 2, 600)];
         model.appended.push(entries.to_vec());
         wal.append(&state, &entries)?;
         if round % 3 == 1 {
@@ -279,10 +327,15 @@ fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash,
     sim.crash_after(n % 5);
     drop(open(disk, &start()));
     sim.reboot(crash);
-    let (mut wal, replay) = open(disk, &start()).unwrap_or_else(|e| panic!("{crash:?} after {n}: {e}"));
+    let (mut wal, replay) =
+        open(disk, &start()).unwrap_or_else(|e| panic!("{crash:?} after {n}: {e}"));
     let all: Vec<Entry> = model.appended.concat();
     let synced: usize = model.appended[..model.synced].iter().map(Vec::len).sum();
-    assert!(replay.entries.len() >= synced, "{crash:?} after {n}: {} of {synced}", replay.entries.len());
+    assert!(
+        replay.entries.len() >= synced,
+        "{crash:?} after {n}: {} of {synced}",
+        replay.entries.len()
+    );
     assert_eq!(replay.entries, all[..replay.entries.len()], "{crash:?} after {n}");
     assert_eq!(replay.metadata, metadata());
     let next = entry(2, replay.entries.len() as u64 + 1, 300);
@@ -306,7 +359,9 @@ fn flipped_bits_are_reported_or_harmless() {
             let xor = 1 << (offset % 8);
             sim.corrupt(&path, offset, xor);
             match Wal::read_only(&disk, Path::new(DIR), &start()) {
-                Ok(replay) => assert_eq!(replay.entries, all[..replay.entries.len()], "{path:?} {offset}"),
+                Ok(replay) => {
+                    assert_eq!(replay.entries, all[..replay.entries.len()], "{path:?} {offset}")
+                }
                 Err(_) => reported += 1,
             }
             sim.corrupt(&path, offset, xor);
@@ -355,28 +410,47 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(6)));
     sim.corrupt(&dir.join("0000000000000002-0000000000000006.snap"), 20, 1);
     assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(5)));
-    assert!(sim.list().iter().any(|p| p.ends_with("0000000000000002-0000000000000006.snap.broken")));
+    assert!(
+        sim.list().iter().any(|p| p.ends_with("0000000000000002-0000000000000006.snap.broken"))
+    );
     disk.open(&dir.join("tmp123"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
     snaps.remove_orphans(Some(6)).unwrap();
-    assert!(sim.list().iter().any(|p| p.ends_with("the database snapshot to be installed must be kept")), "it is to be adopted");
-    assert!(!sim.list().iter().any(|p| p.ends_with("an orphaned database snapshot must be deleted")), "nobody will ask for it");
+    assert!(
+        sim.list()
+            .iter()
+            .any(|p| p.ends_with("the database snapshot to be installed must be kept")),
+        "it is to be adopted"
+    );
+    assert!(
+        !sim.list().iter().any(|p| p.ends_with("an orphaned database snapshot must be deleted")),
+        "nobody will ask for it"
+    );
     for name in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
         disk.open(&dir.join(name), disk::OpenOptions::create()).unwrap();
     }
     snaps.purge(1, 8, 5).unwrap();
-    assert_eq!(snaps.list().unwrap().len(), 2, "snapshot 5 must be kept because it is the newest in the WAL");
+    assert_eq!(
+        snaps.list().unwrap().len(),
+        2,
+        "snapshot 5 must be kept because it is the newest in the WAL"
+    );
     snaps.purge(1, 8, 7).unwrap();
     assert_eq!(snaps.list().unwrap(), ["0000000000000002-0000000000000007.snap"]);
-    assert!(sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")), "a database snapshot ahead of the applied index must be kept");
+    assert!(
+        sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")),
+        "a database snapshot ahead of the applied index must be kept"
+    );
     assert_eq!(sim.list().len(), 3);
 }
 
-/// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one, as a single-voter cluster does.
+/// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one,
+/// as a single-voter cluster does.
 fn append_one_by_one(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
     for index in entries {
-        wal.append(&HardState { term: 1, vote: 1, commit: index - 1 }, &[entry(1, index, 40)]).unwrap();
+        wal.append(&HardState { term: 1, vote: 1, commit: index - 1 }, &[entry(1, index, 40)])
+            .unwrap();
         wal.sync().unwrap();
     }
 }
@@ -401,14 +475,21 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
         let size = (word & 0xff_ffff_ffff_ffff) as usize;
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         if let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) {
-            let torn = recovery.torn_record().unwrap().expect("a length past the end of the file must be reported as a torn record");
+            let torn = recovery
+                .torn_record()
+                .unwrap()
+                .expect("a length past the end of the file must be reported as a torn record");
             assert_eq!(torn.offset, at as u64);
             let last = replay.entries.last().map_or(0, |e| e.index);
-            // Corruption in the last two entries is undetectable, because no verifiable record with a higher commit index follows them.
+            // Corruption in the last two entries is undetectable, because no verifiable record with
+            // a higher commit index follows them.
             assert!(torn.commit > last || last >= 10, "at {at}: {torn:?}, last {last}");
             detected += usize::from(torn.commit > last);
             // Read-only inspection reports the same result.
-            assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(), (replay, Some(torn)));
+            assert_eq!(
+                Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(),
+                (replay, Some(torn))
+            );
         }
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         at += 8 + size.next_multiple_of(8);
@@ -428,7 +509,9 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
         wal.flush().unwrap();
         drop(wal);
         sim.reboot(Crash::Random);
-        let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) else { continue };
+        let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) else {
+            continue;
+        };
         let last = replay.entries.last().map_or(0, |e| e.index);
         if let Some(torn) = recovery.torn_record().unwrap() {
             assert!(torn.commit <= last, "seed {seed}: {torn:?}, last {last}");
@@ -443,7 +526,10 @@ fn full_disk_fails_preallocation_but_not_appends() {
     let mut wal = create(&disk).unwrap();
     sim.inject(Fault::Full(0));
     assert!(wal.prepare_next().is_err());
-    assert!(disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")), "a failed preallocation must not leave a temporary file");
+    assert!(
+        disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")),
+        "a failed preallocation must not leave a temporary file"
+    );
     append_one_by_one(&mut wal, 1..=3);
     sim.inject(Fault::Heal);
     wal.prepare_next().unwrap();
@@ -462,7 +548,9 @@ fn torn_segment_is_backed_up_unless_disk_is_full() {
         let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
         let bytes = disk.read(&path, 1 << 20).unwrap();
         let mut end = 0;
-        while let size @ 1.. = u64::from_le_bytes(bytes[end..end + 8].try_into().unwrap()) & 0xff_ffff_ffff_ffff {
+        while let size @ 1.. =
+            u64::from_le_bytes(bytes[end..end + 8].try_into().unwrap()) & 0xff_ffff_ffff_ffff
+        {
             end += 8 + (size as usize).next_multiple_of(8);
         }
         // Append a length field that extends past the end of the file.
@@ -471,12 +559,14 @@ fn torn_segment_is_backed_up_unless_disk_is_full() {
         sim.reboot(Crash::Keep);
         sim.inject(fault.clone());
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
-        let copied = sim.list().iter().any(|path| path.extension().is_some_and(|end| end == "broken"));
+        let copied =
+            sim.list().iter().any(|path| path.extension().is_some_and(|end| end == "broken"));
         assert_eq!(copied, fault == Fault::Heal);
     }
 }
 
-/// The member crashes between recording a leader's snapshot and the `HardState` that commits it. After the restart, the leader replicates the entries instead.
+/// The member crashes between recording a leader's snapshot and the `HardState` that commits it.
+/// After the restart, the leader replicates the entries instead.
 #[test]
 fn valid_snapshots_excludes_snapshot_that_was_never_installed() {
     let (_sim, disk) = sim(1);
@@ -498,7 +588,8 @@ fn create_accepts_existing_empty_directory() {
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
-/// Even if the disk fills up, preallocated space covers the capacity that `append_capacity` reports.
+/// Even if the disk fills up, preallocated space covers the capacity that `append_capacity`
+/// reports.
 #[test]
 fn appends_within_capacity_succeed_on_full_disk() {
     for size in [100, 500, 900] {
@@ -513,7 +604,10 @@ fn appends_within_capacity_succeed_on_full_disk() {
             wal.append(&state, &[entry(1, index, size)]).unwrap();
             wal.sync().unwrap();
         }
-        assert!(index as usize * size > 2048, "{index} entries of {size} bytes do not fill a segment");
+        assert!(
+            index as usize * size > 2048,
+            "{index} entries of {size} bytes do not fill a segment"
+        );
         drop(wal);
         // Reopening needs no additional disk space either.
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), index as usize);
@@ -530,8 +624,10 @@ fn create_ignores_lost_and_found_directory() {
 
 #[test]
 fn only_small_writes_trigger_zeroing_ahead() {
-    // 300,000 bytes plus framing span three 128 KiB zeroing steps, or all four quarters of a small segment.
-    for (segment, count, size, zeroings) in [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
+    // 300,000 bytes plus framing span three 128 KiB zeroing steps, or all four quarters of a small
+    // segment.
+    for (segment, count, size, zeroings) in
+        [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
     {
         let (sim, disk) = sim(1);
         let options = WalOptions { segment_bytes: segment as u64, ..WalOptions::default() };
@@ -542,16 +638,26 @@ fn only_small_writes_trigger_zeroing_ahead() {
             wal.append(&HardState::default(), one).unwrap();
             wal.sync().unwrap();
         }
-        assert_eq!(sim.operations() - before, 2 * count + zeroings, "expected one write and one sync per {size}-byte entry, plus the zeroing writes");
+        assert_eq!(
+            sim.operations() - before,
+            2 * count + zeroings,
+            "expected one write and one sync per {size}-byte entry, plus the zeroing writes"
+        );
         sim.reboot(Crash::Lose);
-        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), segment, "zeroing must not grow the segment");
+        assert_eq!(
+            sim.read_whole(&sim.list()[0]).unwrap().len(),
+            segment,
+            "zeroing must not grow the segment"
+        );
         assert_eq!(Wal::read_only(&disk, Path::new(DIR), &start()).unwrap().entries, entries);
     }
 }
 
 #[test]
 fn zeroing_ahead_ignores_disk_full_but_not_io_errors() {
-    for (fault, succeeds) in [(Fault::FullWrite { after: 1 }, true), (Fault::Write { after: 1 }, false)] {
+    for (fault, succeeds) in
+        [(Fault::FullWrite { after: 1 }, true), (Fault::Write { after: 1 }, false)]
+    {
         let (sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();
         sim.inject(fault);

@@ -1,7 +1,8 @@
 //! Process-wide limits on the memory that clients can make the server hold. Go etcd has none.
 //!
-//! HTTP/2 flow control does not bound this memory: reading from a stream reopens its window, a client may open any number
-//! of streams, and gzip, HPACK and protobuf decoding each expand their input.
+//! HTTP/2 flow control does not bound this memory: reading from a stream reopens its window, a
+//! client may open any number of streams, and gzip, HPACK and protobuf decoding each expand their
+//! input.
 //!
 //! | budget | counts | when it is exhausted |
 //! |---|---|---|
@@ -13,16 +14,18 @@
 //!
 //! # Fairness
 //!
-//! Every claim belongs to an [`Owner`], which is one client connection. Until a budget reaches its limit, any owner may take
-//! any part of it. Beyond the limit, an owner may only grow up to its *fair share*: the limit, divided equally among the
-//! hosts that hold memory, and then among each host's connections. Such growth comes from a reserve. When the reserve runs
-//! low, the connections that exceed their share the most are *evicted*, that is, closed.
+//! Every claim belongs to an [`Owner`], which is one client connection. Until a budget reaches its
+//! limit, any owner may take any part of it. Beyond the limit, an owner may only grow up to its
+//! *fair share*: the limit, divided equally among the hosts that hold memory, and then among each
+//! host's connections. Such growth comes from a reserve. When the reserve runs low, the connections
+//! that exceed their share the most are *evicted*, that is, closed.
 //!
 //! # Invariants
 //!
-//! * Requests never wait for a budget, because an unread stream would block the streams on its connection that could free
-//!   memory.
-//! * Claims of up to [`EXEMPT`] bytes are always granted. They are covered by the cost of their stream.
+//! * Requests never wait for a budget, because an unread stream would block the streams on its
+//!   connection that could free memory.
+//! * Claims of up to [`EXEMPT`] bytes are always granted. They are covered by the cost of their
+//!   stream.
 
 use crate::services::status;
 use bytes::Bytes;
@@ -43,13 +46,15 @@ use tonic::Status;
 pub(crate) const EXEMPT: usize = 4 << 10;
 /// Size in bytes of one frame plus the start of a request from the previous frame.
 pub(crate) const SMALL: usize = 32 << 10;
-/// How long a call may wait for its client while more than half of the budget is in use. Clients time out sooner.
+/// How long a call may wait for its client while more than half of the budget is in use. Clients
+/// time out sooner.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit of each budget in bytes. With the reserve, a budget holds about 1 GiB.
 const LIMIT: usize = 864 << 20;
 
-/// Memory budget for in-flight requests. It is larger than the backlog that the WAL accepts, so that a burst which the member can handle is not rejected here.
+/// Memory budget for in-flight requests. It is larger than the backlog that the WAL accepts, so
+/// that a burst which the member can handle is not rejected here.
 static REQUESTS: Budget = Budget::new(LIMIT);
 /// Memory budget for watchers and stream queues. It is enough for about 2.5 million watchers.
 static STREAM_STATE: Budget = Budget::new(LIMIT);
@@ -91,7 +96,8 @@ impl Owner {
         }
     }
 
-    /// Completes when the connection must close. Only the task that drives the connection may call this.
+    /// Completes when the connection must close. Only the task that drives the connection may call
+    /// this.
     pub(crate) fn poll_evicted(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.0.waker.register(cx.waker());
         if self.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
@@ -99,8 +105,8 @@ impl Owner {
 
     /// Holds back the connection's calls until the other connections of this thread have run.
     ///
-    /// Call this after expensive work. Tasks run in the order in which they were woken, so a connection with hundreds of
-    /// expensive calls would otherwise finish all of them first.
+    /// Call this after expensive work. Tasks run in the order in which they were woken, so a
+    /// connection with hundreds of expensive calls would otherwise finish all of them first.
     pub(crate) fn yield_thread(&self) {
         if !self.0.is_yielding.swap(true, Ordering::Relaxed) {
             let owner = self.clone();
@@ -129,13 +135,15 @@ impl Owner {
         self.0.sent.load(Ordering::Relaxed)
     }
 
-    /// Returns the lock that limits the connection to one read response at a time while memory is short.
+    /// Returns the lock that limits the connection to one read response at a time while memory is
+    /// short.
     pub(crate) fn delayed_reads(&self) -> Arc<tokio::sync::Mutex<()>> {
         self.0.delayed_reads.clone()
     }
 
-    /// Returns the semaphore that limits the connection's concurrent calls of LeaseLeases, and of LeaseTimeToLive with keys.
-    /// The member builds their responses for a whole batch of requests before any of them can be counted.
+    /// Returns the semaphore that limits the connection's concurrent calls of LeaseLeases, and of
+    /// LeaseTimeToLive with keys. The member builds their responses for a whole batch of requests
+    /// before any of them can be counted.
     pub(crate) fn lease_lists(&self) -> Arc<Semaphore> {
         self.0.lease_lists.get_or_init(|| Arc::new(Semaphore::new(32))).clone()
     }
@@ -174,11 +182,13 @@ struct Holder {
 }
 
 impl Usage {
-    /// Records that a claim of `owner` changes from `before` to `after` bytes. Returns the owner's new total.
+    /// Records that a claim of `owner` changes from `before` to `after` bytes. Returns the owner's
+    /// new total.
     fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
         self.total = self.total - before + after;
         let holders = self.hosts.entry(owner.host()).or_default();
-        let holder = holders.entry(owner.key()).or_insert_with(|| Holder { owner: owner.clone(), bytes: 0 });
+        let holder =
+            holders.entry(owner.key()).or_insert_with(|| Holder { owner: owner.clone(), bytes: 0 });
         holder.bytes = holder.bytes - before + after;
         let held = holder.bytes;
         if held == 0 {
@@ -190,10 +200,13 @@ impl Usage {
         held
     }
 
-    /// Evicts owners, starting with the one that exceeds its fair share the most, until the rest hold at most `target`.
+    /// Evicts owners, starting with the one that exceeds its fair share the most, until the rest
+    /// hold at most `target`.
     fn evict_down_to(&self, target: usize) {
-        let weighted =
-            self.hosts.values().flat_map(|host| host.values().map(|h| (h.bytes.saturating_mul(host.len()), h)));
+        let weighted = self
+            .hosts
+            .values()
+            .flat_map(|host| host.values().map(|h| (h.bytes.saturating_mul(host.len()), h)));
         let mut live: Vec<_> = weighted.filter(|(_, holder)| !holder.owner.is_evicted()).collect();
         let mut total: usize = live.iter().map(|(_, holder)| holder.bytes).sum();
         if total > target {
@@ -218,23 +231,40 @@ impl Budget {
 
     /// Returns the sum of the claims of `owner`, in bytes.
     pub fn held_by(&self, owner: &Owner) -> usize {
-        self.usage.lock().hosts.get(&owner.host()).and_then(|host| host.get(&owner.key())).map_or(0, |h| h.bytes)
+        self.usage
+            .lock()
+            .hosts
+            .get(&owner.host())
+            .and_then(|host| host.get(&owner.key()))
+            .map_or(0, |h| h.bytes)
     }
 
     /// Returns the sum of the claims of all connections from the host of `owner`, in bytes.
     pub fn held_by_host(&self, owner: &Owner) -> usize {
-        self.usage.lock().hosts.get(&owner.host()).map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
+        self.usage
+            .lock()
+            .hosts
+            .get(&owner.host())
+            .map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
     }
 
     /// Returns the owners that hold a part of this budget.
     pub fn owners(&self) -> Vec<Owner> {
-        self.usage.lock().hosts.values().flat_map(BTreeMap::values).map(|holder| holder.owner.clone()).collect()
+        self.usage
+            .lock()
+            .hosts
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|holder| holder.owner.clone())
+            .collect()
     }
 
-    /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was allowed.
+    /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was
+    /// allowed.
     ///
-    /// The reserve has three equal parts. Using the second starts evictions. The third is only for owners that hold very
-    /// little, so that ordinary requests succeed even while evicted connections are still releasing their memory.
+    /// The reserve has three equal parts. Using the second starts evictions. The third is only for
+    /// owners that hold very little, so that ordinary requests succeed even while evicted
+    /// connections are still releasing their memory.
     fn try_change(&self, owner: &Owner, before: usize, after: usize) -> bool {
         let mut usage = self.usage.lock();
         let held = usage.change(owner, before, after);
@@ -244,7 +274,8 @@ impl Budget {
         let part = self.limit / 16;
         let fair_share = self.limit / usage.hosts.len() / usage.hosts[&owner.host()].len();
         let reserve = if held <= part / 16 { 3 * part } else { 2 * part };
-        let is_allowed = held <= fair_share && !owner.is_evicted() && usage.total <= self.limit + reserve;
+        let is_allowed =
+            held <= fair_share && !owner.is_evicted() && usage.total <= self.limit + reserve;
         if !is_allowed {
             usage.change(owner, after, before);
         } else if usage.total > self.limit + part {
@@ -287,10 +318,12 @@ impl Claim {
 
     /// Sets the size of this claim on [`REQUESTS`] to `bytes`.
     ///
-    /// A request counts as at most three quarters of the budget, so that one request of any permitted size fits.
+    /// A request counts as at most three quarters of the budget, so that one request of any
+    /// permitted size fits.
     ///
     /// # Errors
-    /// Returns `too many requests` if the claim would grow and the budget is exhausted for its owner.
+    /// Returns `too many requests` if the claim would grow and the budget is exhausted for its
+    /// owner.
     #[inline]
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
         self.hold_in(&REQUESTS, bytes.min(LIMIT / 4 * 3))
@@ -312,7 +345,8 @@ impl Claim {
     }
 
     fn resize(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
-        let share = self.share.get_or_insert_with(|| Box::new(Share { budget, bytes: 0, timer: None }));
+        let share =
+            self.share.get_or_insert_with(|| Box::new(Share { budget, bytes: 0, timer: None }));
         if bytes != share.bytes && !budget.try_change(&self.owner, share.bytes, bytes) {
             return Err(status(&api::Error::RequestTooManyRequests));
         }
@@ -327,14 +361,16 @@ impl Claim {
         }
     }
 
-    /// Restarts the timer of [`Claim::poll_overdue`]. Call this when a request has arrived completely.
+    /// Restarts the timer of [`Claim::poll_overdue`]. Call this when a request has arrived
+    /// completely.
     pub fn renew(&mut self) {
         if let Some(share) = &mut self.share {
             share.timer = None;
         }
     }
 
-    /// Completes when a call that is waiting for its client must fail, because other calls need the memory.
+    /// Completes when a call that is waiting for its client must fail, because other calls need the
+    /// memory.
     pub fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let Some(share) = &mut self.share else { return Poll::Pending };
         let timer = share.timer.get_or_insert_with(|| Box::pin(sleep(CLIENT_TIMEOUT)));
@@ -342,7 +378,8 @@ impl Claim {
             ready!(timer.as_mut().poll(cx));
             if share.budget.total() > share.budget.limit / 2 {
                 return Poll::Ready(Status::unavailable(
-                    "oxetcd: timed out receiving the request while the server is low on request memory; retry and send the request without pausing",
+                    "oxetcd: timed out receiving the request while the server is low on request \
+                     memory; retry and send the request without pausing",
                 ));
             }
             timer.as_mut().reset(Instant::now() + CLIENT_TIMEOUT);
@@ -376,7 +413,8 @@ impl Account {
     /// Adds `bytes` to the account until the returned charge is dropped.
     ///
     /// # Errors
-    /// Returns `too many requests` if the accounts of all streams together have reached their limit.
+    /// Returns `too many requests` if the accounts of all streams together have reached their
+    /// limit.
     pub fn charge(&self, bytes: usize) -> Result<Charge, Status> {
         let (total, claim) = &mut *self.0.lock();
         claim.hold_in(&STREAM_STATE, *total + bytes)?;
@@ -404,7 +442,8 @@ pub(crate) fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     Ok(if claim.is_exempt() { data } else { guarded(data, claim) })
 }
 
-/// Returns `data` in a form that keeps `guard` alive until the last clone or slice of it is dropped.
+/// Returns `data` in a form that keeps `guard` alive until the last clone or slice of it is
+/// dropped.
 pub(crate) fn guarded(data: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Guarded<G> {
         data: Bytes,
@@ -443,8 +482,14 @@ mod tests {
     fn a_full_budget_refuses_only_owners_above_their_share() {
         static BUDGET: Budget = Budget::new(1600);
         let mut greedy = claim(&BUDGET, 1600).unwrap();
-        assert_eq!(greedy.resize(&BUDGET, 1601).unwrap_err().message(), "etcdserver: too many requests");
-        assert!(Claim::new(greedy.owner()).resize(&BUDGET, 1).is_err(), "the claims of an owner add up");
+        assert_eq!(
+            greedy.resize(&BUDGET, 1601).unwrap_err().message(),
+            "etcdserver: too many requests"
+        );
+        assert!(
+            Claim::new(greedy.owner()).resize(&BUDGET, 1).is_err(),
+            "the claims of an owner add up"
+        );
         let modest = claim(&BUDGET, 100).unwrap();
         assert!(!greedy.owner.is_evicted());
         greedy.resize(&BUDGET, 1599).unwrap();
@@ -480,7 +525,10 @@ mod tests {
         assert!(!is_overdue_within(&mut slow, CLIENT_TIMEOUT * 100).await);
         let _other = claim(&BUDGET, 1).unwrap();
         assert!(is_overdue_within(&mut slow, CLIENT_TIMEOUT * 2).await);
-        assert!(!is_overdue_within(&mut Claim::default(), CLIENT_TIMEOUT * 2).await, "an empty claim is never overdue");
+        assert!(
+            !is_overdue_within(&mut Claim::default(), CLIENT_TIMEOUT * 2).await,
+            "an empty claim is never overdue"
+        );
     }
 
     #[tokio::test(start_paused = true)]

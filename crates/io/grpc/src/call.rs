@@ -1,4 +1,5 @@
-//! The future that serves a single call. hyper moves it into a new task, so it is kept small and rare states are boxed.
+//! The future that serves a single call. hyper moves it into a new task, so it is kept small and
+//! rare states are boxed.
 //!
 //! ```text
 //! Reading ─request─► AwaitingMember ──► Ending ─client half-closes─► response
@@ -6,16 +7,17 @@
 //!    └─ client half-closes ─► streaming response
 //! ```
 //!
-//! Cancellation can interrupt any state. The response waits for the client's half-close because h2 would otherwise reset the stream, which some clients report as an error.
+//! Cancellation can interrupt any state. The response waits for the client's half-close because h2
+//! would otherwise reset the stream, which some clients report as an error.
 
-use crate::response_body::{Body, StreamOptions, ok_response, trailers_only, error_response};
-use crate::member_api::{ResponseReceiver, Caller, MemberApi};
-use crate::dispatch::ServerState;
 use crate::cancellation::Cancellation;
+use crate::dispatch::ServerState;
 use crate::footprint::decoded_footprint;
+use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Method, ServiceFuture};
 use crate::metrics::{self, calls::CallMetrics};
+use crate::response_body::{Body, StreamOptions, error_response, ok_response, trailers_only};
 use crate::responses::{self, Unsent};
 use crate::services::status;
 use crate::slow_log::{self, LogRecord};
@@ -31,10 +33,12 @@ use store::Kind as RequestKind;
 use tokio::time::{Sleep, sleep};
 use tonic::{Code, Status};
 
-/// How long a unary response waits for the client to end its side of the stream. grpc-go does not require that end.
+/// How long a unary response waits for the client to end its side of the stream. grpc-go does not
+/// require that end.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Size in bytes above which decoding or encoding a message is followed by a yield to other connections.
+/// Size in bytes above which decoding or encoding a message is followed by a yield to other
+/// connections.
 const YIELD_THRESHOLD: usize = 512 << 10;
 
 /// A future that resolves to the HTTP response of one call.
@@ -42,7 +46,8 @@ pub(crate) struct Call<M: MemberApi>(State<M>);
 
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly every call uses the largest variant, so boxing it would add an allocation per call"
+    reason = "nearly every call uses the largest variant, so boxing it would add an allocation \
+              per call"
 )]
 enum State<M: MemberApi> {
     /// The response is ready. `None` after the future has returned it.
@@ -80,7 +85,8 @@ pub(crate) enum Step {
     },
     /// Waiting for the member. A read keeps its caller, because it may have to be repeated.
     AwaitingMember(ResponseReceiver, Option<Caller>),
-    /// A read whose result was discarded under memory pressure is waiting to be retried; see [`crate::responses`].
+    /// A read whose result was discarded under memory pressure is waiting to be retried; see
+    /// [`crate::responses`].
     Retrying(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
     AwaitingService(ServiceFuture),
     /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
@@ -153,7 +159,10 @@ impl<M: MemberApi> ActiveCall<M> {
         if let Some(kind) = self.request_kind {
             // As in Go etcd, a write that the store rejected still counts as a successful request.
             let is_unprocessed = |err: &Status| {
-                matches!(err.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal)
+                matches!(
+                    err.code(),
+                    Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal
+                )
             };
             let read = matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn);
             // Go etcd also counts a read-only transaction that fails authorization as successful.
@@ -161,7 +170,10 @@ impl<M: MemberApi> ActiveCall<M> {
                 let codes = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
                 kind == RequestKind::ReadonlyTxn && codes.contains(&err.code())
             };
-            let success = outcome.as_ref().err().is_none_or(|err| !read && !is_unprocessed(err) || forbidden(err));
+            let success = outcome
+                .as_ref()
+                .err()
+                .is_none_or(|err| !read && !is_unprocessed(err) || forbidden(err));
             metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.started_at.elapsed());
         }
         match outcome {
@@ -171,14 +183,19 @@ impl<M: MemberApi> ActiveCall<M> {
                 call_metrics.end(Code::Ok);
             }
             Err(err) => {
-                // Match Go etcd's message counters: an error from the service counts as a message, but an unreadable request does not.
+                // Match Go etcd's message counters: an error from the service counts as a message,
+                // but an unreadable request does not.
                 if !self.method.kind.is_stream() && !matches!(self.step, Step::Reading { .. }) {
                     call_metrics.sent_error();
                 }
                 call_metrics.fail(err);
             }
         }
-        self.log_record.log(call_metrics, self.server.limits.slow_call, outcome.as_ref().ok().map(Body::message_bytes));
+        self.log_record.log(
+            call_metrics,
+            self.server.limits.slow_call,
+            outcome.as_ref().ok().map(Body::message_bytes),
+        );
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Body, Status>> {
@@ -194,17 +211,21 @@ impl<M: MemberApi> ActiveCall<M> {
                 Step::Reading { first, .. } if self.method.kind.is_stream() => {
                     ready!(poll_single_request(&mut self.messages, first, cx))
                 }
-                Step::Reading { .. } => ready!(self.messages.poll_message(cx)).map_err(read_error_status).and_then(
-                    // grpc-go returns this error for a unary call without a request message.
-                    |message| message.ok_or_else(|| Status::unknown("EOF")),
-                ),
+                Step::Reading { .. } => {
+                    ready!(self.messages.poll_message(cx)).map_err(read_error_status).and_then(
+                        // grpc-go returns this error for a unary call without a request message.
+                        |message| message.ok_or_else(|| Status::unknown("EOF")),
+                    )
+                }
                 Step::AwaitingMember(receiver, reader) => {
                     self.messages.discard_available(cx);
-                    let result = ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+                    let result =
+                        ready!(Pin::new(receiver).poll(cx)).unwrap_or(Err(api::Error::Stopped));
                     let reader = reader.take();
                     self.log_record.set_response(&result);
-                    if result.as_ref().err().is_some_and(|err| self.request_kind.is_some_and(|kind| is_rejected_early(kind, err)))
-                    {
+                    if result.as_ref().err().is_some_and(|err| {
+                        self.request_kind.is_some_and(|kind| is_rejected_early(kind, err))
+                    }) {
                         self.request_kind = None;
                     }
                     self.step = self.respond(result, reader);
@@ -217,13 +238,19 @@ impl<M: MemberApi> ActiveCall<M> {
                 }
                 Step::AwaitingService(work) => {
                     self.messages.discard_available(cx);
-                    let result = ready!(work.as_mut().poll(cx)).and_then(|framed| self.undelayed(framed));
+                    let result =
+                        ready!(work.as_mut().poll(cx)).and_then(|framed| self.undelayed(framed));
                     self.step = Step::ending(result);
                     continue;
                 }
                 Step::Ending(result, timer) => {
                     if self.messages.poll_end(cx).is_pending() {
-                        ready!(timer.get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT))).as_mut().poll(cx));
+                        ready!(
+                            timer
+                                .get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT)))
+                                .as_mut()
+                                .poll(cx)
+                        );
                     }
                     return Poll::Ready(result.take().expect("future polled after completion"));
                 }
@@ -236,40 +263,61 @@ impl<M: MemberApi> ActiveCall<M> {
         }
     }
 
-    /// Starts handling the complete request `message`. Returns the response body if the method is server-streaming.
+    /// Starts handling the complete request `message`. Returns the response body if the method is
+    /// server-streaming.
     fn start(&mut self, message: Bytes) -> Result<Option<Body>, Status> {
         let services = &self.server.services;
         let caller = match &mut self.step {
             Step::Reading { caller, .. } => std::mem::take(caller),
-            Step::AwaitingMember(..) | Step::Retrying(_) | Step::AwaitingService(_) | Step::Ending(..) => Caller::default(),
+            Step::AwaitingMember(..)
+            | Step::Retrying(_)
+            | Step::AwaitingService(_)
+            | Step::Ending(..) => Caller::default(),
         };
         self.yield_after(message.len());
-        self.messages.hold(message.len() + decoded_footprint(self.method.name, &message) + caller.token_len())?;
+        self.messages.hold(
+            message.len() + decoded_footprint(self.method.name, &message) + caller.token_len(),
+        )?;
         self.log_record.set_request(&message);
         if let Some(call_metrics) = &self.call_metrics {
-            call_metrics.trace_event(|| format!("recv: {}", slow_log::content(&call_metrics.method(), &message)));
+            call_metrics.trace_event(|| {
+                format!("recv: {}", slow_log::content(&call_metrics.method(), &message))
+            });
         }
         self.step = match &self.method.kind {
             Kind::Unary(codec) => {
                 let request = (codec.decode)(message).map_err(|e| malformed(&e))?;
                 self.request_kind = kind_of(&request);
-                let reader = matches!(self.request_kind, Some(RequestKind::Range | RequestKind::ReadonlyTxn)).then(|| caller.clone());
+                let reader = matches!(
+                    self.request_kind,
+                    Some(RequestKind::Range | RequestKind::ReadonlyTxn)
+                )
+                .then(|| caller.clone());
                 match request {
-                    member::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
+                    member::Request::LeaseTimeToLive(r) if r.keys => {
+                        self.list_leases(caller, request)
+                    }
                     member::Request::LeaseLeases(_) => self.list_leases(caller, request),
                     _ => Step::AwaitingMember(services.call(caller, request), reader),
                 }
             }
-            Kind::UnaryService(serve) => {
-                Step::AwaitingService(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
-            }
+            Kind::UnaryService(serve) => Step::AwaitingService(
+                serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?,
+            ),
             Kind::ServerStreaming(open) => {
-                let cancellation = self.cancellation.take().expect("a streaming response is started only once");
+                let cancellation =
+                    self.cancellation.take().expect("a streaming response is started only once");
                 let (claim, call_metrics) = (self.messages.take_claim(), self.call_metrics.take());
                 let options = StreamOptions { gzip: self.gzip, cancellation, claim, call_metrics };
-                return open(services, caller, message, options).map(Some).map_err(|e| crate::streams::malformed(&e));
+                return open(services, caller, message, options)
+                    .map(Some)
+                    .map_err(|e| crate::streams::malformed(&e));
             }
-            Kind::BidiStreaming(_) => return Err(Status::internal("bidirectional stream was dispatched as a single-request call")),
+            Kind::BidiStreaming(_) => {
+                return Err(Status::internal(
+                    "bidirectional stream was dispatched as a single-request call",
+                ));
+            }
         };
         Ok(None)
     }
@@ -280,8 +328,10 @@ impl<M: MemberApi> ActiveCall<M> {
         let permits = self.messages.owner().lease_lists();
         Step::AwaitingService(Box::pin(async move {
             let permit = permits.acquire_owned().await;
-            // The task keeps the permit if the call is canceled, because the member builds the response anyway.
-            let task = tokio::spawn(async move { (services.request(caller, request).await, permit) });
+            // The task keeps the permit if the call is canceled, because the member builds the
+            // response anyway.
+            let task =
+                tokio::spawn(async move { (services.request(caller, request).await, permit) });
             let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
             match encode(method, response, gzip)? {
                 Body::Message(Some(framed)) => Ok(framed),
@@ -296,16 +346,24 @@ impl<M: MemberApi> ActiveCall<M> {
         }
     }
 
-    /// Returns the body for a response that cannot be discarded and recomputed under memory pressure.
+    /// Returns the body for a response that cannot be discarded and recomputed under memory
+    /// pressure.
     fn undelayed(&self, framed: Bytes) -> Result<Body, Status> {
         self.yield_after(framed.len());
         responses::undelayed(self.messages.owner(), framed).map(Body::message)
     }
 
-    /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if memory is short.
-    fn respond(&self, result: Result<member::Response, api::Error>, reader: Option<Caller>) -> Step {
+    /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if
+    /// memory is short.
+    fn respond(
+        &self,
+        result: Result<member::Response, api::Error>,
+        reader: Option<Caller>,
+    ) -> Step {
         let body = match encode(self.method, result, self.gzip) {
-            Ok(Body::Message(Some(framed))) if reader.is_none() => return Step::ending(self.undelayed(framed)),
+            Ok(Body::Message(Some(framed))) if reader.is_none() => {
+                return Step::ending(self.undelayed(framed));
+            }
             Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
             small => return Step::ending(small),
         };
@@ -331,11 +389,13 @@ impl<M: MemberApi> ActiveCall<M> {
 }
 
 impl<M: MemberApi> Drop for ActiveCall<M> {
-    /// A request stays in the member's queues when its call is canceled or times out, so it stays in the budget too.
+    /// A request stays in the member's queues when its call is canceled or times out, so it stays
+    /// in the budget too.
     fn drop(&mut self) {
         let claim = self.messages.take_claim();
         if !claim.is_exempt()
-            && let Step::AwaitingMember(receiver, _) = std::mem::replace(&mut self.step, Step::Ending(None, None))
+            && let Step::AwaitingMember(receiver, _) =
+                std::mem::replace(&mut self.step, Step::Ending(None, None))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(async move { drop((receiver.await, claim)) });
@@ -355,22 +415,33 @@ fn encode<M: MemberApi>(
     }
 }
 
-/// Returns whether the request was rejected before it was executed or proposed. Go etcd records no duration for such requests.
+/// Returns whether the request was rejected before it was executed or proposed. Go etcd records no
+/// duration for such requests.
 fn is_rejected_early(kind: RequestKind, err: &api::Error) -> bool {
     use api::Error as E;
     match err {
-        E::EmptyKey | E::ValueProvided | E::LeaseProvided | E::TooManyOps | E::DuplicateKey | E::InvalidSortOption => {
-            true
-        }
+        E::EmptyKey
+        | E::ValueProvided
+        | E::LeaseProvided
+        | E::TooManyOps
+        | E::DuplicateKey
+        | E::InvalidSortOption => true,
         E::AuthFailed | E::RequestTooManyRequests | E::NoSpace | E::NotSupportedForLearner => true,
         E::AuthNotEnabled => kind == RequestKind::Authenticate,
         E::InvalidAuthToken => !matches!(kind, RequestKind::Range | RequestKind::ReadonlyTxn),
-        E::UserEmpty => matches!(kind, RequestKind::Compaction | RequestKind::LeaseGrant | RequestKind::LeaseRevoke | RequestKind::Alarm),
+        E::UserEmpty => matches!(
+            kind,
+            RequestKind::Compaction
+                | RequestKind::LeaseGrant
+                | RequestKind::LeaseRevoke
+                | RequestKind::Alarm
+        ),
         _ => false,
     }
 }
 
-/// Returns the request type used in Go etcd's request duration metric, or `None` if the store does not serve the request.
+/// Returns the request type used in Go etcd's request duration metric, or `None` if the store does
+/// not serve the request.
 fn kind_of(request: &member::Request) -> Option<RequestKind> {
     use member::Request;
     Some(match request {
@@ -418,20 +489,28 @@ fn kind_of(request: &member::Request) -> Option<RequestKind> {
     })
 }
 
-/// Reads the single request of a server-streaming call. Completes once the client has half-closed the stream.
-fn poll_single_request(messages: &mut MessageReader, first: &mut Option<Bytes>, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
+/// Reads the single request of a server-streaming call. Completes once the client has half-closed
+/// the stream.
+fn poll_single_request(
+    messages: &mut MessageReader,
+    first: &mut Option<Bytes>,
+    cx: &mut Context<'_>,
+) -> Poll<Result<Bytes, Status>> {
     loop {
         let kept = first.as_ref().map_or(0, Bytes::len);
-        let message = ready!(messages.poll_message_retaining(kept, cx)).map_err(crate::streams::read_error_status)?;
+        let message = ready!(messages.poll_message_retaining(kept, cx))
+            .map_err(crate::streams::read_error_status)?;
         match (message, first.take()) {
             (Some(message), None) => *first = Some(message),
             (None, Some(message)) => return Poll::Ready(Ok(message)),
             (None, None) => {
-                let text = "cardinality violation: received no request message from non-client-streaming RPC";
+                let text = "cardinality violation: received no request message from \
+                            non-client-streaming RPC";
                 return Poll::Ready(Err(Status::internal(text)));
             }
             (Some(_), Some(_)) => {
-                let text = "cardinality violation: received multiple request messages for non-client-streaming RPC";
+                let text = "cardinality violation: received multiple request messages for \
+                            non-client-streaming RPC";
                 return Poll::Ready(Err(Status::internal(text)));
             }
         }

@@ -1,4 +1,5 @@
-//! Conditions that end a call from outside: its deadline, the shutdown of the member, and the loss of the leader.
+//! Conditions that end a call from outside: its deadline, the shutdown of the member, and the loss
+//! of the leader.
 
 use crate::services::status;
 use std::pin::Pin;
@@ -8,11 +9,13 @@ use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-/// How long after the start of a shutdown an open-ended call may still take to send a response that it owes. This lets an
-/// uncontended Lock or a keepalive finish, without making the shutdown wait for a contended Lock.
+/// How long after the start of a shutdown an open-ended call may still take to send a response that
+/// it owes. This lets an uncontended Lock or a keepalive finish, without making the shutdown wait
+/// for a contended Lock.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// A channel that reports whether a leader is known, and how long a stream may continue without one.
+/// A channel that reports whether a leader is known, and how long a stream may continue without
+/// one.
 pub(crate) type LeaderMonitor = (watch::Receiver<bool>, Duration);
 
 /// Decides when a call must end, and with which status.
@@ -31,8 +34,13 @@ enum Signal {
 }
 
 impl Cancellation {
-    /// Creates a cancellation that fires after `limit`. Long-lived calls also pass the shutdown signal `stop`, and streams that require a leader pass `leader`.
-    pub fn new(limit: Option<Duration>, stop: Option<watch::Receiver<bool>>, leader: Option<LeaderMonitor>) -> Cancellation {
+    /// Creates a cancellation that fires after `limit`. Long-lived calls also pass the shutdown
+    /// signal `stop`, and streams that require a leader pass `leader`.
+    pub fn new(
+        limit: Option<Duration>,
+        stop: Option<watch::Receiver<bool>>,
+        leader: Option<LeaderMonitor>,
+    ) -> Cancellation {
         let deadline = limit.map(|limit| Box::pin(sleep(limit)));
         let signal = match (stop, leader) {
             (None, None) => Signal::Nothing,
@@ -51,7 +59,8 @@ impl Cancellation {
         self.poll_stream(true, cx)
     }
 
-    /// Completes when a stream must end. A shutdown ends it at once unless it owes its client a response.
+    /// Completes when a stream must end. A shutdown ends it at once unless it owes its client a
+    /// response.
     pub fn poll_stream(&mut self, owes_response: bool, cx: &mut Context<'_>) -> Poll<Status> {
         if self.deadline.as_mut().is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
             return Poll::Ready(deadline_exceeded());
@@ -59,7 +68,9 @@ impl Cancellation {
         loop {
             self.signal = match &mut self.signal {
                 Signal::Nothing => return Poll::Pending,
-                Signal::Stop(stop) => Signal::Waiting(Box::pin(shutdown_or_no_leader(stop.clone(), None))),
+                Signal::Stop(stop) => {
+                    Signal::Waiting(Box::pin(shutdown_or_no_leader(stop.clone(), None)))
+                }
                 Signal::Waiting(cancellation) => match ready!(cancellation.as_mut().poll(cx)) {
                     api::Error::Stopped => Signal::Stopping(Box::pin(sleep(SHUTDOWN_GRACE))),
                     error => return Poll::Ready(status(&error)),
@@ -80,8 +91,12 @@ pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Waits until the member shuts down or, if `leader` is set, has had no leader for its timeout (Go etcd's `monitorLeader`).
-async fn shutdown_or_no_leader(mut stop: watch::Receiver<bool>, leader: Option<LeaderMonitor>) -> api::Error {
+/// Waits until the member shuts down or, if `leader` is set, has had no leader for its timeout (Go
+/// etcd's `monitorLeader`).
+async fn shutdown_or_no_leader(
+    mut stop: watch::Receiver<bool>,
+    leader: Option<LeaderMonitor>,
+) -> api::Error {
     // A dropped sender also counts as a shutdown.
     let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
     let Some((known, timeout)) = leader else {
@@ -120,8 +135,16 @@ mod tests {
         let (leader, known) = watch::channel(true);
         let second = Duration::from_secs(1);
         let begin = tokio::time::Instant::now();
-        let finite = tokio::spawn(canceled(Cancellation::new(Some(60 * second), None, Some((known.clone(), 3 * second)))));
-        let requires_leader = tokio::spawn(canceled(Cancellation::new(None, Some(stopped.clone()), Some((known, 3 * second)))));
+        let finite = tokio::spawn(canceled(Cancellation::new(
+            Some(60 * second),
+            None,
+            Some((known.clone(), 3 * second)),
+        )));
+        let requires_leader = tokio::spawn(canceled(Cancellation::new(
+            None,
+            Some(stopped.clone()),
+            Some((known, 3 * second)),
+        )));
         let ignores_leader = tokio::spawn(canceled(Cancellation::new(None, Some(stopped), None)));
         for known in [false, true, false] {
             tokio::time::sleep(2 * second).await;
@@ -137,10 +160,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deadline_cancels_every_call() {
         let begin = tokio::time::Instant::now();
-        let expired = canceled(Cancellation::new(Some(Duration::from_millis(500)), None, None)).await;
+        let expired =
+            canceled(Cancellation::new(Some(Duration::from_millis(500)), None, None)).await;
         assert_eq!((expired.code(), begin.elapsed().as_millis()), (Code::DeadlineExceeded, 500));
         let (_stop, stopped) = watch::channel(false);
-        let expired = canceled(Cancellation::new(Some(Duration::from_millis(500)), Some(stopped), None)).await;
+        let expired =
+            canceled(Cancellation::new(Some(Duration::from_millis(500)), Some(stopped), None))
+                .await;
         assert_eq!((expired.code(), begin.elapsed().as_millis()), (Code::DeadlineExceeded, 1000));
     }
 
@@ -149,7 +175,11 @@ mod tests {
         let (stop, stopped) = watch::channel(false);
         let (leader, known) = watch::channel(false);
         drop(leader);
-        let ended = tokio::spawn(canceled(Cancellation::new(None, Some(stopped), Some((known, Duration::from_secs(1))))));
+        let ended = tokio::spawn(canceled(Cancellation::new(
+            None,
+            Some(stopped),
+            Some((known, Duration::from_secs(1))),
+        )));
         drop(stop);
         assert_eq!(ended.await.unwrap().code(), Code::Unavailable);
     }

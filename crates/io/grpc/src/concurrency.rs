@@ -1,34 +1,39 @@
 //! The Lock and Election services, implemented on top of the local member's KV and Watch services.
 //!
-//! Each waiter holds a key below the name, and the oldest key wins. A wait succeeds only if a linearizable read finds no
-//! older key and a later one finds the waiter's own key with its original create revision.
+//! Each waiter holds a key below the name, and the oldest key wins. A wait succeeds only if a
+//! linearizable read finds no older key and a later one finds the waiter's own key with its
+//! original create revision.
 //!
 //! * A wait fails as soon as the waiter's key is deleted or its access is revoked.
 //! * A wait survives compactions, leader changes and the expiry of the token that started it.
-//! * A wait that fails or is canceled deletes its key, so that it does not block the queue until its lease expires.
+//! * A wait that fails or is canceled deletes its key, so that it does not block the queue until
+//!   its lease expires.
 //!
-//! Errors reach the client with code Unknown, as in Go etcd, where these services use an in-process client.
+//! Errors reach the client with code Unknown, as in Go etcd, where these services use an in-process
+//! client.
 
-use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::member_api::{Caller, MemberApi, WatchOutput, WatchStream};
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::Services;
 use api::Error;
 use api::pb::{etcdserverpb as pb, mvccpb, v3electionpb as elect, v3lockpb as lock};
 use api::recipes::{self, QueuePosition, created_at, oldest, op, prefix_end};
 use bytes::Bytes;
+use member::{Principal, Request, Response};
 use mvccpb::event::EventType;
 use pb::request_op::Request as Op;
 use pb::watch_create_request::FilterType;
-use member::{Request, Response, Principal};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// TTL in seconds of the lease that is granted when the request specifies none (Go etcd's `defaultSessionTTL`).
+/// TTL in seconds of the lease that is granted when the request specifies none (Go etcd's
+/// `defaultSessionTTL`).
 const SESSION_TTL: i64 = 60;
-/// Delay before repeating a request that failed because there is no leader or the member is overloaded.
+/// Delay before repeating a request that failed because there is no leader or the member is
+/// overloaded.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const SESSION_EXPIRED: &str = "mutex: session is expired";
@@ -36,7 +41,11 @@ const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
 
 fn unknown(error: Error) -> Status {
-    if error == Error::NOT_PROPOSED { crate::services::status(&error) } else { Status::unknown(error.message()) }
+    if error == Error::NOT_PROPOSED {
+        crate::services::status(&error)
+    } else {
+        Status::unknown(error.message())
+    }
 }
 
 fn unexpected(response: &Response) -> Error {
@@ -55,11 +64,19 @@ fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
 
 /// Returns a transaction that runs `request` if `key` still has this create revision.
 fn if_created(key: &Bytes, revision: i64, request: Op) -> pb::TxnRequest {
-    pb::TxnRequest { compare: vec![created_at(key, revision)], success: vec![op(request)], failure: Vec::new() }
+    pb::TxnRequest {
+        compare: vec![created_at(key, revision)],
+        success: vec![op(request)],
+        failure: Vec::new(),
+    }
 }
 
 fn delete_if_created(key: &Bytes, revision: i64) -> pb::TxnRequest {
-    if_created(key, revision, Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }))
+    if_created(
+        key,
+        revision,
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+    )
 }
 
 /// Returns a watch on `key` that starts after `revision`.
@@ -67,8 +84,8 @@ fn watch_after(key: &Bytes, revision: i64) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.clone(), start_revision: revision + 1, ..Default::default() }
 }
 
-/// Waits for the next response with events. Returns `None` if a watcher was canceled: the caller must read the keys again,
-/// which recovers from a compaction and fails after a revocation.
+/// Waits for the next response with events. Returns `None` if a watcher was canceled: the caller
+/// must read the keys again, which recovers from a compaction and fails after a revocation.
 async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchResponse>, Error> {
     loop {
         let message = stream.responses.recv().await.ok_or(Error::Stopped)?;
@@ -91,7 +108,8 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
     }
 }
 
-/// A key in the queue of a lock or election. Dropping it deletes the key, unless it has [won](Waiter::win).
+/// A key in the queue of a lock or election. Dropping it deletes the key, unless it has
+/// [won](Waiter::win).
 struct Waiter<M: MemberApi> {
     services: Services<M>,
     name: Bytes,
@@ -107,7 +125,11 @@ impl<M: MemberApi> Waiter<M> {
     ///
     /// # Errors
     /// Returns an error with the text `deleted_message` if the key is deleted first.
-    async fn win(mut self, caller: &Caller, deleted_message: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
+    async fn win(
+        mut self,
+        caller: &Caller,
+        deleted_message: &'static str,
+    ) -> Result<Option<pb::ResponseHeader>, Error> {
         let mut header = self.position.header;
         if !self.position.is_first() {
             let principal = self.services.0.authenticate(caller.clone()).await.long_lived();
@@ -123,8 +145,13 @@ impl<M: MemberApi> Waiter<M> {
         Ok(header)
     }
 
-    async fn wait(&mut self, caller: &Caller, deleted_message: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
-        let older = recipes::newest_before(&recipes::key_prefix(&self.name), self.position.revision);
+    async fn wait(
+        &mut self,
+        caller: &Caller,
+        deleted_message: &'static str,
+    ) -> Result<Option<pb::ResponseHeader>, Error> {
+        let older =
+            recipes::newest_before(&recipes::key_prefix(&self.name), self.position.revision);
         let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
         loop {
             let older = self.services.read_with_retry(caller, &older).await?;
@@ -148,18 +175,24 @@ impl<M: MemberApi> Waiter<M> {
 impl<M: MemberApi> Drop for Waiter<M> {
     fn drop(&mut self) {
         // Without a runtime the member is exiting, and the key stays until its lease expires.
-        let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| self.delete_on_drop) else { return };
+        let Some(runtime) =
+            tokio::runtime::Handle::try_current().ok().filter(|_| self.delete_on_drop)
+        else {
+            return;
+        };
         let (services, ahead) = (self.services.clone(), self.ahead.take());
         let mut delete = delete_if_created(&self.key, self.position.revision);
         runtime.spawn(async move {
-            // The member deletes the key itself, because the caller may have lost the permission that created it.
+            // The member deletes the key itself, because the caller may have lost the permission
+            // that created it.
             let member = Caller::authenticated(Principal::Member);
             let should_retry = |result: Result<_, Error>| {
                 result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
             };
             let failed = should_retry(services.txn(&member, delete.clone()).await);
             let Some(ahead) = ahead.filter(|_| failed) else { return };
-            // By now the client may be waiting on this key at another member. It cannot have won while an older key exists.
+            // By now the client may be waiting on this key at another member. It cannot have won
+            // while an older key exists.
             delete.compare.push(created_at(&ahead.key, ahead.create_revision));
             while should_retry(services.txn(&member, delete.clone()).await) {
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -184,7 +217,11 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Reads, waiting out elections and overload for as long as the client keeps its call open.
-    async fn read_with_retry(&self, caller: &Caller, r: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    async fn read_with_retry(
+        &self,
+        caller: &Caller,
+        r: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Error> {
         loop {
             match self.read(caller, r.clone()).await {
                 Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
@@ -201,7 +238,11 @@ impl<M: MemberApi> Services<M> {
         let stream = self.0.watch(caller.clone());
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
-            stream.requests.send(pb::WatchRequest { request_union }).await.map_err(|_| Error::Stopped)?;
+            stream
+                .requests
+                .send(pb::WatchRequest { request_union })
+                .await
+                .map_err(|_| Error::Stopped)?;
         }
         Ok(stream)
     }
@@ -211,30 +252,55 @@ impl<M: MemberApi> Services<M> {
         if lease != 0 {
             return Ok(lease);
         }
-        match self.request(caller.clone(), Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 })).await? {
+        match self
+            .request(
+                caller.clone(),
+                Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 }),
+            )
+            .await?
+        {
             Response::LeaseGrant(response) => Ok(response.id),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Joins the queue of the lock or election `name` by creating the lease's key under it, unless that key exists.
-    async fn enqueue(&self, caller: &Caller, name: &Bytes, lease: i64, value: Bytes) -> Result<Waiter<M>, Error> {
+    /// Joins the queue of the lock or election `name` by creating the lease's key under it, unless
+    /// that key exists.
+    async fn enqueue(
+        &self,
+        caller: &Caller,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<Waiter<M>, Error> {
         let (services, caller, name) = (self.clone(), caller.clone(), name.clone());
         let (out, waiter) = oneshot::channel();
-        // A separate task, so that the key is also deleted if the call is canceled while the transaction is in flight.
+        // A separate task, so that the key is also deleted if the call is canceled while the
+        // transaction is in flight.
         tokio::spawn(async move {
             let response = services.txn(&caller, recipes::enqueue_txn(&name, lease, value)).await;
             drop(out.send(response.map(QueuePosition::from_response).map(|position| {
                 // Canceling a repeated call of the current holder must not release the lock.
                 let delete_on_drop = position.existing.is_none() || !position.is_first();
                 let ahead = position.owner.clone().filter(|_| !position.is_first());
-                Waiter { services, key: recipes::session_key(&name, lease), name, position, ahead, delete_on_drop }
+                Waiter {
+                    services,
+                    key: recipes::session_key(&name, lease),
+                    name,
+                    position,
+                    ahead,
+                    delete_on_drop,
+                }
             })));
         });
         waiter.await.unwrap_or(Err(Error::Stopped))
     }
 
-    pub async fn lock(&self, caller: &Caller, r: lock::LockRequest) -> Result<lock::LockResponse, Status> {
+    pub async fn lock(
+        &self,
+        caller: &Caller,
+        r: lock::LockRequest,
+    ) -> Result<lock::LockResponse, Status> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
         let waiter = self.enqueue(caller, &r.name, lease, Bytes::new()).await.map_err(unknown)?;
         let key = waiter.key.clone();
@@ -242,7 +308,11 @@ impl<M: MemberApi> Services<M> {
         Ok(lock::LockResponse { header, key })
     }
 
-    pub async fn unlock(&self, caller: &Caller, r: lock::UnlockRequest) -> Result<lock::UnlockResponse, Status> {
+    pub async fn unlock(
+        &self,
+        caller: &Caller,
+        r: lock::UnlockRequest,
+    ) -> Result<lock::UnlockResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: r.key, ..Default::default() };
         match self.request(caller.clone(), Request::DeleteRange(delete)).await.map_err(unknown)? {
             Response::DeleteRange(response) => Ok(lock::UnlockResponse { header: response.header }),
@@ -256,8 +326,14 @@ impl<M: MemberApi> Services<M> {
         r: elect::CampaignRequest,
     ) -> Result<elect::CampaignResponse, Status> {
         let lease = self.session(caller, r.lease).await.map_err(unknown)?;
-        let waiter = self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
-        let leader = elect::LeaderKey { name: r.name, key: waiter.key.clone(), rev: waiter.position.revision, lease };
+        let waiter =
+            self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
+        let leader = elect::LeaderKey {
+            name: r.name,
+            key: waiter.key.clone(),
+            rev: waiter.position.revision,
+            lease,
+        };
         if waiter.position.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
             self.set_value(caller, &leader, r.value).await?;
         }
@@ -283,24 +359,45 @@ impl<M: MemberApi> Services<M> {
         value: Bytes,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         let elect::LeaderKey { key, rev, lease, .. } = leader;
-        // A put without a lease would detach the key from its lease, and the leader would never expire.
-        let put =
-            pb::PutRequest { key: key.clone(), value, lease: *lease, ignore_lease: *lease == 0, ..Default::default() };
+        // A put without a lease would detach the key from its lease, and the leader would never
+        // expire.
+        let put = pb::PutRequest {
+            key: key.clone(),
+            value,
+            lease: *lease,
+            ignore_lease: *lease == 0,
+            ..Default::default()
+        };
         // Create revision 0 would match a missing key, and the put would then create it.
         let rev = if *rev == 0 { -1 } else { *rev };
-        let response = self.txn(caller, if_created(key, rev, Op::RequestPut(put))).await.map_err(unknown)?;
+        let response =
+            self.txn(caller, if_created(key, rev, Op::RequestPut(put))).await.map_err(unknown)?;
         if response.succeeded { Ok(response.header) } else { Err(Status::unknown(NOT_LEADER)) }
     }
 
-    pub async fn resign(&self, caller: &Caller, r: elect::ResignRequest) -> Result<elect::ResignResponse, Status> {
+    pub async fn resign(
+        &self,
+        caller: &Caller,
+        r: elect::ResignRequest,
+    ) -> Result<elect::ResignResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let response = self.txn(caller, delete_if_created(&leader.key, leader.rev)).await.map_err(unknown)?;
+        let response =
+            self.txn(caller, delete_if_created(&leader.key, leader.rev)).await.map_err(unknown)?;
         Ok(elect::ResignResponse { header: response.header })
     }
 
-    pub async fn leader(&self, caller: &Caller, r: elect::LeaderRequest) -> Result<elect::LeaderResponse, Status> {
-        let response = self.read(caller, oldest(&recipes::key_prefix(&r.name))).await.map_err(unknown)?;
-        let kv = response.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
+    pub async fn leader(
+        &self,
+        caller: &Caller,
+        r: elect::LeaderRequest,
+    ) -> Result<elect::LeaderResponse, Status> {
+        let response =
+            self.read(caller, oldest(&recipes::key_prefix(&r.name))).await.map_err(unknown)?;
+        let kv = response
+            .kvs
+            .into_iter()
+            .next()
+            .ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(elect::LeaderResponse { header: response.header, kv: Some(kv) })
     }
 
@@ -311,11 +408,19 @@ impl<M: MemberApi> Services<M> {
         tokio::spawn(async move {
             let observe = async {
                 // If the first read is refused, Go etcd ends the stream with OK.
-                let Ok(first) = services.read_with_retry(&caller, &oldest(&prefix)).await else { return };
-                let caller = Caller::authenticated(services.0.authenticate(caller).await.long_lived());
-                let observer = Observer { services: &services, caller, prefix, out: &out, last_sent: None };
+                let Ok(first) = services.read_with_retry(&caller, &oldest(&prefix)).await else {
+                    return;
+                };
+                let caller =
+                    Caller::authenticated(services.0.authenticate(caller).await.long_lived());
+                let observer =
+                    Observer { services: &services, caller, prefix, out: &out, last_sent: None };
                 let Err(error) = observer.run(first).await;
-                let status = if error == Error::Stopped { crate::services::status(&error) } else { unknown(error) };
+                let status = if error == Error::Stopped {
+                    crate::services::status(&error)
+                } else {
+                    unknown(error)
+                };
                 drop(out.send(Err(status)).await);
             };
             tokio::select! {
@@ -333,13 +438,17 @@ struct Observer<'a, M> {
     caller: Caller,
     prefix: Bytes,
     out: &'a mpsc::Sender<Result<elect::LeaderResponse, Status>>,
-    /// Key and modification revision of the last response, which is not repeated after a compaction.
+    /// Key and modification revision of the last response, which is not repeated after a
+    /// compaction.
     last_sent: Option<(Bytes, i64)>,
 }
 
 impl<M: MemberApi> Observer<'_, M> {
     /// Runs until an error occurs. `current` is a read of the oldest key.
-    async fn run(mut self, mut current: pb::RangeResponse) -> Result<std::convert::Infallible, Error> {
+    async fn run(
+        mut self,
+        mut current: pb::RangeResponse,
+    ) -> Result<std::convert::Infallible, Error> {
         loop {
             let leader = match current.kvs.pop() {
                 Some(kv) => Some((current.header, kv)),
@@ -352,7 +461,8 @@ impl<M: MemberApi> Observer<'_, M> {
         }
     }
 
-    /// Waits for the first key after `revision`, at which there was none. Returns `None` if the watch was canceled.
+    /// Waits for the first key after `revision`, at which there was none. Returns `None` if the
+    /// watch was canceled.
     async fn first_candidate(
         &self,
         revision: i64,
@@ -369,7 +479,11 @@ impl<M: MemberApi> Observer<'_, M> {
     }
 
     /// Sends the leader's values until its key is deleted or the watch is canceled.
-    async fn follow(&mut self, header: Option<pb::ResponseHeader>, leader: mvccpb::KeyValue) -> Result<(), Error> {
+    async fn follow(
+        &mut self,
+        header: Option<pb::ResponseHeader>,
+        leader: mvccpb::KeyValue,
+    ) -> Result<(), Error> {
         let changes = watch_after(&leader.key, revision_of(header));
         self.send(header, leader).await?;
         let mut stream = self.services.open_watch(&self.caller, [changes]).await?;
@@ -382,17 +496,27 @@ impl<M: MemberApi> Observer<'_, M> {
         Ok(())
     }
 
-    async fn send(&mut self, header: Option<pb::ResponseHeader>, kv: mvccpb::KeyValue) -> Result<(), Error> {
+    async fn send(
+        &mut self,
+        header: Option<pb::ResponseHeader>,
+        kv: mvccpb::KeyValue,
+    ) -> Result<(), Error> {
         let version = Some((kv.key.clone(), kv.mod_revision));
         if self.last_sent == version {
             return Ok(());
         }
         self.last_sent = version;
-        self.out.send(Ok(elect::LeaderResponse { header, kv: Some(kv) })).await.map_err(|_| Error::Canceled)
+        self.out
+            .send(Ok(elect::LeaderResponse { header, kv: Some(kv) }))
+            .await
+            .map_err(|_| Error::Canceled)
     }
 }
 
 /// Returns `header` with the revision at which `kv` was written.
-fn header_at(header: Option<pb::ResponseHeader>, kv: &mvccpb::KeyValue) -> Option<pb::ResponseHeader> {
+fn header_at(
+    header: Option<pb::ResponseHeader>,
+    kv: &mvccpb::KeyValue,
+) -> Option<pb::ResponseHeader> {
     header.map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header })
 }

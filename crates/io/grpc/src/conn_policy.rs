@@ -1,20 +1,24 @@
-//! Connection-level rules that hyper and h2 do not offer, applied to the bytes between them and the socket.
+//! Connection-level rules that hyper and h2 do not offer, applied to the bytes between them and the
+//! socket.
 //!
-//! * **Keepalive enforcement**, as in grpc-go's `handlePing`. A ping that follows the previous one too soon is a strike,
-//!   and the third strike closes the connection. Without open streams, the minimum interval is two hours. DATA and
-//!   HEADERS from the server reset the strikes.
+//! * **Keepalive enforcement**, as in grpc-go's `handlePing`. A ping that follows the previous one
+//!   too soon is a strike, and the third strike closes the connection. Without open streams, the
+//!   minimum interval is two hours. DATA and HEADERS from the server reset the strikes.
 //! * **Memory accounting.** Open streams, their headers and unfinished header blocks count against
 //!   [`CONNECTIONS`]. A connection is closed if that budget refuses it, or if any budget evicts it.
-//! * **Graceful shutdown.** h2 sends a first GOAWAY and a ping, and the final GOAWAY when the client acknowledges the
-//!   ping. If an idle client does not, we send the final GOAWAY ourselves, so that it can retry later requests elsewhere.
-//! * **Lingering close.** Closing a socket with unread input resets the connection, which discards responses that are
-//!   still in transit. Like grpc-go, we close only our direction and give the client time to close its own.
-//! * **HTTP/1 half-close.** hyper abandons a request when the client closes its direction. That cancels a gateway call as
-//!   in Go, but Go still serves a GET or HEAD, so the end of the input is delayed for those.
+//! * **Graceful shutdown.** h2 sends a first GOAWAY and a ping, and the final GOAWAY when the
+//!   client acknowledges the ping. If an idle client does not, we send the final GOAWAY ourselves,
+//!   so that it can retry later requests elsewhere.
+//! * **Lingering close.** Closing a socket with unread input resets the connection, which discards
+//!   responses that are still in transit. Like grpc-go, we close only our direction and give the
+//!   client time to close its own.
+//! * **HTTP/1 half-close.** hyper abandons a request when the client closes its direction. That
+//!   cancels a gateway call as in Go, but Go still serves a GET or HEAD, so the end of the input is
+//!   delayed for those.
 //! * **Logging** of every stream reset and connection error that the server sends.
 //!
-//! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes, because h2 flushes
-//! only between frames and always after it has read.
+//! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes,
+//! because h2 flushes only between frames and always after it has read.
 
 use crate::budget::{CONNECTIONS, Claim, Owner};
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
@@ -32,31 +36,38 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// Minimum interval between pings while no stream is open (grpc-go's `defaultPingTimeout`).
 const IDLE_MIN_TIME: Duration = Duration::from_secs(2 * 60 * 60);
-/// How long a client may take to reveal its protocol. hyper's timeouts apply after that. This exceeds the 90 s for which
-/// Go's HTTP client keeps a connection that it dialed in advance.
+/// How long a client may take to reveal its protocol. hyper's timeouts apply after that. This
+/// exceeds the 90 s for which Go's HTTP client keeps a connection that it dialed in advance.
 pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of premature pings that are tolerated before the connection is closed (grpc-go's `maxPingStrikes`).
+/// Number of premature pings that are tolerated before the connection is closed (grpc-go's
+/// `maxPingStrikes`).
 const STRIKES_MAX: u32 = 2;
 /// How long to wait for the client to close its direction. grpc-go waits equally long.
 const LINGER: Duration = Duration::from_secs(1);
-/// How long a half-closed HTTP/1 connection waits for its response to begin. This exceeds the timeout of a health check.
+/// How long a half-closed HTTP/1 connection waits for its response to begin. This exceeds the
+/// timeout of a health check.
 const HALF_CLOSE_MAX: Duration = Duration::from_secs(10);
 /// How long a connection may stay idle after the first GOAWAY before it gets the final one.
 const DRAIN_IDLE: Duration = Duration::from_millis(700);
-/// Replaces [`LINGER`] after [`DRAIN_IDLE`], so that an unresponsive client delays a shutdown by one second in total.
+/// Replaces [`LINGER`] after [`DRAIN_IDLE`], so that an unresponsive client delays a shutdown by
+/// one second in total.
 const DRAIN_LINGER: Duration = Duration::from_millis(300);
 
-/// Bytes charged for an open stream in addition to its headers. This covers h2's state, the call's tasks and channels,
-/// and messages too small to be counted individually.
+/// Bytes charged for an open stream in addition to its headers. This covers h2's state, the call's
+/// tasks and channels, and messages too small to be counted individually.
 const STREAM_COST: usize = 8 << 10;
-/// Bytes charged for each frame that arrives while the client is not reading, because h2 may queue a reset for it.
+/// Bytes charged for each frame that arrives while the client is not reading, because h2 may queue
+/// a reset for it.
 const BACKLOG_FRAME_COST: usize = 512;
-/// Maximum size of an HTTP/1 request head, in bytes (Go's `DefaultMaxHeaderBytes` plus its 4 KiB of slack).
+/// Maximum size of an HTTP/1 request head, in bytes (Go's `DefaultMaxHeaderBytes` plus its 4 KiB of
+/// slack).
 pub(crate) const HTTP1_HEAD_MAX: usize = (1 << 20) + 4096;
-/// A connection's charge is rounded down to a multiple of this, so that most requests do not touch the shared counter.
+/// A connection's charge is rounded down to a multiple of this, so that most requests do not touch
+/// the shared counter.
 const CHARGE_STEP: usize = 128 << 10;
-/// Total cost of new streams after which reading yields to other tasks. h2 reads all available input before it hands out
-/// the first request, and it keeps the streams that the client has already reset until then.
+/// Total cost of new streams after which reading yields to other tasks. h2 reads all available
+/// input before it hands out the first request, and it keeps the streams that the client has
+/// already reset until then.
 const BURST_MAX: usize = 8 << 20;
 
 /// A client connection with keepalive enforcement, memory accounting and graceful closing.
@@ -71,7 +82,8 @@ pub(crate) struct PolicyStream<S> {
     unread: VecDeque<u8>,
     claim: Claim,
     closing: Option<Closing>,
-    /// Counts against the listener's connection limit. It is kept here because a websocket outlives hyper's connection.
+    /// Counts against the listener's connection limit. It is kept here because a websocket outlives
+    /// hyper's connection.
     _slot: Option<OwnedSemaphorePermit>,
 }
 
@@ -85,7 +97,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Http1 {
-    /// The number of bytes received since the server last wrote, which bounds the size of an unfinished request head.
+    /// The number of bytes received since the server last wrote, which bounds the size of an
+    /// unfinished request head.
     read_since_write: usize,
     /// Whether the current request's method is GET or HEAD.
     is_get: bool,
@@ -124,7 +137,8 @@ struct State {
     drain_timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// The last steps of a connection: write a GOAWAY frame, close our direction, and discard input until the deadline.
+/// The last steps of a connection: write a GOAWAY frame, close our direction, and discard input
+/// until the deadline.
 #[derive(Debug)]
 struct Closing {
     /// The part of the GOAWAY frame that has not been written.
@@ -168,11 +182,14 @@ impl State {
             self.close_stream(frame.stream);
         }
         // In a GOAWAY frame, the error code follows the last stream ID.
-        let from_code = if frame.kind == Kind::GoAway { payload.get(4..).unwrap_or_default() } else { payload };
+        let from_code =
+            if frame.kind == Kind::GoAway { payload.get(4..).unwrap_or_default() } else { payload };
         let Some((code, debug_data)) = from_code.split_first_chunk() else { return };
         match (frame.kind, u32::from_be_bytes(*code)) {
             (Kind::GoAway, frames::NO_ERROR) => self.is_draining = true,
-            (Kind::GoAway, code) => log_error(remote, None, code, &String::from_utf8_lossy(debug_data)),
+            (Kind::GoAway, code) => {
+                log_error(remote, None, code, &String::from_utf8_lossy(debug_data))
+            }
             // These end a stream whose response is complete or no longer wanted.
             (_, frames::NO_ERROR | frames::CANCEL) => {}
             (_, code) => log_error(remote, Some(frame.stream), code, ""),
@@ -198,7 +215,12 @@ impl State {
     fn poll_drained(&mut self, cx: &mut Context<'_>) -> bool {
         self.is_draining
             && self.open.is_empty()
-            && self.drain_timer.get_or_insert_with(|| Box::pin(sleep(DRAIN_IDLE))).as_mut().poll(cx).is_ready()
+            && self
+                .drain_timer
+                .get_or_insert_with(|| Box::pin(sleep(DRAIN_IDLE)))
+                .as_mut()
+                .poll(cx)
+                .is_ready()
     }
 }
 
@@ -217,7 +239,8 @@ impl LogLimiter {
         LogLimiter { period_start: None, logged: 0, suppressed: 0 }
     }
 
-    /// Returns the number of lines suppressed since the last one, or `None` if this line must be suppressed too.
+    /// Returns the number of lines suppressed since the last one, or `None` if this line must be
+    /// suppressed too.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.period_start.is_none_or(|start| now >= start + Self::PERIOD) {
             (self.period_start, self.logged) = (Some(now), 0);
@@ -231,16 +254,32 @@ impl LogLimiter {
     }
 }
 
-/// Logs an error code that the server sent for one stream, or for the whole connection if `stream` is `None`.
+/// Logs an error code that the server sent for one stream, or for the whole connection if `stream`
+/// is `None`.
 fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason: &str) {
     // Separate limits keep a flood of resets from hiding why connections are closed.
     static LIMITERS: [Mutex<LogLimiter>; 2] = [const { Mutex::new(LogLimiter::new()) }; 2];
-    let Some(suppressed) = LIMITERS[usize::from(stream.is_some())].lock().admit(Instant::now()) else { return };
+    let Some(suppressed) = LIMITERS[usize::from(stream.is_some())].lock().admit(Instant::now())
+    else {
+        return;
+    };
     let remote = remote_text(remote);
     let code = frames::error_name(code);
     match stream {
-        Some(id) => tracing::warn!("remote-addr" = remote, "stream-id" = id, code, suppressed, "reset HTTP/2 stream"),
-        None => tracing::warn!("remote-addr" = remote, code, reason, suppressed, "closing HTTP/2 connection"),
+        Some(id) => tracing::warn!(
+            "remote-addr" = remote,
+            "stream-id" = id,
+            code,
+            suppressed,
+            "reset HTTP/2 stream"
+        ),
+        None => tracing::warn!(
+            "remote-addr" = remote,
+            code,
+            reason,
+            suppressed,
+            "closing HTTP/2 connection"
+        ),
     }
 }
 
@@ -262,8 +301,13 @@ fn remote_text(remote: Option<SocketAddr>) -> String {
 }
 
 impl<S> PolicyStream<S> {
-    /// Wraps `stream`. `min_time` is the minimum interval between the client's pings, and `remote` is for the log.
-    pub fn new(stream: S, min_time: Option<Duration>, remote: Option<SocketAddr>) -> PolicyStream<S> {
+    /// Wraps `stream`. `min_time` is the minimum interval between the client's pings, and `remote`
+    /// is for the log.
+    pub fn new(
+        stream: S,
+        min_time: Option<Duration>,
+        remote: Option<SocketAddr>,
+    ) -> PolicyStream<S> {
         let phase = Phase::Preface(0, Box::pin(sleep(PREFACE_TIMEOUT)));
         let (unread, claim) = (VecDeque::new(), Claim::new(&Owner::new(remote)));
         PolicyStream { stream, min_time, remote, phase, unread, claim, closing: None, _slot: None }
@@ -274,7 +318,8 @@ impl<S> PolicyStream<S> {
         self.claim.owner().clone()
     }
 
-    /// Fails once the connection has been evicted. It gets no GOAWAY, because its client may not be reading.
+    /// Fails once the connection has been evicted. It gets no GOAWAY, because its client may not be
+    /// reading.
     fn check_evicted(&self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.claim.owner().poll_evicted(cx) {
             Poll::Ready(()) => Err(closed_by_server()),
@@ -312,7 +357,9 @@ impl<S> PolicyStream<S> {
             }
         };
         let (min_time, mut rest) = (self.min_time, Vec::new());
-        match inbound.filter(&bytes[preface_len..], &mut rest, |frame, size| state.on_received(frame, size, min_time)) {
+        match inbound.filter(&bytes[preface_len..], &mut rest, |frame, size| {
+            state.on_received(frame, size, min_time)
+        }) {
             Ok(unchanged) => {
                 if state.strikes > STRIKES_MAX {
                     self.close(GoAway::TOO_MANY_PINGS, LINGER);
@@ -343,13 +390,16 @@ impl<S> PolicyStream<S> {
         }
     }
 
-    /// Updates the connection's share of the memory budget. Returns `false` if it has grown and the budget is exhausted.
+    /// Updates the connection's share of the memory budget. Returns `false` if it has grown and the
+    /// budget is exhausted.
     fn update_charge(&mut self) -> bool {
         let cost = match &self.phase {
             Phase::Preface(..) => 0,
             Phase::Http1(http1) => http1.read_since_write,
             Phase::Http2(http2) => {
-                http2.state.open_cost + http2.state.backlog * BACKLOG_FRAME_COST + http2.inbound.buffered()
+                http2.state.open_cost
+                    + http2.state.backlog * BACKLOG_FRAME_COST
+                    + http2.inbound.buffered()
             }
         };
         let cost = cost + self.unread.capacity();
@@ -368,7 +418,9 @@ impl<S> PolicyStream<S> {
     /// Handles a read that found no input.
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.phase {
-            Phase::Preface(_, deadline) => deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into())),
+            Phase::Preface(_, deadline) => {
+                deadline.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+            }
             Phase::Http1(_) => Poll::Pending,
             Phase::Http2(http2) => {
                 http2.state.burst = 0;
@@ -404,11 +456,17 @@ impl Closing {
     }
 
     /// Discards input until the client closes its direction or the deadline passes.
-    fn poll_linger<S: AsyncRead + Unpin>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_linger<S: AsyncRead + Unpin>(
+        &mut self,
+        stream: &mut S,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
         let mut scratch = [0; 8 << 10];
         while self.check_deadline(cx).is_ok() {
             let mut buf = ReadBuf::new(&mut scratch);
-            if ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {
+            if ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf)).is_err()
+                || buf.filled().is_empty()
+            {
                 break;
             }
         }
@@ -416,7 +474,11 @@ impl Closing {
     }
 
     /// Writes the GOAWAY frame and closes our direction.
-    fn poll_shutdown<S: AsyncWrite + Unpin>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_shutdown<S: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut S,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.is_shut_down {
             return Poll::Ready(Ok(()));
         }
@@ -436,7 +498,11 @@ impl Closing {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_evicted(cx)?;
         let start = buf.filled().len();
@@ -471,7 +537,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
                 if let Phase::Http1(Http1 { is_get, half_close, .. }) = &mut this.phase
                     && (*is_get || half_close.is_some())
                 {
-                    ready!(half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX))).as_mut().poll(cx));
+                    ready!(
+                        half_close
+                            .get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX)))
+                            .as_mut()
+                            .poll(cx)
+                    );
                 }
                 return Poll::Ready(Ok(()));
             }
@@ -488,7 +559,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for PolicyStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
@@ -525,7 +600,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_evicted(cx)?;
-        // Writing only lowers the charge, so this cannot fail for a connection that is not already closing.
+        // Writing only lowers the charge, so this cannot fail for a connection that is not already
+        // closing.
         this.update_charge();
         let (is_between_frames, is_drained) = match &mut this.phase {
             Phase::Http2(http2) => (http2.outbound.between_frames(), http2.state.poll_drained(cx)),
@@ -546,14 +622,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PolicyStream<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.closing.is_none() {
-            // The last responses may still be buffered. The linger time must not limit how long writing them takes.
+            // The last responses may still be buffered. The linger time must not limit how long
+            // writing them takes.
             ready!(Pin::new(&mut this.stream).poll_shutdown(cx))?;
             if !matches!(this.phase, Phase::Http2(_)) {
                 return Poll::Ready(Ok(()));
             }
         }
-        let closing =
-            this.closing.get_or_insert_with(|| Closing { is_shut_down: true, ..Closing::new(vec![], LINGER) });
+        let closing = this
+            .closing
+            .get_or_insert_with(|| Closing { is_shut_down: true, ..Closing::new(vec![], LINGER) });
         ready!(closing.poll_shutdown(&mut this.stream, cx))?;
         closing.poll_linger(&mut this.stream, cx).map(Ok)
     }

@@ -1,4 +1,5 @@
-//! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of the public API.
+//! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of
+//! the public API.
 
 use crate::member_api::{Caller, MemberApi};
 use crate::messages::{MessageReader, ReadError};
@@ -28,7 +29,10 @@ impl Body for ReadyChunks {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         Poll::Ready(self.0.pop_front().map(|chunk| Ok(Frame::data(chunk))))
     }
 }
@@ -36,10 +40,17 @@ impl Body for ReadyChunks {
 /// Decodes all gRPC messages of `body`, delivered in chunks of `chunk_len` bytes.
 ///
 /// # Errors
-/// Returns the status that a client would receive, or [`tonic::Code::Internal`] if the body ends inside a message.
-pub fn messages(body: &[u8], chunk_len: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
+/// Returns the status that a client would receive, or [`tonic::Code::Internal`] if the body ends
+/// inside a message.
+pub fn messages(
+    body: &[u8],
+    chunk_len: usize,
+    limit: usize,
+    gzip: bool,
+) -> Result<Vec<Bytes>, Status> {
     let chunks = body.chunks(chunk_len.max(1)).map(Bytes::copy_from_slice).collect();
-    let mut messages = MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
+    let mut messages =
+        MessageReader::new(ReadyChunks(chunks), &crate::Owner::default(), limit, gzip);
     let mut cx = Context::from_waker(Waker::noop());
     let mut decoded = Vec::new();
     loop {
@@ -47,8 +58,14 @@ pub fn messages(body: &[u8], chunk_len: usize, limit: usize, gzip: bool) -> Resu
             Poll::Ready(Ok(Some(message))) => decoded.push(message),
             Poll::Ready(Ok(None)) => return Ok(decoded),
             Poll::Ready(Err(ReadError::Rejected(status))) => return Err(status),
-            Poll::Ready(Err(ReadError::Truncated)) => return Err(Status::internal("truncated message")),
-            Poll::Pending => return Err(Status::internal("decoder returned Pending although all input was available")),
+            Poll::Ready(Err(ReadError::Truncated)) => {
+                return Err(Status::internal("truncated message"));
+            }
+            Poll::Pending => {
+                return Err(Status::internal(
+                    "decoder returned Pending although all input was available",
+                ));
+            }
         }
     }
 }
@@ -82,7 +99,8 @@ pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
 pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
-    let (mut scanner, mut buffer, mut values) = (gateway::Scanner::default(), Vec::new(), Vec::new());
+    let (mut scanner, mut buffer, mut values) =
+        (gateway::Scanner::default(), Vec::new(), Vec::new());
     for chunk in body.chunks(chunk_len.max(1)) {
         buffer.extend_from_slice(chunk);
         while let Some(end) = scanner.scan(&buffer) {
@@ -99,19 +117,22 @@ pub fn proc_files(text: &str) -> bool {
     crate::metrics::parses_proc_file(text)
 }
 
-/// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a list.
+/// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a
+/// list.
 pub fn debug_pages(query: &str) -> bool {
     crate::debug::parses_query(query)
 }
 
-/// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame boundary.
+/// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame
+/// boundary.
 pub fn frames(bytes: &[u8], chunk_len: usize) -> (usize, bool) {
     let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
     bytes.chunks(chunk_len.max(1)).for_each(|chunk| scanner.feed(chunk, |_, _| seen += 1));
     (seen, scanner.between_frames())
 }
 
-/// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None` if they end the connection.
+/// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None`
+/// if they end the connection.
 pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
     let (mut inbound, mut out) = (crate::inbound::Inbound::default(), Vec::new());
     for input in bytes.chunks(chunk.max(1)) {
@@ -157,7 +178,9 @@ pub enum Decoded {
 
 /// Returns the `/service/method` paths of all gRPC methods.
 pub fn methods<M: MemberApi>() -> Vec<String> {
-    let of = |service: &'static Service<M>| service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name));
+    let of = |service: &'static Service<M>| {
+        service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name))
+    };
     Service::<M>::ALL.iter().flat_map(of).collect()
 }
 
@@ -165,12 +188,19 @@ pub fn methods<M: MemberApi>() -> Vec<String> {
 ///
 /// # Errors
 /// Fails if `bytes` is not a valid request message.
-pub fn request<M: MemberApi>(member: &Arc<M>, path: &str, bytes: Bytes) -> Result<Decoded, DecodeError> {
+pub fn request<M: MemberApi>(
+    member: &Arc<M>,
+    path: &str,
+    bytes: Bytes,
+) -> Result<Decoded, DecodeError> {
     let Ok(method) = dispatch::find::<M>(path) else { return Ok(Decoded::Stream) };
     match &method.kind {
-        Kind::Unary(codec) => (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request))),
+        Kind::Unary(codec) => {
+            (codec.decode)(bytes).map(|request| Decoded::Request(Box::new(request)))
+        }
         Kind::UnaryService(serve) => {
-            serve(&Services(member.clone()), Caller::default(), bytes, false).map(|_| Decoded::Served)
+            serve(&Services(member.clone()), Caller::default(), bytes, false)
+                .map(|_| Decoded::Served)
         }
         Kind::ServerStreaming(_) | Kind::BidiStreaming(_) => Ok(Decoded::Stream),
     }

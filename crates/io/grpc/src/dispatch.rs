@@ -1,16 +1,17 @@
-//! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses deadlines, and returns grpc-go's error messages.
+//! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses
+//! deadlines, and returns grpc-go's error messages.
 
-use crate::response_body::{Body, StreamOptions, ok_response, error_response};
-use crate::member_api::{Caller, MemberApi};
 use crate::budget::{Claim, Owner};
-use crate::call::{Call, Step, ActiveCall};
-use crate::debug;
+use crate::call::{ActiveCall, Call, Step};
 use crate::cancellation::{Cancellation, deadline_exceeded};
+use crate::debug;
 use crate::gateway::RequestBody;
+use crate::member_api::{Caller, MemberApi};
 use crate::messages::MessageReader;
 use crate::methods::{Kind, Method, Service};
 use crate::metrics::calls::{self, CallMetrics};
-use crate::plain::{Protocols, HttpConfig, serve_http};
+use crate::plain::{HttpConfig, Protocols, serve_http};
+use crate::response_body::{Body, StreamOptions, error_response, ok_response};
 use crate::secure::Socket;
 use crate::serve::Limits;
 use crate::services::{Services, status};
@@ -26,7 +27,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Maximum length in bytes of a trace context header, which queued spans retain. W3C Trace Context recommends propagating at least this much.
+/// Maximum length in bytes of a trace context header, which queued spans retain. W3C Trace Context
+/// recommends propagating at least this much.
 const TRACE_MAX: usize = 512;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -56,7 +58,11 @@ pub(crate) struct ConnectionInfo {
 impl ConnectionInfo {
     /// Returns the connection info of a connection without TLS.
     pub fn plain(stream: &impl Socket) -> ConnectionInfo {
-        ConnectionInfo { remote: stream.remote().map(Arc::new), local: stream.local(), ..ConnectionInfo::default() }
+        ConnectionInfo {
+            remote: stream.remote().map(Arc::new),
+            local: stream.local(),
+            ..ConnectionInfo::default()
+        }
     }
 }
 
@@ -80,11 +86,23 @@ impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHand
     }
 }
 
-/// Routes a request to the gRPC or plain HTTP handler. On a shared port, cleartext HTTP/2 is gRPC and HTTP/1 is plain HTTP. With TLS, the content type of an HTTP/2 request decides.
-fn dispatch<M: MemberApi>(server: &Arc<ServerState<M>>, protocols: Protocols, conn: &ConnectionInfo, request: Request<Incoming>) -> Call<M> {
-    let has_grpc_content_type = || request.headers().get(CONTENT_TYPE).is_some_and(|v| v.as_bytes().starts_with(GRPC.as_bytes()));
+/// Routes a request to the gRPC or plain HTTP handler. On a shared port, cleartext HTTP/2 is gRPC
+/// and HTTP/1 is plain HTTP. With TLS, the content type of an HTTP/2 request decides.
+fn dispatch<M: MemberApi>(
+    server: &Arc<ServerState<M>>,
+    protocols: Protocols,
+    conn: &ConnectionInfo,
+    request: Request<Incoming>,
+) -> Call<M> {
+    let has_grpc_content_type = || {
+        request
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|v| v.as_bytes().starts_with(GRPC.as_bytes()))
+    };
     let is_grpc = match protocols {
-        // Never serve gRPC on these listeners, so that a client that may only scrape metrics cannot write.
+        // Never serve gRPC on these listeners, so that a client that may only scrape metrics cannot
+        // write.
         Protocols::Http | Protocols::Metrics => false,
         Protocols::Grpc => true,
         Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
@@ -105,7 +123,9 @@ pub(crate) fn grpc<M: MemberApi, B>(
     let fields = GrpcHeaders::parse(request.headers());
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,
-        Err(err) => return Call::ready(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &err)),
+        Err(err) => {
+            return Call::ready(error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &err));
+        }
     };
     match admit(server, conn, &request, &fields) {
         Ok(call) => start_call(server, conn, content_type, call, requests(request.into_body())),
@@ -120,7 +140,8 @@ struct Admitted<M: MemberApi> {
     caller: Caller,
     /// The `grpc-timeout` of the call, relative to now.
     timeout: Option<Duration>,
-    /// Whether to compress responses. As in grpc-go, this follows the request's `grpc-encoding` and ignores the encodings that the client accepts.
+    /// Whether to compress responses. As in grpc-go, this follows the request's `grpc-encoding` and
+    /// ignores the encodings that the client accepts.
     gzip: bool,
     requires_leader: bool,
 }
@@ -132,8 +153,10 @@ fn admit<M: MemberApi, B>(
     fields: &GrpcHeaders<'_>,
 ) -> Result<Admitted<M>, (StatusCode, Status)> {
     if request.method() != http::Method::POST {
-        let text =
-            format!("Received a HEADERS frame with :method {:?} which should be POST", request.method().as_str());
+        let text = format!(
+            "Received a HEADERS frame with :method {:?} which should be POST",
+            request.method().as_str()
+        );
         return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(text)));
     }
     // grpc-go treats a query string as part of the method name.
@@ -142,7 +165,8 @@ fn admit<M: MemberApi, B>(
     let (index, method) = find_indexed(path).map_err(with_http_ok)?;
     let mut call_metrics = CallMetrics::begin(index);
     calls::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
-    let (is_traced, tracer) = (server.http.traces || server.http.tracer.is_some(), server.http.tracer.as_deref());
+    let (is_traced, tracer) =
+        (server.http.traces || server.http.tracer.is_some(), server.http.tracer.as_deref());
     if let Some(call_metrics) = call_metrics.as_mut().filter(|_| is_traced) {
         let timeout = parse_grpc_timeout(fields.timeout).ok().flatten();
         call_metrics.start_tracing(tracer, &fields.origin(conn), conn.remote.as_deref(), timeout);
@@ -152,8 +176,13 @@ fn admit<M: MemberApi, B>(
         parse_grpc_timeout(fields.timeout).map_err(|err| (StatusCode::BAD_REQUEST, malformed(err)))
     });
     // Do not start a call whose deadline has already expired.
-    let checked =
-        checked.and_then(|timeout| if timeout == Some(Duration::ZERO) { Err(with_http_ok(deadline_exceeded())) } else { Ok(timeout) });
+    let checked = checked.and_then(|timeout| {
+        if timeout == Some(Duration::ZERO) {
+            Err(with_http_ok(deadline_exceeded()))
+        } else {
+            Ok(timeout)
+        }
+    });
     if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
         call_metrics.fail(err);
     }
@@ -172,21 +201,37 @@ fn start_call<M: MemberApi>(
 ) -> Call<M> {
     let Admitted { method, call_metrics, caller, timeout, gzip, requires_leader } = call;
     let stop = method.long_lived.then(|| server.stop.clone());
-    let leader =
-        (requires_leader && method.kind.is_stream()).then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
+    let leader = (requires_leader && method.kind.is_stream())
+        .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
     crate::throttle::record_call();
     let meter = call_metrics.as_ref().map(CallMetrics::meter);
-    let messages = MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
+    let messages =
+        MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
     if let Kind::BidiStreaming(stream) = &method.kind {
-        let body =
-            stream(&server.services, caller, messages, StreamOptions { gzip, cancellation, claim: Claim::new(&conn.owner), call_metrics });
+        let body = stream(
+            &server.services,
+            caller,
+            messages,
+            StreamOptions { gzip, cancellation, claim: Claim::new(&conn.owner), call_metrics },
+        );
         return Call::streaming(ok_response(content_type, gzip, body));
     }
     let step = Step::Reading { caller, first: None };
     let (server, cancellation) = (server.clone(), Some(cancellation));
     let log_record = LogRecord::new(conn.remote.clone());
-    Call::active(ActiveCall { server, method, content_type, gzip, cancellation, call_metrics, log_record, request_kind: None, messages, step })
+    Call::active(ActiveCall {
+        server,
+        method,
+        content_type,
+        gzip,
+        cancellation,
+        call_metrics,
+        log_record,
+        request_kind: None,
+        messages,
+        step,
+    })
 }
 
 /// The request headers that affect a gRPC call. If a header is repeated, the first value is used.
@@ -242,7 +287,8 @@ impl GrpcHeaders<'_> {
         }
     }
 
-    /// Returns the user name from the client certificate. Calls from a gateway have none, because the certificate is the gateway's own.
+    /// Returns the user name from the client certificate. Calls from a gateway have none, because
+    /// the certificate is the gateway's own.
     fn common_name(&self, conn: &ConnectionInfo) -> Option<String> {
         if self.gateway.is_some() { None } else { conn.common_name.clone() }
     }
@@ -253,7 +299,10 @@ impl GrpcHeaders<'_> {
 
     fn caller(&self) -> Caller {
         // A value that is not ASCII text becomes the empty token, which is invalid.
-        let token = self.token.or(self.authorization).map(|v| strip_bearer(text(v).unwrap_or_default()).into());
+        let token = self
+            .token
+            .or(self.authorization)
+            .map(|v| strip_bearer(text(v).unwrap_or_default()).into());
         Caller { token, ..Caller::default() }
     }
 }
@@ -271,19 +320,26 @@ fn text(value: &HeaderValue) -> Option<&str> {
     value.to_str().ok()
 }
 
-/// Validates a request's content type, which must be `application/grpc`, optionally followed by `+` or `;` and a subtype. Returns the response's content type, normalized as in grpc-go, or grpc-go's error.
+/// Validates a request's content type, which must be `application/grpc`, optionally followed by `+`
+/// or `;` and a subtype. Returns the response's content type, normalized as in grpc-go, or
+/// grpc-go's error.
 pub(crate) fn grpc_content_type(value: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
     if value.is_some_and(|v| v.as_bytes() == GRPC.as_bytes()) {
         return Ok(GRPC);
     }
     let given = value.and_then(text).unwrap_or("");
     let lower = given.to_ascii_lowercase();
-    let normalized = match lower.strip_prefix("application/grpc").map(|rest| rest.split_at_checked(1)) {
-        Some(None) => Some(GRPC),
-        Some(Some(("+" | ";", subtype))) => HeaderValue::from_str(&format!("application/grpc+{subtype}")).ok(),
-        _ => None,
-    };
-    normalized.ok_or_else(|| Status::invalid_argument(format!("invalid gRPC request content-type {given:?}")))
+    let normalized =
+        match lower.strip_prefix("application/grpc").map(|rest| rest.split_at_checked(1)) {
+            Some(None) => Some(GRPC),
+            Some(Some(("+" | ";", subtype))) => {
+                HeaderValue::from_str(&format!("application/grpc+{subtype}")).ok()
+            }
+            _ => None,
+        };
+    normalized.ok_or_else(|| {
+        Status::invalid_argument(format!("invalid gRPC request content-type {given:?}"))
+    })
 }
 
 /// Looks up the gRPC method for the path `/service/method`.
@@ -291,7 +347,8 @@ pub(crate) fn find<M: MemberApi>(path: &str) -> Result<&'static Method<M>, Statu
     find_indexed(path).map(|(_, method)| method)
 }
 
-/// Looks up the gRPC method for `path`, and also returns its index among the methods of all services.
+/// Looks up the gRPC method for `path`, and also returns its index among the methods of all
+/// services.
 fn find_indexed<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>), Status> {
     let name = path.strip_prefix('/').unwrap_or(path).rsplit_once('/');
     let Some((service, method)) = name else {
@@ -303,14 +360,23 @@ fn find_indexed<M: MemberApi>(path: &str) -> Result<(usize, &'static Method<M>),
         before += if found { 0 } else { known.methods.len() };
         found
     });
-    let Some(known) = known else { return Err(Status::unimplemented(format!("unknown service {service}"))) };
-    let unknown = || Status::unimplemented(format!("unknown method {method} for service {service}"));
-    let position = known.methods.iter().position(|known| known.name == method).ok_or_else(unknown)?;
+    let Some(known) = known else {
+        return Err(Status::unimplemented(format!("unknown service {service}")));
+    };
+    let unknown =
+        || Status::unimplemented(format!("unknown method {method} for service {service}"));
+    let position =
+        known.methods.iter().position(|known| known.name == method).ok_or_else(unknown)?;
     Ok((before + position, &known.methods[position]))
 }
 
-/// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner does not serve, and a call that requires a leader when there is none.
-fn check<M: MemberApi>(server: &ServerState<M>, method: &Method<M>, fields: &GrpcHeaders<'_>) -> Result<(), Status> {
+/// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner
+/// does not serve, and a call that requires a leader when there is none.
+fn check<M: MemberApi>(
+    server: &ServerState<M>,
+    method: &Method<M>,
+    fields: &GrpcHeaders<'_>,
+) -> Result<(), Status> {
     if let Some(encoding) = fields.encoding
         && !matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"")
     {
@@ -324,7 +390,8 @@ fn check<M: MemberApi>(server: &ServerState<M>, method: &Method<M>, fields: &Grp
     if fields.version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()) {
         return Err(status(&api::Error::InvalidClientAPIVersion));
     }
-    // Skip the leader check during startup. A client that reconnects to a restarted member would treat the error as final and close its watch.
+    // Skip the leader check during startup. A client that reconnects to a restarted member would
+    // treat the error as final and close its watch.
     let member = &server.services.0;
     if fields.requires_leader() && !*member.leader_known().borrow() && !member.is_starting() {
         return Err(status(&api::Error::NoLeader));
@@ -388,7 +455,9 @@ mod tests {
 
     #[test]
     fn timeouts_have_at_most_eight_digits_and_a_unit() {
-        let parse = |text: &'static str| parse_grpc_timeout(Some(&HeaderValue::from_bytes(text.as_bytes()).unwrap()));
+        let parse = |text: &'static str| {
+            parse_grpc_timeout(Some(&HeaderValue::from_bytes(text.as_bytes()).unwrap()))
+        };
         assert_eq!(parse("5S"), Ok(Some(Duration::from_secs(5))));
         assert_eq!(parse("1500m"), Ok(Some(Duration::from_millis(1500))));
         assert_eq!(parse("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));
@@ -400,7 +469,8 @@ mod tests {
 
     #[test]
     fn content_type_is_normalized_like_grpc_go() {
-        let normalized = |text: &str| grpc_content_type(Some(&HeaderValue::from_str(text).unwrap()));
+        let normalized =
+            |text: &str| grpc_content_type(Some(&HeaderValue::from_str(text).unwrap()));
         for (given, expected) in [
             ("application/grpc", "application/grpc"),
             ("Application/gRPC", "application/grpc"),
@@ -437,7 +507,8 @@ mod tests {
     #[test]
     fn first_value_of_repeated_header_is_used() {
         let mut headers = HeaderMap::new();
-        for (name, value) in [("token", "one"), ("token", "two"), ("authorization", "Bearer three")] {
+        for (name, value) in [("token", "one"), ("token", "two"), ("authorization", "Bearer three")]
+        {
             headers.append(name, HeaderValue::from_static(value));
         }
         assert_eq!(GrpcHeaders::parse(&headers).caller().token.as_deref(), Some("one"));

@@ -1,14 +1,16 @@
 //! Estimates how much memory a request needs once it is decoded, without decoding it.
 //!
-//! Most fields of a decoded request point into the encoded message. Repeated fields are the exception: an empty
-//! operation of a Txn is 2 bytes on the wire and well over 100 in memory.
+//! Most fields of a decoded request point into the encoded message. Repeated fields are the
+//! exception: an empty operation of a Txn is 2 bytes on the wire and well over 100 in memory.
 
 use api::pb::etcdserverpb as pb;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-/// Bytes per comparison or operation of a Txn. The factor covers the growth of vectors and the operation's response.
+/// Bytes per comparison or operation of a Txn. The factor covers the growth of vectors and the
+/// operation's response.
 const TXN_ELEMENT: usize = 2 * size_of::<pb::RequestOp>() + size_of::<pb::Compare>() / 2;
-/// Extra elements counted for each nested transaction, because a vector of one element allocates space for four.
+/// Extra elements counted for each nested transaction, because a vector of one element allocates
+/// space for four.
 const NESTED_TXN_ELEMENTS: usize = 2;
 /// Encoded size of the smallest element of a repeated field: a tag and a length.
 const ELEMENT_MIN: usize = 2;
@@ -16,12 +18,14 @@ const ELEMENT_MIN: usize = 2;
 const REQUEST_TXN: u32 = 4;
 /// Bytes of a watcher and its entries in the watch hub's indexes, without its keys.
 const WATCHER: usize = 320;
-/// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its field map.
+/// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
+/// field map.
 const JSON_OBJECT: usize = 1024;
 /// Bytes per JSON array element or object member.
 const JSON_VALUE: usize = 128;
 
-/// Returns the bytes that `message`, a request of the method named `method`, needs in addition to its encoding.
+/// Returns the bytes that `message`, a request of the method named `method`, needs in addition to
+/// its encoding.
 pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
     match method {
         "Txn" => scan_txn(message).unwrap_or(message.len() / ELEMENT_MIN) * TXN_ELEMENT,
@@ -35,7 +39,8 @@ pub fn watcher_footprint(request: &pb::WatchCreateRequest) -> usize {
     WATCHER + request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
 }
 
-/// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including `json` itself.
+/// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including
+/// `json` itself.
 pub(crate) fn json_footprint(json: &[u8]) -> usize {
     let structure = json.iter().map(|byte| match byte {
         b'{' => JSON_OBJECT,
@@ -45,11 +50,14 @@ pub(crate) fn json_footprint(json: &[u8]) -> usize {
     3 * json.len() + structure.sum::<usize>()
 }
 
-/// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested transactions.
+/// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested
+/// transactions.
 ///
-/// Returns `None` for a message that is malformed or contains groups. The caller must then assume the worst case.
+/// Returns `None` for a message that is malformed or contains groups. The caller must then assume
+/// the worst case.
 fn scan_txn(mut message: &[u8]) -> Option<usize> {
-    // The unread rest of each enclosing message. Levels alternate between `TxnRequest` and `RequestOp`.
+    // The unread rest of each enclosing message. Levels alternate between `TxnRequest` and
+    // `RequestOp`.
     let mut enclosing = Vec::new();
     let mut elements = 0;
     loop {
@@ -72,7 +80,9 @@ fn scan_txn(mut message: &[u8]) -> Option<usize> {
         if !in_txn && field == REQUEST_TXN {
             elements += NESTED_TXN_ELEMENTS;
         }
-        if wire_type == WireType::LengthDelimited && matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN)) {
+        if wire_type == WireType::LengthDelimited
+            && matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN))
+        {
             enclosing.push(std::mem::replace(&mut message, payload));
         }
     }
@@ -93,7 +103,8 @@ mod tests {
             success: vec![op(Request::RequestPut(put))],
             failure: vec![pb::RequestOp::default(); 2],
         };
-        let outer = pb::TxnRequest { failure: vec![op(Request::RequestTxn(inner.clone())); 2], ..inner };
+        let outer =
+            pb::TxnRequest { failure: vec![op(Request::RequestTxn(inner.clone())); 2], ..inner };
         assert_eq!(scan_txn(&outer.encode_to_vec()), Some(6 + 2 * (6 + NESTED_TXN_ELEMENTS)));
     }
 

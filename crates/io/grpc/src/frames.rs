@@ -117,15 +117,20 @@ impl GoAway {
     pub const GRACEFUL: GoAway = GoAway { code: NO_ERROR, reason: "" };
     /// gRPC clients match on this text and double their keepalive interval.
     pub const TOO_MANY_PINGS: GoAway = GoAway { code: ENHANCE_YOUR_CALM, reason: "too_many_pings" };
-    pub const OUT_OF_MEMORY: GoAway = GoAway { code: ENHANCE_YOUR_CALM, reason: "too_many_streams_or_headers" };
-    pub const BAD_CONTINUATION: GoAway = GoAway { code: PROTOCOL_ERROR, reason: "broken_continuation_sequence" };
+    pub const OUT_OF_MEMORY: GoAway =
+        GoAway { code: ENHANCE_YOUR_CALM, reason: "too_many_streams_or_headers" };
+    pub const BAD_CONTINUATION: GoAway =
+        GoAway { code: PROTOCOL_ERROR, reason: "broken_continuation_sequence" };
     pub const BAD_HEADER_BLOCK: GoAway =
         GoAway { code: COMPRESSION_ERROR, reason: "invalid_or_oversized_header_block" };
-    pub const FRAME_TOO_LARGE: GoAway = GoAway { code: FRAME_SIZE_ERROR, reason: "header_frame_too_large" };
+    pub const FRAME_TOO_LARGE: GoAway =
+        GoAway { code: FRAME_SIZE_ERROR, reason: "header_frame_too_large" };
 
-    /// Returns the frame. The client may safely retry streams above `last_stream` on another connection.
+    /// Returns the frame. The client may safely retry streams above `last_stream` on another
+    /// connection.
     pub fn frame(self, last_stream: u32) -> Vec<u8> {
-        let payload = [&last_stream.to_be_bytes(), &self.code.to_be_bytes(), self.reason.as_bytes()].concat();
+        let payload =
+            [&last_stream.to_be_bytes(), &self.code.to_be_bytes(), self.reason.as_bytes()].concat();
         let mut frame = Vec::new();
         write_frame(&mut frame, GOAWAY, 0, 0, &payload);
         frame
@@ -149,16 +154,24 @@ impl Default for Scanner {
 }
 
 impl Scanner {
-    /// Consumes `bytes` and calls `observe` for each frame. For RST_STREAM and GOAWAY frames, `observe` also receives
-    /// the start of the payload.
+    /// Consumes `bytes` and calls `observe` for each frame. For RST_STREAM and GOAWAY frames,
+    /// `observe` also receives the start of the payload.
     pub fn feed(&mut self, mut bytes: &[u8], mut observe: impl FnMut(Frame, &[u8])) {
         loop {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
             bytes = &bytes[skipped..];
-            let Some(header) = self.fill(FRAME_HEADER_LEN, &mut bytes).and_then(<[u8]>::first_chunk) else { return };
+            let Some(header) =
+                self.fill(FRAME_HEADER_LEN, &mut bytes).and_then(<[u8]>::first_chunk)
+            else {
+                return;
+            };
             let frame = Frame::parse(header);
-            let excerpt = if matches!(frame.kind, Kind::Reset | Kind::GoAway) { frame.len.min(EXCERPT_LEN) } else { 0 };
+            let excerpt = if matches!(frame.kind, Kind::Reset | Kind::GoAway) {
+                frame.len.min(EXCERPT_LEN)
+            } else {
+                0
+            };
             let Some(start) = self.fill(FRAME_HEADER_LEN + excerpt, &mut bytes) else { return };
             observe(frame, &start[FRAME_HEADER_LEN..]);
             (self.filled, self.skip) = (0, frame.len - excerpt);
@@ -170,7 +183,8 @@ impl Scanner {
         self.filled == 0 && self.skip == 0
     }
 
-    /// Moves input into the buffer and returns the first `len` bytes of the frame once they are there.
+    /// Moves input into the buffer and returns the first `len` bytes of the frame once they are
+    /// there.
     fn fill(&mut self, len: usize, input: &mut &[u8]) -> Option<&[u8]> {
         let (taken, rest) = input.split_at(input.len().min(len.saturating_sub(self.filled)));
         self.buffer[self.filled..][..taken.len()].copy_from_slice(taken);

@@ -1,7 +1,7 @@
 //! The gRPC health service. As in Go etcd, only the overall status (service `""`) is registered.
 
-use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::member_api::{Caller, MemberApi};
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::Services;
 use api::pb::grpc_health_v1 as pb;
 use pb::health_check_response::ServingStatus;
@@ -15,22 +15,38 @@ fn health_response(serving: bool) -> pb::HealthCheckResponse {
 }
 
 impl<M: MemberApi> Services<M> {
-    pub async fn check(&self, _: &Caller, request: pb::HealthCheckRequest) -> Result<pb::HealthCheckResponse, Status> {
+    pub async fn check(
+        &self,
+        _: &Caller,
+        request: pb::HealthCheckRequest,
+    ) -> Result<pb::HealthCheckResponse, Status> {
         match request.service.as_str() {
             "" => Ok(health_response(*self.0.serving().borrow())),
             _ => Err(Status::not_found("unknown service")),
         }
     }
 
-    pub async fn list(&self, _: &Caller, _: pb::HealthListRequest) -> Result<pb::HealthListResponse, Status> {
+    pub async fn list(
+        &self,
+        _: &Caller,
+        _: pb::HealthListRequest,
+    ) -> Result<pb::HealthListResponse, Status> {
         let statuses = [(String::new(), health_response(*self.0.serving().borrow()))].into();
         Ok(pb::HealthListResponse { statuses })
     }
 
-    pub fn watch_health(&self, _: Caller, request: pb::HealthCheckRequest, options: StreamOptions) -> Body {
+    pub fn watch_health(
+        &self,
+        _: Caller,
+        request: pb::HealthCheckRequest,
+        options: StreamOptions,
+    ) -> Body {
         if request.service.is_empty() {
             let states = WatchStream::new(self.0.serving());
-            return StreamEncoder::body(states.map(|serving| Ok(health_response(serving))), options);
+            return StreamEncoder::body(
+                states.map(|serving| Ok(health_response(serving))),
+                options,
+            );
         }
         let unknown = pb::HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
         StreamEncoder::body(tokio_stream::once(Ok(unknown)).chain(tokio_stream::pending()), options)

@@ -8,10 +8,11 @@
 //! | `content-length` that does not match the body | ignored | reset |
 //! | invalid field name | reset | closes the connection |
 //!
-//! Header blocks are compressed with HPACK (RFC 7541), so a field can refer to any earlier request of its connection.
-//! [`HeaderFilter`] therefore keeps a copy of the dynamic table. Blocks reach h2 unchanged until the first field has to
-//! be removed. h2's table differs from the client's after that, so all later fields of the connection are rewritten as
-//! literals that do not use the dynamic table.
+//! Header blocks are compressed with HPACK (RFC 7541), so a field can refer to any earlier request
+//! of its connection. [`HeaderFilter`] therefore keeps a copy of the dynamic table. Blocks reach h2
+//! unchanged until the first field has to be removed. h2's table differs from the client's after
+//! that, so all later fields of the connection are rewritten as literals that do not use the
+//! dynamic table.
 
 mod huffman;
 
@@ -22,10 +23,12 @@ use std::collections::VecDeque;
 /// Maximum size of a request's header list, in bytes. This is grpc-go's default.
 pub(crate) const HEADER_LIST_MAX: usize = 16 << 20;
 
-/// Maximum number of bytes that rewriting may add to a header block. Rewriting replaces each one-byte reference to the
-/// dynamic table with the whole field, so only a block that repeats references can come near this limit.
+/// Maximum number of bytes that rewriting may add to a header block. Rewriting replaces each
+/// one-byte reference to the dynamic table with the whole field, so only a block that repeats
+/// references can come near this limit.
 const EXPANSION_MAX: usize = 16 * TABLE_MAX;
-/// Size of the dynamic table, in bytes. We do not change the default of `SETTINGS_HEADER_TABLE_SIZE`.
+/// Size of the dynamic table, in bytes. We do not change the default of
+/// `SETTINGS_HEADER_TABLE_SIZE`.
 const TABLE_MAX: usize = 4096;
 /// Bytes that a field counts in addition to its name and value (RFC 7541, section 4.1).
 const FIELD_OVERHEAD: usize = 32;
@@ -72,7 +75,9 @@ impl Kind {
             b"te" => Kind::Te,
             b"content-type" => Kind::ContentType,
             b"content-length" => Kind::ContentLength,
-            b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => Kind::Ignored,
+            b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
+                Kind::Ignored
+            }
             b":method" | b":status" | b":protocol" | b"grpc-timeout" => Kind::Other,
             _ if HeaderName::from_lowercase(name).is_ok() => Kind::Other,
             _ => Kind::Malformed,
@@ -83,14 +88,18 @@ impl Kind {
         matches!(self, Kind::Authority | Kind::Scheme | Kind::Te | Kind::ContentType)
     }
 
-    /// Refines the kind of a name by the field's value. `ContentType` remains only for gRPC's content types.
+    /// Refines the kind of a name by the field's value. `ContentType` remains only for gRPC's
+    /// content types.
     fn with_value(self, value: &[u8]) -> Kind {
         match self {
             Kind::Authority if Authority::try_from(value).is_err() => Kind::Ignored,
             Kind::Scheme if !value.is_ascii() || Scheme::try_from(value).is_err() => Kind::Ignored,
             Kind::Te if value != b"trailers" => Kind::Ignored,
             Kind::ContentType if !value.starts_with(b"application/grpc") => Kind::Other,
-            Kind::Other if value.iter().any(u8::is_ascii_control) && HeaderValue::from_bytes(value).is_err() => {
+            Kind::Other
+                if value.iter().any(u8::is_ascii_control)
+                    && HeaderValue::from_bytes(value).is_err() =>
+            {
                 Kind::Malformed
             }
             kind => kind,
@@ -113,7 +122,8 @@ struct Entry {
     kind: Kind,
     /// Size according to RFC 7541, section 4.1.
     size: usize,
-    /// The field, encoded as a literal without indexing. Its strings are encoded as the client sent them.
+    /// The field, encoded as a literal without indexing. Its strings are encoded as the client sent
+    /// them.
     literal: Box<[u8]>,
     /// Offset of the value in `literal`.
     value_offset: usize,
@@ -143,7 +153,13 @@ pub(crate) struct HeaderFilter {
 
 impl Default for HeaderFilter {
     fn default() -> HeaderFilter {
-        HeaderFilter { table: VecDeque::new(), table_size: 0, table_limit: TABLE_MAX, diverged: false, scratch: vec![] }
+        HeaderFilter {
+            table: VecDeque::new(),
+            table_size: 0,
+            table_limit: TABLE_MAX,
+            diverged: false,
+            scratch: vec![],
+        }
     }
 }
 
@@ -160,8 +176,9 @@ struct Field<'a> {
 impl HeaderFilter {
     /// Filters a complete header block.
     ///
-    /// Returns `None` if the block is not valid HPACK, far exceeds [`HEADER_LIST_MAX`] or would grow by more than
-    /// [`EXPANSION_MAX`]. The connection must then be closed, because the state of the client's table is unknown.
+    /// Returns `None` if the block is not valid HPACK, far exceeds [`HEADER_LIST_MAX`] or would
+    /// grow by more than [`EXPANSION_MAX`]. The connection must then be closed, because the state
+    /// of the client's table is unknown.
     pub fn filter(&mut self, block: &[u8]) -> Option<Filtered> {
         let mut rest = block;
         while rest.first().is_some_and(|first| first & 0xe0 == 0x20) {
@@ -226,8 +243,13 @@ impl HeaderFilter {
         }
     }
 
-    /// Decodes the field at the start of `input` (RFC 7541, sections 6.1 and 6.2) and advances `input` past it.
-    fn decode_field<'a, 'b: 'a>(&'a self, input: &mut &'b [u8], scratch: &mut Vec<u8>) -> Option<Field<'a>> {
+    /// Decodes the field at the start of `input` (RFC 7541, sections 6.1 and 6.2) and advances
+    /// `input` past it.
+    fn decode_field<'a, 'b: 'a>(
+        &'a self,
+        input: &mut &'b [u8],
+        scratch: &mut Vec<u8>,
+    ) -> Option<Field<'a>> {
         let start = *input;
         let (is_indexed, adds_entry, prefix_bits) = match start.first()? {
             0x80.. => (true, false, 7),
@@ -251,7 +273,12 @@ impl HeaderFilter {
                     // Of the values in the static table, only those of `:scheme` matter here.
                     let kind = if kind == Kind::Scheme { kind } else { kind.with_value(b"") };
                     let parts = [&start[..start.len() - input.len()], &[], &[]];
-                    return Some(Field { kind, size: FIELD_OVERHEAD + name.len(), parts, entry: None });
+                    return Some(Field {
+                        kind,
+                        size: FIELD_OVERHEAD + name.len(),
+                        parts,
+                        entry: None,
+                    });
                 }
                 (Name { kind, len: name.len() }, [static_name_reference(index), &[]])
             }
@@ -275,7 +302,13 @@ impl HeaderFilter {
         let size = FIELD_OVERHEAD + name.len + value_len;
         let parts = [name_parts[0], name_parts[1], value.encoded];
         let value_offset = parts[0].len() + parts[1].len();
-        let entry = adds_entry.then(|| Entry { name, kind, size, literal: parts.concat().into(), value_offset });
+        let entry = adds_entry.then(|| Entry {
+            name,
+            kind,
+            size,
+            literal: parts.concat().into(),
+            value_offset,
+        });
         Some(Field { kind, size, parts, entry })
     }
 }
@@ -293,7 +326,8 @@ fn static_name_reference(index: usize) -> &'static [u8] {
     &REFERENCES[index][..if index < 15 { 1 } else { 2 }]
 }
 
-/// Decodes an integer with a prefix of `prefix_bits` bits (RFC 7541, section 5.1) and advances `input` past it.
+/// Decodes an integer with a prefix of `prefix_bits` bits (RFC 7541, section 5.1) and advances
+/// `input` past it.
 fn decode_integer(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     let mask = (1 << prefix_bits) - 1;
     let mut value = usize::from(*input.split_off_first()?) & mask;
@@ -324,7 +358,11 @@ impl<'a> Literal<'a> {
         let start = *input;
         let len = decode_integer(input, 7)?;
         let payload = input.split_off(..len)?;
-        Some(Literal { encoded: &start[..start.len() - input.len()], payload, is_huffman: start[0] >= 0x80 })
+        Some(Literal {
+            encoded: &start[..start.len() - input.len()],
+            payload,
+            is_huffman: start[0] >= 0x80,
+        })
     }
 
     fn text<'s>(&'s self, scratch: &'s mut Vec<u8>) -> Option<&'s [u8]> {

@@ -2,9 +2,11 @@
 //!
 //! Frames normally pass through without being copied. There are three exceptions:
 //!
-//! * Header blocks go through the [`HeaderFilter`], which needs them whole. A block that spans several reads or frames is
-//!   buffered here, where it counts against the connection's memory budget.
-//! * Empty DATA frames that do not end their stream are dropped. Go ignores them, but h2 closes a connection after 100.
+//! * Header blocks go through the [`HeaderFilter`], which needs them whole. A block that spans
+//!   several reads or frames is buffered here, where it counts against the connection's memory
+//!   budget.
+//! * Empty DATA frames that do not end their stream are dropped. Go ignores them, but h2 closes a
+//!   connection after 100.
 //! * Frames that make the header compression state unknown end the connection with a [`GoAway`].
 
 use crate::frames::{self, FRAME_HEADER_LEN, Frame, GoAway, Kind};
@@ -27,7 +29,8 @@ pub(crate) struct Inbound {
     headers: HeaderFilter,
 }
 
-/// Collects the output of [`Inbound::filter`]. It copies nothing as long as the output is a prefix of the input.
+/// Collects the output of [`Inbound::filter`]. It copies nothing as long as the output is a prefix
+/// of the input.
 struct Output<'a> {
     unchanged: usize,
     diverged: bool,
@@ -45,7 +48,8 @@ impl Output<'_> {
     /// Writes `block` as a replacement for the header block that began with `first`.
     fn write_block(&mut self, first: Frame, block: &[u8]) {
         self.diverged = true;
-        let (mut kind, mut flags, mut rest) = (frames::HEADERS, first.flags & frames::END_STREAM, block);
+        let (mut kind, mut flags, mut rest) =
+            (frames::HEADERS, first.flags & frames::END_STREAM, block);
         loop {
             let (fragment, after) = rest.split_at(rest.len().min(FRAME_MAX));
             flags |= if after.is_empty() { frames::END_HEADERS } else { 0 };
@@ -59,11 +63,11 @@ impl Output<'_> {
 }
 
 impl Inbound {
-    /// Filters the next bytes from the client. The output is the first `n` bytes of `input`, where `n` is the return
-    /// value, followed by what is appended to `rest`.
+    /// Filters the next bytes from the client. The output is the first `n` bytes of `input`, where
+    /// `n` is the return value, followed by what is appended to `rest`.
     ///
-    /// Calls `observe` for each frame. A header block is reported once, as its HEADERS frame, together with its
-    /// approximate decoded size in bytes.
+    /// Calls `observe` for each frame. A header block is reported once, as its HEADERS frame,
+    /// together with its approximate decoded size in bytes.
     ///
     /// # Errors
     /// Returns the reason to close the connection with. The filter must not be used afterwards.
@@ -87,7 +91,9 @@ impl Inbound {
             out.pass(payload);
             self.remaining -= payload.len();
             input = after;
-            let Some((header, after)) = input.split_first_chunk::<FRAME_HEADER_LEN>() else { break };
+            let Some((header, after)) = input.split_first_chunk::<FRAME_HEADER_LEN>() else {
+                break;
+            };
             let frame = Frame::parse(header);
             let continues = self.block.as_ref().map(|(first, _)| first.stream);
             if continues != (frame.kind == Kind::Continuation).then_some(frame.stream) {
@@ -95,7 +101,11 @@ impl Inbound {
             }
             if !matches!(frame.kind, Kind::Headers | Kind::Continuation) {
                 observe(frame, 0);
-                match frame.kind == Kind::Data && frame.len == 0 && frame.stream != 0 && !frame.ends_stream() {
+                match frame.kind == Kind::Data
+                    && frame.len == 0
+                    && frame.stream != 0
+                    && !frame.ends_stream()
+                {
                     true => out.diverged = true,
                     false => out.pass(header),
                 }
@@ -105,7 +115,9 @@ impl Inbound {
             if frame.len > FRAME_MAX {
                 return Err(GoAway::FRAME_TOO_LARGE);
             }
-            let Some((whole, after)) = input.split_at_checked(FRAME_HEADER_LEN + frame.len) else { break };
+            let Some((whole, after)) = input.split_at_checked(FRAME_HEADER_LEN + frame.len) else {
+                break;
+            };
             self.filter_header_frame(frame, whole, &mut out, &mut observe)?;
             if out.rest.len() > output_max {
                 return Err(GoAway::BAD_HEADER_BLOCK);
@@ -128,7 +140,8 @@ impl Inbound {
         out: &mut Output<'_>,
         observe: &mut impl FnMut(Frame, usize),
     ) -> Result<(), GoAway> {
-        let fragment = fragment(frame, &whole[FRAME_HEADER_LEN..]).ok_or(GoAway::BAD_HEADER_BLOCK)?;
+        let fragment =
+            fragment(frame, &whole[FRAME_HEADER_LEN..]).ok_or(GoAway::BAD_HEADER_BLOCK)?;
         let is_last = frame.flags & frames::END_HEADERS != 0;
         if is_last && self.block.is_none() {
             let filtered = self.headers.filter(fragment).ok_or(GoAway::BAD_HEADER_BLOCK)?;
@@ -156,11 +169,14 @@ impl Inbound {
     }
 }
 
-/// Returns the header block fragment of a HEADERS or CONTINUATION frame (RFC 9113, sections 6.2 and 6.10).
+/// Returns the header block fragment of a HEADERS or CONTINUATION frame (RFC 9113, sections 6.2 and
+/// 6.10).
 fn fragment(frame: Frame, mut payload: &[u8]) -> Option<&[u8]> {
     let has = |flag| frame.kind == Kind::Headers && frame.flags & flag != 0;
     let padding = if has(frames::PADDED) { usize::from(*payload.split_off_first()?) } else { 0 };
-    payload.get(if has(frames::PRIORITY) { PRIORITY_LEN } else { 0 }..payload.len().checked_sub(padding)?)
+    payload.get(
+        if has(frames::PRIORITY) { PRIORITY_LEN } else { 0 }..payload.len().checked_sub(padding)?,
+    )
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! Serves `Lease.LeaseKeepAlive`.
 //!
-//! Clients often open a stream for a single keepalive, so setup must be cheap: the response body itself reads the first requests. After the second request, a separate task takes over reading. That task keeps renewing leases even when the client is not reading responses, for example because other streams have filled its flow control window.
+//! Clients often open a stream for a single keepalive, so setup must be cheap: the response body
+//! itself reads the first requests. After the second request, a separate task takes over reading.
+//! That task keeps renewing leases even when the client is not reading responses, for example
+//! because other streams have filled its flow control window.
 
-use crate::response_body::{Body, StreamEncoder, StreamOptions};
-use crate::member_api::{ResponseReceiver, Caller, MemberApi};
 use crate::budget::{Account, Charge};
+use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::{MessageReader, ReadError};
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::services::{Services, status, unexpected};
 use crate::streams::{count_failure, malformed, read_error_status};
 use api::pb::etcdserverpb as pb;
@@ -18,22 +21,25 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Maximum number of a stream's keepalives in each of its two queues. The stream is not read while they are full.
+/// Maximum number of a stream's keepalives in each of its two queues. The stream is not read while
+/// they are full.
 const QUEUE_MAX: usize = 1024;
 /// Bytes of a queued keepalive: its response channel and its slot in the queue.
 const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
-/// Each keepalive's token is verified separately. A token of this many bytes halves the queues, which bounds the work
-/// that is wasted before a stream with a huge invalid token gets its error.
+/// Each keepalive's token is verified separately. A token of this many bytes halves the queues,
+/// which bounds the work that is wasted before a stream with a huge invalid token gets its error.
 const TOKEN_UNIT: usize = 16 << 10;
 
-/// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of a stream are not charged.
+/// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of
+/// a stream are not charged.
 type Queued = (ResponseReceiver, Option<Charge>);
 
 fn queue_limit(caller: &Caller) -> usize {
     QUEUE_MAX.div_ceil(1 + caller.token_len() / TOKEN_UNIT)
 }
 
-/// A stream that yields one response per keepalive request, in order. Requests are submitted concurrently, because all leases of a client share one stream and must not wait for each other.
+/// A stream that yields one response per keepalive request, in order. Requests are submitted
+/// concurrently, because all leases of a client share one stream and must not wait for each other.
 struct KeepAlive<M> {
     services: Services<M>,
     caller: Caller,
@@ -55,14 +61,26 @@ enum ReadState {
 }
 
 impl<M: MemberApi> Services<M> {
-    pub fn keep_alive(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
+    pub fn keep_alive(
+        &self,
+        caller: Caller,
+        requests: MessageReader,
+        options: StreamOptions,
+    ) -> Body {
         let requests = ReadState::First(requests);
-        let stream = KeepAlive { services: self.clone(), caller, requests, pending: VecDeque::new(), failed: None };
+        let stream = KeepAlive {
+            services: self.clone(),
+            caller,
+            requests,
+            pending: VecDeque::new(),
+            failed: None,
+        };
         StreamEncoder::with_pending_check(stream, |stream| !stream.pending.is_empty(), options)
     }
 }
 
-/// Decodes one keepalive and submits it to the member. Returns `None` at the end of the request stream.
+/// Decodes one keepalive and submits it to the member. Returns `None` at the end of the request
+/// stream.
 fn submit<M: MemberApi>(
     services: &Services<M>,
     caller: &Caller,
@@ -72,7 +90,9 @@ fn submit<M: MemberApi>(
     Ok(request.map(|request| services.call(caller.clone(), Request::LeaseKeepAlive(request))))
 }
 
-fn read(message: Result<Option<Bytes>, ReadError>) -> Result<Option<pb::LeaseKeepAliveRequest>, Status> {
+fn read(
+    message: Result<Option<Bytes>, ReadError>,
+) -> Result<Option<pb::LeaseKeepAliveRequest>, Status> {
     let message = message.map_err(read_error_status)?;
     message.map(api::wire::decode).transpose().map_err(|e| malformed(&e))
 }
@@ -86,7 +106,8 @@ async fn read_loop<M: MemberApi>(
 ) {
     let account = Account::new(requests.owner());
     loop {
-        // When memory is short, slow down instead of failing, because the client would lose its leases.
+        // When memory is short, slow down instead of failing, because the client would lose its
+        // leases.
         let charge = account.charge(QUEUED_COST).ok();
         let slots = if charge.is_some() { 1 } else { submitted.max_capacity() };
         let reserved = tokio::select! {
@@ -117,7 +138,8 @@ impl<M: MemberApi> KeepAlive<M> {
             let submitted = match &mut self.requests {
                 ReadState::First(requests) | ReadState::Second(requests) => {
                     let Poll::Ready(message) = requests.poll_message(cx) else { return };
-                    submit(&self.services, &self.caller, message).map(|receiver| receiver.map(|receiver| (receiver, None)))
+                    submit(&self.services, &self.caller, message)
+                        .map(|receiver| receiver.map(|receiver| (receiver, None)))
                 }
                 ReadState::Spawned(submitted) => {
                     let Poll::Ready(submitted) = submitted.poll_recv(cx) else { return };
@@ -125,12 +147,13 @@ impl<M: MemberApi> KeepAlive<M> {
                 }
                 ReadState::Ended => return,
             };
-            self.requests = match (std::mem::replace(&mut self.requests, ReadState::Ended), &submitted) {
-                (_, Ok(None) | Err(_)) => ReadState::Ended,
-                (ReadState::First(requests), _) => ReadState::Second(requests),
-                (ReadState::Second(requests), _) => self.spawn_reader(requests),
-                (later, _) => later,
-            };
+            self.requests =
+                match (std::mem::replace(&mut self.requests, ReadState::Ended), &submitted) {
+                    (_, Ok(None) | Err(_)) => ReadState::Ended,
+                    (ReadState::First(requests), _) => ReadState::Second(requests),
+                    (ReadState::Second(requests), _) => self.spawn_reader(requests),
+                    (later, _) => later,
+                };
             match submitted {
                 Ok(receiver) => self.pending.extend(receiver),
                 Err(err) => self.failed = Some(err),

@@ -1,4 +1,5 @@
-//! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate implements it, and tests use fakes.
+//! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate
+//! implements it, and tests use fakes.
 
 use crate::metrics::MemberStats;
 use crate::spans::Span;
@@ -6,7 +7,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use member::{Request, Response, Principal};
+use member::{Principal, Request, Response};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use store::watch::Burst;
@@ -15,12 +16,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// The credentials and tracing context that the transport extracted from a call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it can be
-    /// megabytes long and accompanies every message of a stream.
+    /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it
+    /// can be megabytes long and accompanies every message of a stream.
     pub token: Option<Arc<str>>,
-    /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not set for calls through the gRPC gateway, because those present the gateway's own certificate.
+    /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
+    /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
     pub common_name: Option<String>,
-    /// An already authenticated identity that replaces the credentials in the internal calls of a long wait, which may outlast the token. Never set from a client's request.
+    /// An already authenticated identity that replaces the credentials in the internal calls of a
+    /// long wait, which may outlast the token. Never set from a client's request.
     pub principal: Option<Principal>,
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,
@@ -43,12 +46,15 @@ impl Caller {
 /// Receives the result of a unary call. A dropped sender means that the member stopped.
 pub type ResponseReceiver = oneshot::Receiver<Result<Response, api::Error>>;
 
-/// The messages of a finite stream, produced only when the transport polls for them. An error ends the stream.
+/// The messages of a finite stream, produced only when the transport polls for them. An error ends
+/// the stream.
 pub type ChunkStream<T> = BoxStream<'static, Result<T, api::Error>>;
 
-/// The request and response channels of a watch stream. Dropping either one closes the stream in the member.
+/// The request and response channels of a watch stream. Dropping either one closes the stream in
+/// the member.
 pub struct WatchStream {
-    /// Bounded channel for watch requests. The transport stops reading from the client while it is full.
+    /// Bounded channel for watch requests. The transport stops reading from the client while it is
+    /// full.
     pub requests: mpsc::Sender<pb::WatchRequest>,
     /// Watch responses, in order. The channel closes when the member stops.
     pub responses: mpsc::Receiver<WatchOutput>,
@@ -62,7 +68,8 @@ pub enum WatchOutput {
     Response(pb::WatchResponse),
     /// A batch that expands to one response for each of its watchers.
     Burst(Burst),
-    /// The stream's credentials were revoked, or authentication was enabled and it has none. Nothing follows.
+    /// The stream's credentials were revoked, or authentication was enabled and it has none.
+    /// Nothing follows.
     Revoked(api::Error),
 }
 
@@ -77,7 +84,8 @@ pub trait MemberApi: Send + Sync + 'static {
         request: pb::RangeRequest,
         owner: crate::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse>;
-    /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest. The responses have no header.
+    /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
+    /// The responses have no header.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
     /// Opens a watch stream for `caller`.
     fn watch(&self, caller: Caller) -> WatchStream;
@@ -87,9 +95,11 @@ pub trait MemberApi: Send + Sync + 'static {
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error>;
     /// Returns a channel whose value is `true` while the member knows a leader.
     fn leader_known(&self) -> watch::Receiver<bool>;
-    /// Returns whether the member has just started and may not know the leader yet. Go etcd does not serve clients during this phase.
+    /// Returns whether the member has just started and may not know the leader yet. Go etcd does
+    /// not serve clients during this phase.
     fn is_starting(&self) -> bool;
-    /// Returns a channel whose value is `true` while the overall gRPC health status (service `""`) is `SERVING`.
+    /// Returns a channel whose value is `true` while the overall gRPC health status (service `""`)
+    /// is `SERVING`.
     fn serving(&self) -> watch::Receiver<bool>;
     /// Returns whether the member is a learner. A learner rejects most client requests.
     fn is_learner(&self) -> bool;
@@ -99,7 +109,8 @@ pub trait MemberApi: Send + Sync + 'static {
     fn versions(&self) -> (String, String);
     /// Returns the active alarms in the latest state.
     fn alarms(&self) -> Vec<pb::AlarmMember>;
-    /// Performs an internal read as root for health checks. A successful response means that the member is healthy.
+    /// Performs an internal read as root for health checks. A successful response means that the
+    /// member is healthy.
     fn probe(&self, serializable: bool) -> ResponseReceiver;
     /// Returns the current values of the member's gauges for the metrics endpoint.
     fn stats(&self) -> MemberStats;

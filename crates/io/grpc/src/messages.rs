@@ -1,10 +1,13 @@
-//! Reads length-prefixed gRPC messages from a request body. The order of checks and the error messages match grpc-go.
+//! Reads length-prefixed gRPC messages from a request body. The order of checks and the error
+//! messages match grpc-go.
 //!
 //! ```text
 //! | compressed flag: 1 byte | length: 4 bytes, big endian | message |      independent of DATA frame boundaries
 //! ```
 //!
-//! A message within a single frame is returned as a slice of that frame. Otherwise, frames are copied into a buffer, which holds at most one message plus one frame. A message counts against the [budget](crate::budget) until the next one is requested or the call ends.
+//! A message within a single frame is returned as a slice of that frame. Otherwise, frames are
+//! copied into a buffer, which holds at most one message plus one frame. A message counts against
+//! the [budget](crate::budget) until the next one is requested or the call ends.
 
 use crate::budget::{Claim, Owner, SMALL};
 use crate::gateway::RequestBody;
@@ -23,7 +26,8 @@ pub(crate) const PREFIX_LEN: usize = 5;
 /// An error while reading the next request message.
 #[derive(Debug)]
 pub(crate) enum ReadError {
-    /// The body ended in the middle of a message. The status code for this depends on the kind of call.
+    /// The body ended in the middle of a message. The status code for this depends on the kind of
+    /// call.
     Truncated,
     Rejected(Status),
 }
@@ -50,7 +54,14 @@ enum ReadBuffer {
 
 impl<B> MessageReader<B> {
     pub fn new(body: B, owner: &Owner, limit: usize, gzip: bool) -> MessageReader<B> {
-        MessageReader { body, buffer: ReadBuffer::Frame(Bytes::new()), claim: Claim::new(owner), limit, gzip, meter: None }
+        MessageReader {
+            body,
+            buffer: ReadBuffer::Frame(Bytes::new()),
+            claim: Claim::new(owner),
+            limit,
+            gzip,
+            meter: None,
+        }
     }
 
     /// Sets the meter that counts received messages.
@@ -58,7 +69,8 @@ impl<B> MessageReader<B> {
         MessageReader { meter, ..self }
     }
 
-    /// Counts `bytes` for the last message, in place of its encoded size, until the next message is requested.
+    /// Counts `bytes` for the last message, in place of its encoded size, until the next message is
+    /// requested.
     ///
     /// # Errors
     /// As [`Claim::hold`].
@@ -81,16 +93,23 @@ impl<B> MessageReader<B>
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin,
 {
-    /// Polls for the next decompressed message, or `None` at the end of the body. No message follows an error.
+    /// Polls for the next decompressed message, or `None` at the end of the body. No message
+    /// follows an error.
     pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
         self.poll_message_retaining(0, cx)
     }
 
-    /// Like `poll_message`, but also charges the budget for `retained` bytes of earlier messages that the caller still holds.
-    pub fn poll_message_retaining(&mut self, retained: usize, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, ReadError>> {
+    /// Like `poll_message`, but also charges the budget for `retained` bytes of earlier messages
+    /// that the caller still holds.
+    pub fn poll_message_retaining(
+        &mut self,
+        retained: usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, ReadError>> {
         loop {
             let message = self.split().map_err(ReadError::Rejected)?;
-            let bytes = retained + message.as_ref().map_or(0, Bytes::len) + self.buffer.bytes().len();
+            let bytes =
+                retained + message.as_ref().map_or(0, Bytes::len) + self.buffer.bytes().len();
             self.claim.hold(bytes).map_err(ReadError::Rejected)?;
             if let Some(message) = message {
                 self.claim.renew();
@@ -132,25 +151,33 @@ where
 
     /// Discards what the client has sent after its only request, so that it does not pile up in h2.
     pub fn discard_available(&mut self, cx: &mut Context<'_>) {
-        while !self.body.is_end_stream() && matches!(Pin::new(&mut self.body).poll_frame(cx), Poll::Ready(Some(Ok(_))))
-        {
-        }
+        while !self.body.is_end_stream()
+            && matches!(Pin::new(&mut self.body).poll_frame(cx), Poll::Ready(Some(Ok(_))))
+        {}
     }
 
-    /// Accounts for a stream while the caller cannot take more messages. Completes only if the stream must fail.
+    /// Accounts for a stream while the caller cannot take more messages. Completes only if the
+    /// stream must fail.
     ///
-    /// h2 buffers up to a window of input for a stream that is not read, and does not report how much. A stream that is
-    /// more than [`SMALL`] bytes behind is therefore charged for the whole window.
+    /// h2 buffers up to a window of input for a stream that is not read, and does not report how
+    /// much. A stream that is more than [`SMALL`] bytes behind is therefore charged for the whole
+    /// window.
     pub async fn stalled(&mut self) -> Status {
         std::future::poll_fn(|cx| {
             while self.buffer.bytes().len() <= SMALL {
                 match Pin::new(&mut self.body).poll_frame(cx) {
-                    Poll::Ready(Some(Ok(frame))) => self.buffer.add(frame.into_data().unwrap_or_default()),
+                    Poll::Ready(Some(Ok(frame))) => {
+                        self.buffer.add(frame.into_data().unwrap_or_default())
+                    }
                     Poll::Ready(Some(Err(e))) => return Poll::Ready(body_error(e.into())),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
             }
-            match self.hold(if self.buffer.bytes().len() > SMALL { STREAM_WINDOW as usize } else { 0 }) {
+            match self.hold(if self.buffer.bytes().len() > SMALL {
+                STREAM_WINDOW as usize
+            } else {
+                0
+            }) {
                 Ok(()) => self.claim.poll_overdue(cx),
                 Err(err) => Poll::Ready(err),
             }
@@ -164,29 +191,45 @@ where
 
     /// Removes and returns the first buffered message, if it is complete.
     fn split(&mut self) -> Result<Option<Bytes>, Status> {
-        let Some((&[flag, ref length @ ..], rest)) = self.buffer.bytes().split_first_chunk::<PREFIX_LEN>() else {
+        let Some((&[flag, ref length @ ..], rest)) =
+            self.buffer.bytes().split_first_chunk::<PREFIX_LEN>()
+        else {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
         if length > self.limit {
-            let text = format!("grpc: received message larger than max ({length} vs. {})", self.limit);
+            let text =
+                format!("grpc: received message larger than max ({length} vs. {})", self.limit);
             return Err(Status::resource_exhausted(text));
         }
         match flag {
             0 => {}
             1 if self.gzip => {}
-            1 => return Err(Status::internal("grpc: compressed flag set with identity or empty encoding")),
-            flag => return Err(Status::internal(format!("grpc: received unexpected payload format {flag}"))),
+            1 => {
+                return Err(Status::internal(
+                    "grpc: compressed flag set with identity or empty encoding",
+                ));
+            }
+            flag => {
+                return Err(Status::internal(format!(
+                    "grpc: received unexpected payload format {flag}"
+                )));
+            }
         }
         if rest.len() < length {
             return Ok(None);
         }
         let message = self.buffer.take(PREFIX_LEN + length).slice(PREFIX_LEN..);
-        if flag == 0 { Ok(Some(message)) } else { crate::gzip::inflate(&message, self.limit).map(Some) }
+        if flag == 0 {
+            Ok(Some(message))
+        } else {
+            crate::gzip::inflate(&message, self.limit).map(Some)
+        }
     }
 }
 
-/// Converts an error of a request body. As in grpc-go, a call is canceled when its stream is reset or its connection ends.
+/// Converts an error of a request body. As in grpc-go, a call is canceled when its stream is reset
+/// or its connection ends.
 fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
     match error.is::<hyper::Error>() {
         true => Status::cancelled("context canceled"),
@@ -205,7 +248,9 @@ impl ReadBuffer {
     fn add(&mut self, data: Bytes) {
         match self {
             ReadBuffer::Frame(bytes) if bytes.is_empty() => *bytes = data,
-            ReadBuffer::Frame(bytes) => *self = ReadBuffer::Joined([&bytes[..], &data[..]].concat()),
+            ReadBuffer::Frame(bytes) => {
+                *self = ReadBuffer::Joined([&bytes[..], &data[..]].concat())
+            }
             ReadBuffer::Joined(bytes) => bytes.extend_from_slice(&data),
         }
     }
@@ -217,7 +262,8 @@ impl ReadBuffer {
             ReadBuffer::Joined(bytes) => Bytes::from(std::mem::take(bytes)),
         };
         let rest = first.split_off(n);
-        // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no longer counts.
+        // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no
+        // longer counts.
         let should_copy = n > SMALL && rest.len() < n;
         *self = ReadBuffer::Frame(if should_copy { Bytes::copy_from_slice(&rest) } else { rest });
         first

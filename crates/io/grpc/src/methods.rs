@@ -1,10 +1,13 @@
-//! The table of all gRPC services and methods, with their decoders and handlers. Any other method is rejected as unknown.
+//! The table of all gRPC services and methods, with their decoders and handlers. Any other method
+//! is rejected as unknown.
 
-use crate::response_body::{Body, StreamOptions, frame};
 use crate::member_api::{Caller, MemberApi};
 use crate::messages::MessageReader;
+use crate::response_body::{Body, StreamOptions, frame};
 use crate::services::{Services, unexpected};
-use api::pb::{etcdserverpb as pb, grpc_health_v1 as health, v3electionpb as elect, v3lockpb as lock};
+use api::pb::{
+    etcdserverpb as pb, grpc_health_v1 as health, v3electionpb as elect, v3lockpb as lock,
+};
 use api::wire::{self, DecodeError};
 use bytes::Bytes;
 use member::{Request, Response};
@@ -25,7 +28,8 @@ pub(crate) struct Method<M: MemberApi> {
     pub long_lived: bool,
     /// Whether a learner serves this method.
     pub learner_allowed: bool,
-    /// Where the method is authorized. Every method must declare this, so that none is left unprotected by accident.
+    /// Where the method is authorized. Every method must declare this, so that none is left
+    /// unprotected by accident.
     pub access: Access,
     pub kind: Kind<M>,
 }
@@ -75,7 +79,8 @@ impl<M: MemberApi> Method<M> {
         Method { name, long_lived: true, learner_allowed: false, access, kind }
     }
 
-    /// Allows this method on learners. For Range, the member itself rejects requests that are not serializable.
+    /// Allows this method on learners. For Range, the member itself rejects requests that are not
+    /// serializable.
     const fn allow_on_learner(self) -> Method<M> {
         let Method { name, long_lived, access, kind, .. } = self;
         Method { name, long_lived, learner_allowed: true, access, kind }
@@ -102,7 +107,8 @@ macro_rules! unary {
 macro_rules! unary_service {
     ($request:ty, $method:ident) => {
         Kind::UnaryService(|services, caller, bytes, gzip| {
-            // Decode from a slice to copy the fields, so that a call waiting for a lock does not keep a whole frame alive.
+            // Decode from a slice to copy the fields, so that a call waiting for a lock does not
+            // keep a whole frame alive.
             let request = wire::decode::<$request>(&bytes[..])?;
             let services = services.clone();
             Ok(Box::pin(async move { frame(&services.$method(&caller, request).await?, gzip) }))
@@ -113,7 +119,8 @@ macro_rules! unary_service {
 macro_rules! server_streaming {
     ($request:ty, $method:ident) => {
         Kind::ServerStreaming(|services, caller, bytes, options| {
-            wire::decode::<$request>(bytes).map(|request| services.$method(caller, request, options))
+            wire::decode::<$request>(bytes)
+                .map(|request| services.$method(caller, request, options))
         })
     };
 }
@@ -127,7 +134,9 @@ impl<M: MemberApi> Service<M> {
             methods: &[Method::long_lived(
                 "Watch",
                 Access::PerWatcher,
-                Kind::BidiStreaming(|s, caller, requests, options| s.watch(caller, requests, options)),
+                Kind::BidiStreaming(|s, caller, requests, options| {
+                    s.watch(caller, requests, options)
+                }),
             )],
         },
         Service { name: "etcdserverpb.Lease", methods: Service::<M>::LEASE },
@@ -157,7 +166,11 @@ impl<M: MemberApi> Service<M> {
         unary!(Txn, TxnRequest),
         unary!(DeleteRange, DeleteRangeRequest),
         unary!(Compact, CompactionRequest),
-        Method::new("RangeStream", Access::Table, server_streaming!(pb::RangeRequest, range_stream)),
+        Method::new(
+            "RangeStream",
+            Access::Table,
+            server_streaming!(pb::RangeRequest, range_stream),
+        ),
     ];
 
     const LEASE: &'static [Method<M>] = &[
@@ -168,7 +181,9 @@ impl<M: MemberApi> Service<M> {
         Method::long_lived(
             "LeaseKeepAlive",
             Access::Table,
-            Kind::BidiStreaming(|s, caller, requests, options| s.keep_alive(caller, requests, options)),
+            Kind::BidiStreaming(|s, caller, requests, options| {
+                s.keep_alive(caller, requests, options)
+            }),
         ),
     ];
 
@@ -198,7 +213,8 @@ impl<M: MemberApi> Service<M> {
         ),
         unary!(MoveLeader, MoveLeaderRequest),
         unary!(Downgrade, DowngradeRequest),
-        Method::new("Snapshot", Access::Table, server_streaming!(pb::SnapshotRequest, snapshot)).allow_on_learner(),
+        Method::new("Snapshot", Access::Table, server_streaming!(pb::SnapshotRequest, snapshot))
+            .allow_on_learner(),
     ];
 
     const AUTH: &'static [Method<M>] = &[
@@ -227,16 +243,32 @@ impl<M: MemberApi> Service<M> {
     ];
 
     const ELECTION: &'static [Method<M>] = &[
-        Method::long_lived("Campaign", Access::Delegated, unary_service!(elect::CampaignRequest, campaign)),
-        Method::new("Proclaim", Access::Delegated, unary_service!(elect::ProclaimRequest, proclaim)),
+        Method::long_lived(
+            "Campaign",
+            Access::Delegated,
+            unary_service!(elect::CampaignRequest, campaign),
+        ),
+        Method::new(
+            "Proclaim",
+            Access::Delegated,
+            unary_service!(elect::ProclaimRequest, proclaim),
+        ),
         Method::new("Leader", Access::Delegated, unary_service!(elect::LeaderRequest, leader)),
-        Method::long_lived("Observe", Access::Delegated, server_streaming!(elect::LeaderRequest, observe)),
+        Method::long_lived(
+            "Observe",
+            Access::Delegated,
+            server_streaming!(elect::LeaderRequest, observe),
+        ),
         Method::new("Resign", Access::Delegated, unary_service!(elect::ResignRequest, resign)),
     ];
 
     const HEALTH: &'static [Method<M>] = &[
         Method::new("Check", Access::Open, unary_service!(health::HealthCheckRequest, check)),
         Method::new("List", Access::Open, unary_service!(health::HealthListRequest, list)),
-        Method::long_lived("Watch", Access::Open, server_streaming!(health::HealthCheckRequest, watch_health)),
+        Method::long_lived(
+            "Watch",
+            Access::Open,
+            server_streaming!(health::HealthCheckRequest, watch_health),
+        ),
     ];
 }

@@ -1,4 +1,5 @@
-//! The peer transport, which carries raft messages between members. It is compatible with Go etcd's rafthttp.
+//! The peer transport, which carries raft messages between members. It is compatible with Go etcd's
+//! rafthttp.
 //!
 //! ```text
 //!            Transport::send ─► queues ─► stream   ─► response body of the peer's long-lived GET
@@ -21,7 +22,9 @@
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `metrics` | connections, deadlines, per-peer state, counters |
 //!
-//! The transport runs on one single-threaded runtime, the peer thread, which must not block. File I/O runs on blocking threads. Messages can be dropped at any time, which raft tolerates. Sending never waits: a full queue drops the message and reports it.
+//! The transport runs on one single-threaded runtime, the peer thread, which must not block. File
+//! I/O runs on blocking threads. Messages can be dropped at any time, which raft tolerates. Sending
+//! never waits: a full queue drops the message and reports it.
 //!
 //! | resource | limit | when exceeded |
 //! |---|---|---|
@@ -37,17 +40,19 @@
 //!
 //! # Invariants
 //!
-//! * Nothing that this transport sends may crash a Go member. Statuses 403 and 410 are only used for removed members or misaddressed messages, a stream is never idle for 5 s, and a msgapp stream starts with a full message.
+//! * Nothing that this transport sends may crash a Go member. Statuses 403 and 410 are only used
+//!   for removed members or misaddressed messages, a stream is never idle for 5 s, and a msgapp
+//!   stream starts with a full message.
 //! * No input may crash this member: all input is subject to limits and deadlines.
 
-mod client;
 mod check;
+mod client;
 pub mod codec;
 #[doc(hidden)]
 pub mod decoders;
 mod endpoints;
-mod idle;
 mod http;
+mod idle;
 mod io;
 mod link;
 mod local;
@@ -65,11 +70,14 @@ mod transport;
 mod url;
 
 pub use client::{
-    PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members, promote, renew_lease,
-    versions,
+    PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
+    promote, renew_lease, versions,
 };
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
-pub use local::{ReplyReceiver, HashKv, Identity, DbSnapshotSource, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo};
+pub use local::{
+    DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, Identity, LeaseInfo,
+    LocalMember, MemberInfo, ReplyReceiver,
+};
 pub use metrics::{Distribution, PeerMetrics};
 pub use secure::{PeerConnector, TlsAcceptor};
 pub use transport::{Config, Timeouts, Transport};

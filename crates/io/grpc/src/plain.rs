@@ -4,18 +4,18 @@
 //! access (legacy paths, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
 //! ```
 
-use crate::response_body::Body;
-use crate::member_api::MemberApi;
 use crate::debug;
-use crate::dispatch::{ServerState, ConnectionInfo};
+use crate::dispatch::{ConnectionInfo, ServerState};
 use crate::gateway::{self, GatewayRequest, Source};
 use crate::health;
+use crate::member_api::MemberApi;
 use crate::metrics;
+use crate::response_body::Body;
 use crate::spans::CallTracer;
 use bytes::Bytes;
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
-    LOCATION, ORIGIN, SEC_WEBSOCKET_VERSION, X_CONTENT_TYPE_OPTIONS,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW,
+    CONTENT_TYPE, HOST, LOCATION, ORIGIN, SEC_WEBSOCKET_VERSION, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Incoming;
@@ -24,9 +24,10 @@ use std::sync::Arc;
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Go etcd's error message for a gateway request whose client certificate has a common name (CVE-2018-16886).
-const COMMON_NAME_IGNORED: &str =
-    "CommonName of client sending a request against gateway will be ignored and not used as expected";
+/// Go etcd's error message for a gateway request whose client certificate has a common name
+/// (CVE-2018-16886).
+const COMMON_NAME_IGNORED: &str = "CommonName of client sending a request against gateway will be \
+                                   ignored and not used as expected";
 
 /// The protocols and endpoints that a client listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,7 +84,8 @@ impl HttpConfig {
         list.is_empty() || list.iter().any(|known| known == "*" || known == value)
     }
 
-    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is
+    /// not allowed.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if HttpConfig::is_allowed(&self.cors, "*") {
             return Some(HeaderValue::from_static("*"));
@@ -100,7 +102,8 @@ pub(crate) async fn serve_http<M: MemberApi>(
     conn: ConnectionInfo,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    let path = unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
+    let path =
+        unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
     if request.version() == Version::HTTP_2 && !conn.is_encrypted {
         return error(
             StatusCode::HTTP_VERSION_NOT_SUPPORTED,
@@ -126,9 +129,14 @@ pub(crate) async fn serve_http<M: MemberApi>(
         Source::Http(request.into_body()).drain().await;
         return response;
     }
-    // Gateway calls authenticate only by token. Reject a certificate with a common name instead of silently ignoring it.
+    // Gateway calls authenticate only by token. Reject a certificate with a common name instead of
+    // silently ignoring it.
     let has_common_name = conn.common_name.is_some_and(|name| !name.is_empty());
-    if has_common_name && server.http.gateway && path.starts_with("/v3/") && server.services.0.is_auth_enabled() {
+    if has_common_name
+        && server.http.gateway
+        && path.starts_with("/v3/")
+        && server.services.0.is_auth_enabled()
+    {
         Source::Http(request.into_body()).drain().await;
         return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
     }
@@ -145,7 +153,10 @@ pub(crate) async fn serve_http<M: MemberApi>(
     };
     if let Some(origin) = origin {
         let response_headers = response.headers_mut();
-        response_headers.append(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"));
+        response_headers.append(
+            ACCESS_CONTROL_ALLOW_METHODS,
+            HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+        );
         response_headers.append(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         let headers = HeaderValue::from_static("accept, content-type, authorization");
         response_headers.append(ACCESS_CONTROL_ALLOW_HEADERS, headers);
@@ -162,7 +173,8 @@ async fn route<M: MemberApi>(
     if server.http.gateway && path.starts_with("/v3/") {
         if !gateway::is_upgrade(request.headers()) {
             let (head, body) = request.into_parts();
-            let gateway_request = GatewayRequest { method: head.method, path, headers: head.headers, conn };
+            let gateway_request =
+                GatewayRequest { method: head.method, path, headers: head.headers, conn };
             return gateway::serve(server, gateway_request, Source::Http(body)).await;
         }
         return gateway::upgrade(server, request, path, conn).unwrap_or_else(|code| {
@@ -177,27 +189,44 @@ async fn route<M: MemberApi>(
     match path.as_str() {
         "/v3" if server.http.gateway => redirect_to_directory(request.method(), "/v3/"),
         "/version" if request.method() == Method::GET => version(&*server.services.0),
-        "/debug/vars" if request.method() == Method::GET => metrics::debug_vars(&server.services.0.stats().raft),
+        "/debug/vars" if request.method() == Method::GET => {
+            metrics::debug_vars(&server.services.0.stats().raft)
+        }
         "/version" | "/debug/vars" => method_not_allowed(),
         path if path.starts_with("/debug/") => debug::serve(&server.http, path, request).await,
         _ => not_found(),
     }
 }
 
-/// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None` for other paths.
-async fn serve_monitoring<M: MemberApi>(server: &Arc<ServerState<M>>, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
+/// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None`
+/// for other paths.
+async fn serve_monitoring<M: MemberApi>(
+    server: &Arc<ServerState<M>>,
+    path: &str,
+    request: &Request<Incoming>,
+) -> Option<Response<Body>> {
     if path == "/metrics" {
-        return Some(metrics::scrape(&*server.services.0, server.http.extensive_metrics, request.headers()));
+        return Some(metrics::scrape(
+            &*server.services.0,
+            server.http.extensive_metrics,
+            request.headers(),
+        ));
     }
     let query = request.uri().query().unwrap_or_default();
     let probe = health::Probe::parse(path, query)?;
-    Some(if request.method() == Method::GET { probe.run(&*server.services.0).await } else { method_not_allowed() })
+    Some(if request.method() == Method::GET {
+        probe.run(&*server.services.0).await
+    } else {
+        method_not_allowed()
+    })
 }
 
 fn version<M: MemberApi>(member: &M) -> Response<Body> {
     let (cluster, storage) = member.versions();
-    let text =
-        format!(r#"{{"etcdserver":"{}","etcdcluster":"{cluster}","storage":"{storage}"}}"#, api::version::SERVER);
+    let text = format!(
+        r#"{{"etcdserver":"{}","etcdcluster":"{cluster}","storage":"{storage}"}}"#,
+        api::version::SERVER
+    );
     build_response(StatusCode::OK, JSON, text)
 }
 
@@ -206,8 +235,9 @@ pub(crate) fn redirect_to_directory(method: &Method, directory: &'static str) ->
     redirect(method, HeaderValue::from_static(directory))
 }
 
-/// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if the path has none.
-/// Clients produce such paths by appending `/v3/...` to an endpoint that ends with a slash.
+/// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if
+/// the path has none. Clients produce such paths by appending `/v3/...` to an endpoint that ends
+/// with a slash.
 fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
     let path = uri.path();
     if !path.contains("//") && !path.contains("/.") {
@@ -227,7 +257,10 @@ fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
     let clean = Some(format!("/{}", segments.join("/"))).filter(|clean| clean != path)?;
     // Browsers read a leading `/\` as the start of another host's URL.
     let clean = clean.replace('\\', "%5C");
-    HeaderValue::try_from(uri.query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}"))).ok()
+    HeaderValue::try_from(
+        uri.query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}")),
+    )
+    .ok()
 }
 
 /// Responds as Go's `http.Redirect` does with status 307.
@@ -235,10 +268,15 @@ fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
     let mut response = match *method {
         Method::GET | Method::HEAD => {
             let html = HeaderValue::from_static("text/html; charset=utf-8");
-            let escapes = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
+            let escapes =
+                [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
             let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
             let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
-            build_response(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"))
+            build_response(
+                StatusCode::TEMPORARY_REDIRECT,
+                html,
+                format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"),
+            )
         }
         _ => Response::new(Body::Empty),
     };
@@ -269,14 +307,19 @@ pub(crate) fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Respons
     response
 }
 
-pub(crate) fn build_response(code: StatusCode, content_type: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn build_response(
+    code: StatusCode,
+    content_type: HeaderValue,
+    text: impl Into<Bytes>,
+) -> Response<Body> {
     let mut response = Response::new(Body::Text(text.into()));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
-/// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's `httputil.GetHostname`).
+/// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's
+/// `httputil.GetHostname`).
 fn host_name(value: &str) -> &str {
     let name = match value.strip_prefix('[') {
         Some(address) => address.split_once("]:").map(|(name, _)| name),
@@ -287,17 +330,17 @@ fn host_name(value: &str) -> &str {
 
 fn misdirected(host: &str) -> String {
     format!(
-        "\netcd received your request, but the Host header was unrecognized.\n\n\
-         To fix this, choose one of the following options:\n\
-         - Enable TLS, then any HTTPS request will be allowed.\n\
-         - Add the hostname you want to use to the whitelist in settings.\n  \
-         - e.g. etcd --host-whitelist {}\n\n\
-         This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n",
+        "\netcd received your request, but the Host header was unrecognized.\n\nTo fix this, \
+         choose one of the following options:\n- Enable TLS, then any HTTPS request will be \
+         allowed.\n- Add the hostname you want to use to the whitelist in settings.\n  - e.g. \
+         etcd --host-whitelist {}\n\nThis requirement has been added to help prevent \"DNS \
+         Rebinding\" attacks (CVE-2018-5702).\n",
         gocompat::quote(host)
     )
 }
 
-/// Percent-decodes `text`, and also converts `+` to a space if `query` is set. Returns `None` for an invalid escape or invalid UTF-8.
+/// Percent-decodes `text`, and also converts `+` to a space if `query` is set. Returns `None` for
+/// an invalid escape or invalid UTF-8.
 pub(crate) fn unescape(text: &str, query: bool) -> Option<String> {
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());
@@ -321,9 +364,14 @@ mod tests {
 
     #[test]
     fn host_name_strips_port() {
-        for (value, name) in
-            [("a.b:2379", "a.b"), ("a.b", "a.b"), ("[::1]:2379", "::1"), ("[::1]", "[::1]"), ("::1", "::1"), ("", "")]
-        {
+        for (value, name) in [
+            ("a.b:2379", "a.b"),
+            ("a.b", "a.b"),
+            ("[::1]:2379", "::1"),
+            ("[::1]", "[::1]"),
+            ("::1", "::1"),
+            ("", ""),
+        ] {
             assert_eq!(host_name(value), name);
         }
     }
@@ -331,9 +379,12 @@ mod tests {
     #[test]
     fn unclean_paths_are_redirected_within_the_host() {
         let location = |uri| canonical_location(&Uri::from_static(uri));
-        for (uri, clean) in
-            [("//v3/kv/range", "/v3/kv/range"), ("/a/.././b//?x=//", "/b/?x=//"), ("/..", "/"), ("//", "/")]
-        {
+        for (uri, clean) in [
+            ("//v3/kv/range", "/v3/kv/range"),
+            ("/a/.././b//?x=//", "/b/?x=//"),
+            ("/..", "/"),
+            ("//", "/"),
+        ] {
             assert_eq!(location(uri).unwrap(), clean);
         }
         assert_eq!(location("//\\example.com").unwrap(), "/%5Cexample.com");
@@ -352,7 +403,9 @@ mod tests {
     #[test]
     fn cors_allows_only_listed_origins() {
         let mut config = HttpConfig { cors: vec!["http://a".into()], ..HttpConfig::default() };
-        let from = |origin: &'static str| HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
+        let from = |origin: &'static str| {
+            HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))])
+        };
         assert_eq!(config.allowed_origin(&from("http://a")).unwrap(), "http://a");
         assert_eq!(config.allowed_origin(&from("http://b")), None);
         assert_eq!(config.allowed_origin(&HeaderMap::new()), None);

@@ -25,9 +25,13 @@ fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
         if let Some(flag) = pending_flag.take() {
             return redact_flag_value(&flag, &arg);
         }
-        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else { return arg };
+        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
+            return arg;
+        };
         match flag.split_once('=') {
-            Some((name, value)) => format!("{}{}", &arg[..arg.len() - value.len()], redact_flag_value(name, value)),
+            Some((name, value)) => {
+                format!("{}{}", &arg[..arg.len() - value.len()], redact_flag_value(name, value))
+            }
             None => {
                 pending_flag = Some(flag.to_owned());
                 arg
@@ -44,7 +48,10 @@ mod tests {
     #[test]
     fn passwords_are_redacted() {
         for (given, expected) in [
-            ("etcd --name m1 --discovery-password=secret", "etcd --name m1 --discovery-password=***"),
+            (
+                "etcd --name m1 --discovery-password=secret",
+                "etcd --name m1 --discovery-password=***",
+            ),
             ("etcd -discovery-password secret -name m1", "etcd -discovery-password *** -name m1"),
             ("etcd --discovery-user=bob:secret", "etcd --discovery-user=bob:***"),
             ("etcd --discovery-user bob:secret --debug", "etcd --discovery-user bob:*** --debug"),

@@ -1,9 +1,10 @@
-//! Serves connections with a custom request handler, for the proxy. TLS, limits and keepalive enforcement are shared with a member's client port.
+//! Serves connections with a custom request handler, for the proxy. TLS, limits and keepalive
+//! enforcement are shared with a member's client port.
 
 use crate::budget::Owner;
+use crate::conn_policy::PolicyStream;
 use crate::footprint::decoded_footprint;
 use crate::messages::{MessageReader, PREFIX_LEN};
-use crate::conn_policy::PolicyStream;
 use crate::secure::{Secured, Socket};
 use crate::serve::{Connection, Limits, Stream, builder};
 use bytes::Bytes;
@@ -27,7 +28,9 @@ use tonic::Status;
 /// The request handler of a proxy.
 pub trait Relay: Clone + Send + Sync + 'static {
     /// The type of response bodies.
-    type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
+    type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
+        + Send
+        + 'static;
 
     /// Handles one request. `is_encrypted` is true if its connection uses TLS.
     fn handle(&self, request: Request<Incoming>, is_encrypted: bool) -> RelayFuture<Self::Body>;
@@ -36,7 +39,8 @@ pub trait Relay: Clone + Send + Sync + 'static {
 /// A boxed future that resolves to an HTTP response.
 pub type RelayFuture<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
-/// A gRPC request body that yields whole, uncompressed messages and counts them against the memory budget for requests.
+/// A gRPC request body that yields whole, uncompressed messages and counts them against the memory
+/// budget for requests.
 ///
 /// A message is counted until the next one is read or all clones of the body are dropped.
 #[derive(Clone)]
@@ -53,8 +57,13 @@ struct MeteredState {
 }
 
 impl Metered {
-    /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its first message.
-    pub fn wrap(mut request: Request<tonic::body::Body>, limit: usize, is_unary: bool) -> Request<Metered> {
+    /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its
+    /// first message.
+    pub fn wrap(
+        mut request: Request<tonic::body::Body>,
+        limit: usize,
+        is_unary: bool,
+    ) -> Request<Metered> {
         // grpc-go treats an empty encoding as none, but tonic rejects it.
         if request.headers().get("grpc-encoding").is_some_and(|value| value.is_empty()) {
             request.headers_mut().remove("grpc-encoding");
@@ -79,7 +88,10 @@ impl Body for Metered {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let state = &mut *self.0.lock();
         if let Some(message) = state.pending.take() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
@@ -87,7 +99,9 @@ impl Body for Metered {
         if state.is_finished {
             return state.messages.poll_end(cx).map(|()| None);
         }
-        let Some(message) = ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)? else {
+        let Some(message) =
+            ready!(state.messages.poll_message(cx)).map_err(crate::streams::read_error_status)?
+        else {
             return Poll::Ready(None);
         };
         // The proxy's decoder and its client each copy the message.
@@ -100,15 +114,26 @@ impl Body for Metered {
 }
 
 /// Serves each connection from `connections` with `relay`, until the channel closes.
-pub async fn relay(mut connections: mpsc::UnboundedReceiver<Connection>, limits: Limits, relay: impl Relay) {
+pub async fn relay(
+    mut connections: mpsc::UnboundedReceiver<Connection>,
+    limits: Limits,
+    relay: impl Relay,
+) {
     let (builder, handshakes) = (Arc::new(builder(&limits)), tls::HandshakeLimiter::default());
     while let Some(connection) = connections.recv().await {
-        let server = Server { builder: builder.clone(), handshakes: handshakes.clone(), limits, relay: relay.clone() };
+        let server = Server {
+            builder: builder.clone(),
+            handshakes: handshakes.clone(),
+            limits,
+            relay: relay.clone(),
+        };
         let opened = match connection.stream {
-            Stream::Tcp(s) => TcpStream::from_std(s)
-                .map(|s| drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))),
-            Stream::Unix(s) => UnixStream::from_std(s)
-                .map(|s| drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))),
+            Stream::Tcp(s) => TcpStream::from_std(s).map(|s| {
+                drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))
+            }),
+            Stream::Unix(s) => UnixStream::from_std(s).map(|s| {
+                drop(tokio::spawn(server.connect(s, connection.security, connection.slot)))
+            }),
         };
         if let Err(e) = opened {
             tracing::warn!(error = %e, "failed to serve a client connection");
@@ -132,8 +157,12 @@ impl<R: Relay> Server<R> {
     ) {
         let remote = stream.remote();
         match security.accept(stream, &self.handshakes).await {
-            Some(Secured::Plain(stream)) => self.serve_connection(stream, false, remote, slot).await,
-            Some(Secured::Tls(stream, _)) => self.serve_connection(stream, true, remote, slot).await,
+            Some(Secured::Plain(stream)) => {
+                self.serve_connection(stream, false, remote, slot).await
+            }
+            Some(Secured::Tls(stream, _)) => {
+                self.serve_connection(stream, true, remote, slot).await
+            }
             None => {}
         }
     }
@@ -148,7 +177,9 @@ impl<R: Relay> Server<R> {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (stream, cork) = tls::cork(stream);
-        let stream = PolicyStream::new(stream, Some(self.limits.min_client_ping_interval()), remote).with_permit(slot);
+        let stream =
+            PolicyStream::new(stream, Some(self.limits.min_client_ping_interval()), remote)
+                .with_permit(slot);
         let relay = self.relay;
         let owner = stream.owner();
         let service = service_fn(move |mut request: Request<Incoming>| {
@@ -156,7 +187,9 @@ impl<R: Relay> Server<R> {
             let response = relay.handle(request, is_encrypted);
             async move { Ok::<_, Infallible>(response.await) }
         });
-        if let Err(e) = cork.drive(self.builder.serve_connection(TokioIo::new(stream), service)).await {
+        if let Err(e) =
+            cork.drive(self.builder.serve_connection(TokioIo::new(stream), service)).await
+        {
             tracing::debug!(error = %e, "client connection ended");
         }
     }

@@ -1,11 +1,12 @@
-//! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the call's status. A rejected call gets a trailers-only response.
+//! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the
+//! call's status. A rejected call gets a trailers-only response.
 
 use crate::budget::{Claim, guarded};
-use crate::throttle::{Throttle, CHUNK_SIZE};
 use crate::cancellation::Cancellation;
 use crate::messages::PREFIX_LEN;
 use crate::metrics::calls::CallMetrics;
 use crate::responses::{self, Unsent};
+use crate::throttle::{CHUNK_SIZE, Throttle};
 use bytes::{BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -19,10 +20,12 @@ use store::EncodedRange;
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
-/// Target size in bytes of a batch of stream messages. Messages that are ready at the same time are sent together.
+/// Target size in bytes of a batch of stream messages. Messages that are ready at the same time are
+/// sent together.
 pub(crate) const BATCH_BYTES: usize = 32 << 10;
 
-/// Size in bytes above which a unary response is throttled in favor of other calls. It exceeds the default maximum value size.
+/// Size in bytes above which a unary response is throttled in favor of other calls. It exceeds the
+/// default maximum value size.
 const THROTTLE_THRESHOLD: usize = 2 << 20;
 /// Maximum message size in bytes that grpc-go clients and servers accept.
 const MESSAGE_MAX: usize = i32::MAX as usize;
@@ -30,7 +33,8 @@ const MESSAGE_MAX: usize = i32::MAX as usize;
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// Builds the HTTP response for a call that has not failed so far. The final status follows in the trailers of `body`.
+/// Builds the HTTP response for a call that has not failed so far. The final status follows in the
+/// trailers of `body`.
 pub(crate) fn ok_response(content_type: HeaderValue, gzip: bool, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let mut headers = HeaderMap::with_capacity(2);
@@ -43,7 +47,11 @@ pub(crate) fn ok_response(content_type: HeaderValue, gzip: bool, body: Body) -> 
 }
 
 /// Builds a trailers-only response for a call that failed before producing a message.
-pub(crate) fn error_response(code: StatusCode, content_type: HeaderValue, status: &Status) -> Response<Body> {
+pub(crate) fn error_response(
+    code: StatusCode,
+    content_type: HeaderValue,
+    status: &Status,
+) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = code;
     let mut headers = HeaderMap::with_capacity(3);
@@ -53,7 +61,8 @@ pub(crate) fn error_response(code: StatusCode, content_type: HeaderValue, status
     response
 }
 
-/// Converts `response` to a trailers-only response, as grpc-go does for a stream that ends before its first message.
+/// Converts `response` to a trailers-only response, as grpc-go does for a stream that ends before
+/// its first message.
 pub(crate) fn trailers_only(mut response: Response<Body>, trailers: HeaderMap) -> Response<Body> {
     response.headers_mut().remove(GRPC_ENCODING);
     response.headers_mut().extend(trailers);
@@ -86,8 +95,13 @@ pub(crate) fn frame(message: &(impl Message + 'static), gzip: bool) -> Result<By
     Ok(out.into())
 }
 
-/// Appends `message` and its length prefix to `out`. On error, `out` is unchanged. As in grpc-go, an empty message is never compressed.
-pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip: bool) -> Result<(), Status> {
+/// Appends `message` and its length prefix to `out`. On error, `out` is unchanged. As in grpc-go,
+/// an empty message is never compressed.
+pub(crate) fn append(
+    out: &mut Vec<u8>,
+    message: &(impl Message + 'static),
+    gzip: bool,
+) -> Result<(), Status> {
     let length = message.encoded_len();
     if gzip && length > 0 {
         let mut plain = Vec::with_capacity(length);
@@ -116,8 +130,13 @@ pub(crate) fn append_chunks(out: &mut Vec<u8>, chunks: &[&[u8]], gzip: bool) -> 
     append_partial(out, chunks, 0)
 }
 
-/// Appends the length prefix and the first `chunks` of an uncompressed message. The caller sends the remaining `rest` bytes.
-pub(crate) fn append_partial(out: &mut Vec<u8>, chunks: &[&[u8]], rest: usize) -> Result<(), Status> {
+/// Appends the length prefix and the first `chunks` of an uncompressed message. The caller sends
+/// the remaining `rest` bytes.
+pub(crate) fn append_partial(
+    out: &mut Vec<u8>,
+    chunks: &[&[u8]],
+    rest: usize,
+) -> Result<(), Status> {
     let length = checked_len(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() + rest)?;
     out.put_u8(0);
     out.put_u32(length);
@@ -140,7 +159,8 @@ fn append_compressed(out: &mut Vec<u8>, plain: &[u8]) -> Result<(), Status> {
 
 fn checked_len(length: usize) -> Result<u32, Status> {
     if length > MESSAGE_MAX {
-        let text = format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_MAX})");
+        let text =
+            format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_MAX})");
         return Err(Status::resource_exhausted(text));
     }
     // The cast is lossless because `MESSAGE_MAX` fits in 32 bits.
@@ -152,7 +172,8 @@ pub(crate) enum Body {
     Empty,
     /// A plain HTTP body, which has no trailers.
     Text(Bytes),
-    /// A single length-prefixed message, or `None` once it is sent and only the trailers remain. [`Body::split_large`] converts a large one to `Chunked`.
+    /// A single length-prefixed message, or `None` once it is sent and only the trailers remain.
+    /// [`Body::split_large`] converts a large one to `Chunked`.
     Message(Option<Bytes>),
     /// A single large length-prefixed message, sent as one body frame per chunk.
     Chunked(Box<ChunkedMessage>),
@@ -180,9 +201,11 @@ impl ChunkedMessage {
 
 /// The body of a streaming response.
 pub(crate) trait StreamingBody: Send {
-    /// Completes when the response headers can be sent. Returns the trailers if the stream ended without a message.
+    /// Completes when the response headers can be sent. Returns the trailers if the stream ended
+    /// without a message.
     ///
-    /// As in grpc-go, the headers wait for the first message or the end of the stream. If no response is pending, however, they are sent immediately.
+    /// As in grpc-go, the headers wait for the first message or the end of the stream. If no
+    /// response is pending, however, they are sent immediately.
     fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>>;
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>>;
@@ -196,7 +219,8 @@ impl Body {
         frame(message, gzip).map(Body::message)
     }
 
-    /// Creates a body that sends an already length-prefixed message, followed by trailers with status OK.
+    /// Creates a body that sends an already length-prefixed message, followed by trailers with
+    /// status OK.
     pub fn message(framed: Bytes) -> Body {
         Body::Message(Some(framed))
     }
@@ -229,7 +253,8 @@ impl Body {
         }
     }
 
-    /// Returns the size in bytes of a unary response message without its prefix, or 0 for other bodies.
+    /// Returns the size in bytes of a unary response message without its prefix, or 0 for other
+    /// bodies.
     pub fn message_bytes(&self) -> u64 {
         let framed = match self {
             Body::Message(Some(framed)) => framed.len(),
@@ -251,7 +276,10 @@ impl Body {
         prefix.put_u32(checked_len(message.bytes_left())?);
         let bytes = PREFIX_LEN + message.bytes_left();
         let mut prefix = Some(prefix);
-        Ok(Body::chunked(move |bytes| prefix.take().unwrap_or_else(|| message.take(bytes)).into(), bytes))
+        Ok(Body::chunked(
+            move |bytes| prefix.take().unwrap_or_else(|| message.take(bytes)).into(),
+            bytes,
+        ))
     }
 }
 
@@ -259,7 +287,10 @@ impl http_body::Body for Body {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
         let frame = match this {
             Body::Stream(stream) => return stream.poll_frame(cx).map(|frame| frame.map(Ok)),
@@ -309,15 +340,18 @@ pub(crate) struct StreamOptions {
 pub(crate) struct StreamEncoder<S, T> {
     phase: Phase<S>,
     append: Append<T>,
-    /// Encoded messages that have not been sent yet, such as those collected while waiting to send the headers.
+    /// Encoded messages that have not been sent yet, such as those collected while waiting to send
+    /// the headers.
     data: Vec<u8>,
     /// The tail of the last message in `data`, if it was too large to copy.
     rest: Bytes,
-    /// Size in bytes of the previous batch. Used to preallocate the next batch when its first message arrives.
+    /// Size in bytes of the previous batch. Used to preallocate the next batch when its first
+    /// message arrives.
     last_batch_len: usize,
     /// The bytes currently being passed to the connection.
     sending: Bytes,
-    /// Throttles messages that span several chunks. Unsynced watchers and RangeStream produce many of these in a row.
+    /// Throttles messages that span several chunks. Unsynced watchers and RangeStream produce many
+    /// of these in a row.
     throttle: Throttle,
     /// Returns whether the stream has a request in flight whose response is expected soon.
     response_pending: fn(&S) -> bool,
@@ -328,7 +362,8 @@ pub(crate) struct StreamEncoder<S, T> {
     call_metrics: Option<CallMetrics>,
 }
 
-/// Appends a length-prefixed message to the buffer, compressed with gzip if the flag is set. Returns the tail of the message that was not copied and must be sent after the buffer.
+/// Appends a length-prefixed message to the buffer, compressed with gzip if the flag is set.
+/// Returns the tail of the message that was not copied and must be sent after the buffer.
 type Append<T> = fn(&T, &mut Vec<u8>, bool) -> Result<Bytes, Status>;
 
 enum Phase<S> {
@@ -347,8 +382,13 @@ where
         StreamEncoder::with_pending_check(messages, |_| false, options)
     }
 
-    /// Creates a streaming body that calls `response_pending` to check whether a response is expected soon.
-    pub fn with_pending_check(messages: S, response_pending: fn(&S) -> bool, options: StreamOptions) -> Body {
+    /// Creates a streaming body that calls `response_pending` to check whether a response is
+    /// expected soon.
+    pub fn with_pending_check(
+        messages: S,
+        response_pending: fn(&S) -> bool,
+        options: StreamOptions,
+    ) -> Body {
         StreamEncoder::with_encoder(
             messages,
             |message, out, gzip| append(out, message, gzip).map(|()| Bytes::new()),
@@ -364,7 +404,12 @@ where
     T: 'static,
 {
     /// Creates a streaming body whose messages are encoded by the custom function `append`.
-    pub fn with_encoder(messages: S, append: Append<T>, response_pending: fn(&S) -> bool, options: StreamOptions) -> Body {
+    pub fn with_encoder(
+        messages: S,
+        append: Append<T>,
+        response_pending: fn(&S) -> bool,
+        options: StreamOptions,
+    ) -> Body {
         let StreamOptions { gzip, cancellation, claim, call_metrics } = options;
         let phase = Phase::Streaming(messages);
         Body::Stream(Box::new(StreamEncoder {
@@ -384,12 +429,17 @@ where
         }))
     }
 
-    /// Encodes the messages that are ready, or detects the end of the stream. Returns `NotReady` if there is neither.
+    /// Encodes the messages that are ready, or detects the end of the stream. Returns `NotReady` if
+    /// there is neither.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), NotReady> {
         let Phase::Streaming(messages) = &mut self.phase else { return Ok(()) };
-        if let Poll::Ready(status) =
-            fill_batch(messages, self.append, (&mut self.data, &mut self.rest, self.last_batch_len), self.gzip, cx)
-        {
+        if let Poll::Ready(status) = fill_batch(
+            messages,
+            self.append,
+            (&mut self.data, &mut self.rest, self.last_batch_len),
+            self.gzip,
+            cx,
+        ) {
             self.phase = Phase::Ended(status);
             return Ok(());
         }
@@ -474,7 +524,8 @@ where
     }
 }
 
-/// Returns the number of length-prefixed messages in `framed`, and their total size in bytes without prefixes.
+/// Returns the number of length-prefixed messages in `framed`, and their total size in bytes
+/// without prefixes.
 fn count_messages(mut framed: &[u8]) -> (u64, u64) {
     let (mut messages, mut bytes) = (0, 0);
     while let Some(([_, length @ ..], rest)) = framed.split_first_chunk::<PREFIX_LEN>() {
@@ -485,7 +536,8 @@ fn count_messages(mut framed: &[u8]) -> (u64, u64) {
     (messages, bytes)
 }
 
-/// Appends ready messages to `data` until it reaches [`BATCH_BYTES`]. Completes with the final status when the stream ends.
+/// Appends ready messages to `data` until it reaches [`BATCH_BYTES`]. Completes with the final
+/// status when the stream ends.
 fn fill_batch<S, T>(
     messages: &mut S,
     append: Append<T>,
@@ -504,7 +556,8 @@ where
                     Ok(tail) => *rest = tail,
                     Err(status) => return Poll::Ready(status),
                 }
-                // Compress one message per batch, because the output size does not bound the CPU time spent.
+                // Compress one message per batch, because the output size does not bound the CPU
+                // time spent.
                 if gzip {
                     return Poll::Pending;
                 }

@@ -1,15 +1,18 @@
 //! Bounds the memory of responses that clients have not read yet.
 //!
-//! A few bytes of request can ask for megabytes of response, any number of times. Refusing such reads would hurt clients
-//! that merely list a lot at once, so they are delayed instead: the result is discarded, and the read is repeated later.
+//! A few bytes of request can ask for megabytes of response, any number of times. Refusing such
+//! reads would hurt clients that merely list a lot at once, so they are delayed instead: the result
+//! is discarded, and the read is repeated later.
 //!
-//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT`] bytes at a time.
-//! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed, unless their host holds
-//!   little. While one waits, connections that hold responses and have stopped reading are closed.
+//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT`]
+//!   bytes at a time.
+//! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed,
+//!   unless their host holds little. While one waits, connections that hold responses and have
+//!   stopped reading are closed.
 //!
-//! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such as the result of a write,
-//! cannot be produced again. Large ones count against [`UNDELAYED`]. When that budget is exhausted, a connection that
-//! exceeds its fair share is closed.
+//! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such
+//! as the result of a write, cannot be produced again. Large ones count against [`UNDELAYED`]. When
+//! that budget is exhausted, a connection that exceeds its fair share is closed.
 
 use crate::budget::{Budget, Claim, EXEMPT, Owner, guarded};
 use crate::services::status;
@@ -21,7 +24,8 @@ use tonic::Status;
 
 const SOFT_LIMIT: usize = 512 << 20;
 const HARD_LIMIT: usize = 1 << 30;
-/// Size in bytes above which a response is subject to `HARD_LIMIT`. It exceeds the default request limit, so that a read of one key never waits for other connections.
+/// Size in bytes above which a response is subject to `HARD_LIMIT`. It exceeds the default request
+/// limit, so that a read of one key never waits for other connections.
 const LARGE: usize = 2 << 20;
 /// A connection has stopped reading if it takes less than [`STALL_BYTES`] within this time.
 const STALL_TIME: Duration = Duration::from_secs(2);
@@ -29,18 +33,22 @@ const STALL_BYTES: u64 = 256 << 10;
 
 /// A host that holds fewer bytes than this does not wait for other hosts.
 const HOST_MIN: usize = 64 << 20;
-/// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer of a stream.
+/// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer
+/// of a stream.
 const UNDELAYED_EXEMPT: usize = 128 << 10;
 
-/// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because the chunks of a RangeStream count here too and should be delayed first.
+/// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
+/// the chunks of a RangeStream count here too and should be delayed first.
 static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
 /// Limits the RangeStream steps that are being read, because their size is not known yet.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
-/// Tracks unsent read responses. It never refuses a claim; the functions below compare its total with the limits.
+/// Tracks unsent read responses. It never refuses a claim; the functions below compare its total
+/// with the limits.
 static UNSENT: Budget = Budget::new(usize::MAX);
 /// Notified when a response is released.
 static RELEASED: Notify = Notify::const_new();
-/// Repeats large reads one at a time, so that together they exceed [`HARD_LIMIT`] by at most one response.
+/// Repeats large reads one at a time, so that together they exceed [`HARD_LIMIT`] by at most one
+/// response.
 static LARGE_READS: Mutex<()> = Mutex::const_new(());
 
 /// Counts a response as unsent until it is dropped.
@@ -74,8 +82,8 @@ impl Drop for Unsent {
 /// Counts a response that cannot be delayed, until the returned bytes are dropped.
 ///
 /// # Errors
-/// Closes the connection if it holds too much. The error is `request timed out`, so that a client that still receives
-/// it treats the outcome of its write as unknown.
+/// Closes the connection if it holds too much. The error is `request timed out`, so that a client
+/// that still receives it treats the outcome of its write as unknown.
 pub(crate) fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     if data.len() <= UNDELAYED_EXEMPT {
         return Ok(data);
@@ -99,7 +107,8 @@ pub struct StreamStep {
 impl StreamStep {
     /// Waits until there is memory for a step.
     ///
-    /// Other clients queue behind this future and its result, so it must run in a task that does not wait for a client.
+    /// Other clients queue behind this future and its result, so it must run in a task that does
+    /// not wait for a client.
     pub async fn acquire(owner: &Owner) -> StreamStep {
         let permit = STREAM_STEPS.acquire().await.ok();
         if let Some(unsent) = try_admit(owner, LARGE + 1) {
@@ -107,7 +116,11 @@ impl StreamStep {
         }
         drop(permit);
         let (read_permit, exclusive) = wait(owner, LARGE + 1).await;
-        StreamStep { unsent: Unsent::new(owner, LARGE, Some(read_permit)), _permit: None, _exclusive: exclusive }
+        StreamStep {
+            unsent: Unsent::new(owner, LARGE, Some(read_permit)),
+            _permit: None,
+            _exclusive: exclusive,
+        }
     }
 
     /// Counts the `bytes` that the step has read, until the result is dropped.
@@ -129,21 +142,26 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     if unsent > HARD_LIMIT && is_limited(owner, bytes) {
         return None;
     }
-    let permit = if unsent > SOFT_LIMIT { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
+    let permit =
+        if unsent > SOFT_LIMIT { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
     Some(Unsent::new(owner, bytes, permit))
 }
 
 /// Waits until a read whose response had `bytes` bytes may be repeated.
 ///
 /// The caller passes the first guard to [`Unsent::new`], and holds the second until then.
-pub(crate) async fn wait(owner: &Owner, bytes: usize) -> (OwnedMutexGuard<()>, Option<MutexGuard<'static, ()>>) {
+pub(crate) async fn wait(
+    owner: &Owner,
+    bytes: usize,
+) -> (OwnedMutexGuard<()>, Option<MutexGuard<'static, ()>>) {
     let permit = owner.delayed_reads().lock_owned().await;
     if !is_limited(owner, bytes) {
         return (permit, None);
     }
     let guard = LARGE_READS.lock().await;
     while UNSENT.total() > HARD_LIMIT {
-        let before: Vec<_> = UNSENT.owners().into_iter().map(|owner| (owner.sent(), owner)).collect();
+        let before: Vec<_> =
+            UNSENT.owners().into_iter().map(|owner| (owner.sent(), owner)).collect();
         let freed = async {
             while UNSENT.total() > HARD_LIMIT {
                 RELEASED.notified().await;
@@ -151,7 +169,8 @@ pub(crate) async fn wait(owner: &Owner, bytes: usize) -> (OwnedMutexGuard<()>, O
         };
         if timeout(STALL_TIME, freed).await.is_err() {
             for (sent, owner) in before {
-                if owner.sent() - sent < STALL_BYTES && UNSENT.held_by(&owner) as u64 > STALL_BYTES {
+                if owner.sent() - sent < STALL_BYTES && UNSENT.held_by(&owner) as u64 > STALL_BYTES
+                {
                     owner.evict();
                 }
             }

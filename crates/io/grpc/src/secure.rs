@@ -1,11 +1,12 @@
-//! Sets up an accepted client connection as plaintext or TLS, or detects which of the two the client uses. This runs on the thread that will serve the connection.
+//! Sets up an accepted client connection as plaintext or TLS, or detects which of the two the
+//! client uses. This runs on the thread that will serve the connection.
 
-use crate::dispatch::ConnectionInfo;
 use crate::conn_policy::PREFACE_TIMEOUT;
+use crate::dispatch::ConnectionInfo;
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
-use tls::{ReverseLookup, HandshakeLimiter, Rejected, Server, ServerStream, check_address};
+use tls::{HandshakeLimiter, Rejected, ReverseLookup, Server, ServerStream, check_address};
 use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -18,7 +19,8 @@ const HANDSHAKE: u8 = 0x16;
 pub enum Security {
     Plain,
     Tls(TlsPolicy),
-    /// Accepts both plaintext and TLS, distinguished by the first byte. Used for an address that appears in both an `http` and an `https` URL.
+    /// Accepts both plaintext and TLS, distinguished by the first byte. Used for an address that
+    /// appears in both an `http` and an `https` URL.
     Either(TlsPolicy),
 }
 
@@ -50,7 +52,8 @@ pub(crate) enum Secured<S> {
 
 /// A TCP or Unix socket connected to a client.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static {
-    /// Returns the first byte without consuming it, or `None` if the client disconnected without sending any.
+    /// Returns the first byte without consuming it, or `None` if the client disconnected without
+    /// sending any.
     fn peek(&self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
     /// Returns the client's address, or `None` for a Unix socket.
     fn remote(&self) -> Option<std::net::SocketAddr>;
@@ -81,7 +84,8 @@ fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
 impl Socket for UnixStream {
     async fn peek(&self) -> io::Result<Option<u8>> {
         let mut first = [0];
-        let peek = || Ok(rustix::net::recv(self, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
+        let peek =
+            || Ok(rustix::net::recv(self, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0);
         Ok((self.async_io(Interest::READABLE, peek).await? > 0).then_some(first[0]))
     }
 
@@ -95,32 +99,50 @@ impl Socket for UnixStream {
 }
 
 impl Security {
-    /// Performs the TLS handshake if one is needed. Returns `None` if the client disconnected or was rejected. Rejections are logged.
-    pub(crate) async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured<S>> {
+    /// Performs the TLS handshake if one is needed. Returns `None` if the client disconnected or
+    /// was rejected. Rejections are logged.
+    pub(crate) async fn accept<S: Socket>(
+        &self,
+        stream: S,
+        handshakes: &HandshakeLimiter,
+    ) -> Option<Secured<S>> {
         match self {
             Security::Plain => Some(Secured::Plain(stream)),
             Security::Tls(policy) => policy.accept(stream, handshakes).await,
-            Security::Either(policy) => match handshakes.await_first(timeout(PREFACE_TIMEOUT, stream.peek())).await {
-                Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
-                Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
-                // The client disconnected, timed out, or was evicted in favor of newer connections.
-                Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
-            },
+            Security::Either(policy) => {
+                match handshakes.await_first(timeout(PREFACE_TIMEOUT, stream.peek())).await {
+                    Ok(Ok(Ok(Some(HANDSHAKE)))) => policy.accept(stream, handshakes).await,
+                    Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
+                    // The client disconnected, timed out, or was evicted in favor of newer
+                    // connections.
+                    Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
+                }
+            }
         }
     }
 }
 
 impl TlsPolicy {
-    async fn accept<S: Socket>(&self, stream: S, handshakes: &HandshakeLimiter) -> Option<Secured<S>> {
+    async fn accept<S: Socket>(
+        &self,
+        stream: S,
+        handshakes: &HandshakeLimiter,
+    ) -> Option<Secured<S>> {
         let (remote, local) = (stream.remote(), stream.local());
         let result = match self.server.handshake(stream, handshakes).await {
-            Ok(stream) => self.admit(&stream, remote).await.map(|conn| (stream, ConnectionInfo { local, ..conn })),
+            Ok(stream) => self
+                .admit(&stream, remote)
+                .await
+                .map(|conn| (stream, ConnectionInfo { local, ..conn })),
             Err(rejected) => Err(rejected),
         };
         match result {
             Ok((stream, conn)) => Some(Secured::Tls(Box::new(stream), conn)),
             Err(rejected) => {
-                rejected.log("client", &remote.map_or_else(|| "@".to_owned(), |address| address.to_string()));
+                rejected.log(
+                    "client",
+                    &remote.map_or_else(|| "@".to_owned(), |address| address.to_string()),
+                );
                 None
             }
         }
@@ -131,13 +153,19 @@ impl TlsPolicy {
         stream: &ServerStream<S>,
         remote: Option<std::net::SocketAddr>,
     ) -> Result<ConnectionInfo, Rejected> {
-        const SKIP_OPTION: &str = "client-transport-security.skip-client-san-verification in the configuration file";
+        const SKIP_OPTION: &str =
+            "client-transport-security.skip-client-san-verification in the configuration file";
         let names = tls::peer_cert_names(stream);
         if let (Some(names_of), Some(names), Some(remote)) = (&self.addresses, &names, remote) {
             let result = check_address(names, remote.ip(), names_of, SKIP_OPTION).await;
             result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
         let common_name = names.filter(|_| self.client_cert_auth).map(|names| names.common_name);
-        Ok(ConnectionInfo { is_encrypted: true, common_name, remote: remote.map(Arc::new), ..ConnectionInfo::default() })
+        Ok(ConnectionInfo {
+            is_encrypted: true,
+            common_name,
+            remote: remote.map(Arc::new),
+            ..ConnectionInfo::default()
+        })
     }
 }

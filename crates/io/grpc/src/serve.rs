@@ -1,10 +1,10 @@
 //! Accepts and serves client connections, with limits and graceful shutdown.
 
-use crate::member_api::MemberApi;
-use crate::dispatch::{ConnectionHandler, ServerState, ConnectionInfo};
-use crate::hpack::HEADER_LIST_MAX;
-use crate::plain::{Protocols, HttpConfig};
 use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
+use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
+use crate::hpack::HEADER_LIST_MAX;
+use crate::member_api::MemberApi;
+use crate::plain::{HttpConfig, Protocols};
 use crate::secure::{Secured, Security, Socket};
 use crate::services::Services;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -17,18 +17,22 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-/// Number of bytes by which a message may exceed `--max-request-bytes` (Go etcd's `grpcOverheadBytes`).
+/// Number of bytes by which a message may exceed `--max-request-bytes` (Go etcd's
+/// `grpcOverheadBytes`).
 const OVERHEAD: usize = 512 * 1024;
 /// How long a graceful shutdown waits for open calls.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 /// HTTP/2 flow-control window of a stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
-/// HTTP/2 flow-control window of a connection, in bytes. h2 closes a connection that has more than one small DATA frame
-/// buffered per 512 bytes of this window. This size allows a full stream window of keepalives or watch requests.
+/// HTTP/2 flow-control window of a connection, in bytes. h2 closes a connection that has more than
+/// one small DATA frame buffered per 512 bytes of this window. This size allows a full stream
+/// window of keepalives or watch requests.
 const CONNECTION_WINDOW: u32 = 64 << 20;
-/// Maximum number of response bytes buffered per stream. It is small because writing them delays the thread's other calls.
+/// Maximum number of response bytes buffered per stream. It is small because writing them delays
+/// the thread's other calls.
 const SEND_BUFFER: usize = 128 << 10;
-/// Maximum number of fields in an HTTP/1 request head. hyper allocates this many slots for each request.
+/// Maximum number of fields in an HTTP/1 request head. hyper allocates this many slots for each
+/// request.
 const HTTP1_FIELDS_MAX: usize = 1000;
 /// grpc-go's default minimum interval between a client's pings.
 const PING_MIN_TIME: Duration = Duration::from_secs(5 * 60);
@@ -36,7 +40,8 @@ const PING_MIN_TIME: Duration = Duration::from_secs(5 * 60);
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// grpc-go's default timeout for the acknowledgment of a server ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Number of election timeouts without a leader after which streams that require one are closed (Go etcd's `maxNoLeaderCnt`).
+/// Number of election timeouts without a leader after which streams that require one are closed (Go
+/// etcd's `maxNoLeaderCnt`).
 const NO_LEADER_MAX: u32 = 3;
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -48,15 +53,18 @@ pub struct Limits {
     pub max_request_bytes: usize,
     /// Maximum number of concurrent streams per connection. As in grpc-go, zero means no limit.
     pub max_concurrent_streams: u32,
-    /// Minimum interval between client pings. Clients that ping more often are disconnected with `too_many_pings`. Zero selects grpc-go's default of 5 minutes.
+    /// Minimum interval between client pings. Clients that ping more often are disconnected with
+    /// `too_many_pings`. Zero selects grpc-go's default of 5 minutes.
     pub keepalive_min_time: Duration,
-    /// Interval between server pings. If this or `keepalive_timeout` is zero, grpc-go's defaults of 2 hours and 20 seconds apply.
+    /// Interval between server pings. If this or `keepalive_timeout` is zero, grpc-go's defaults of
+    /// 2 hours and 20 seconds apply.
     pub keepalive_interval: Duration,
     /// How long to wait for a client to acknowledge a server ping.
     pub keepalive_timeout: Duration,
     /// Unary calls that take longer than this are logged as `request stats`.
     pub slow_call: Duration,
-    /// The raft election timeout. Streams that require a leader are closed after three of these without one.
+    /// The raft election timeout. Streams that require a leader are closed after three of these
+    /// without one.
     pub election_timeout: Duration,
 }
 
@@ -89,7 +97,8 @@ pub enum Listener {
     Unix(UnixListener),
 }
 
-/// An accepted connection that is passed to its serving thread. It holds a permit of the listener's connection limit.
+/// An accepted connection that is passed to its serving thread. It holds a permit of the listener's
+/// connection limit.
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) stream: Stream,
@@ -118,7 +127,8 @@ impl Listener {
     }
 }
 
-/// The connection limit of a listener. Each listener has a few reserved permits, so that it stays reachable when other listeners exhaust the shared pool.
+/// The connection limit of a listener. Each listener has a few reserved permits, so that it stays
+/// reachable when other listeners exhaust the shared pool.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     reserved: Arc<Semaphore>,
@@ -128,15 +138,22 @@ pub struct ConnectionLimit {
 impl ConnectionLimit {
     /// Creates a limit of `count` connections for a single listener.
     pub fn new(count: usize) -> ConnectionLimit {
-        ConnectionLimit { reserved: Arc::new(Semaphore::new(count)), shared: Arc::new(Semaphore::new(0)) }
+        ConnectionLimit {
+            reserved: Arc::new(Semaphore::new(count)),
+            shared: Arc::new(Semaphore::new(0)),
+        }
     }
 
-    /// Creates one limit for each of `listeners` listeners. They allow `count` connections in total, but at least one each.
+    /// Creates one limit for each of `listeners` listeners. They allow `count` connections in
+    /// total, but at least one each.
     pub fn shared(count: usize, listeners: usize) -> impl Iterator<Item = ConnectionLimit> {
         const RESERVED_MAX: usize = 8;
         let reserved = (count / listeners.max(1)).clamp(1, RESERVED_MAX);
         let shared = Arc::new(Semaphore::new(count.saturating_sub(reserved * listeners)));
-        (0..listeners).map(move |_| ConnectionLimit { reserved: Arc::new(Semaphore::new(reserved)), shared: shared.clone() })
+        (0..listeners).map(move |_| ConnectionLimit {
+            reserved: Arc::new(Semaphore::new(reserved)),
+            shared: shared.clone(),
+        })
     }
 
     async fn acquire(&self) -> io::Result<OwnedSemaphorePermit> {
@@ -149,7 +166,8 @@ impl ConnectionLimit {
     }
 }
 
-/// Accepts connections within `limit` and distributes them round-robin to `threads`, until `stop` becomes true.
+/// Accepts connections within `limit` and distributes them round-robin to `threads`, until `stop`
+/// becomes true.
 ///
 /// # Errors
 /// Fails if a serving thread has exited.
@@ -174,7 +192,8 @@ pub async fn accept(
             match stream {
                 Ok(stream) => break stream,
                 Err(e) => {
-                    // File descriptors are exhausted or the client has already disconnected. Retry after a short delay.
+                    // File descriptors are exhausted or the client has already disconnected. Retry
+                    // after a short delay.
                     tracing::warn!(error = %e, "failed to accept a client connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -190,7 +209,8 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(300));
     builder.http1().max_buf_size(HTTP1_HEAD_MAX).max_headers(HTTP1_FIELDS_MAX);
-    let streams = if limits.max_concurrent_streams == 0 { u32::MAX } else { limits.max_concurrent_streams };
+    let streams =
+        if limits.max_concurrent_streams == 0 { u32::MAX } else { limits.max_concurrent_streams };
     let mut http2 = builder.http2();
     http2
         .timer(TokioTimer::new())
@@ -199,7 +219,8 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(streams)
         .max_header_list_size(HEADER_LIST_MAX as u32)
-        // Go does not limit resets, and a client that cancels many calls causes many. `PolicyStream` bounds their memory.
+        // Go does not limit resets, and a client that cancels many calls causes many.
+        // `PolicyStream` bounds their memory.
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
         .max_send_buf_size(SEND_BUFFER);
@@ -210,9 +231,9 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
 
 /// Serves `connections` until `stop` is true, then shuts them down gracefully.
 ///
-/// As in grpc-go, an HTTP/2 connection first gets a GOAWAY that asks the client to open no more streams, and then one that
-/// names the last stream to be served. Requests that arrive in between are served normally. Connections that are still
-/// open after 7 s are closed.
+/// As in grpc-go, an HTTP/2 connection first gets a GOAWAY that asks the client to open no more
+/// streams, and then one that names the last stream to be served. Requests that arrive in between
+/// are served normally. Connections that are still open after 7 s are closed.
 pub async fn serve<M: MemberApi>(
     mut connections: mpsc::UnboundedReceiver<Connection>,
     member: Arc<M>,
@@ -228,7 +249,8 @@ pub async fn serve<M: MemberApi>(
     }
     let graceful = GracefulShutdown::new();
     let state = ServerState { services: Services(member), limits, http, stop: stop.clone() };
-    let (builders, handshakes) = (Arc::new(Builders::new(&limits)), tls::HandshakeLimiter::default());
+    let (builders, handshakes) =
+        (Arc::new(Builders::new(&limits)), tls::HandshakeLimiter::default());
     let server = Server { builders, state: Arc::new(state), handshakes };
     loop {
         let connection = tokio::select! {
@@ -238,8 +260,10 @@ pub async fn serve<M: MemberApi>(
         let Some(Connection { stream, protocols, security, slot }) = connection else { break };
         let watcher = graceful.watcher();
         let opened = match stream {
-            Stream::Tcp(s) => TcpStream::from_std(s).map(|s| server.connect(s, (protocols, security), watcher, slot)),
-            Stream::Unix(s) => UnixStream::from_std(s).map(|s| server.connect(s, (protocols, security), watcher, slot)),
+            Stream::Tcp(s) => TcpStream::from_std(s)
+                .map(|s| server.connect(s, (protocols, security), watcher, slot)),
+            Stream::Unix(s) => UnixStream::from_std(s)
+                .map(|s| server.connect(s, (protocols, security), watcher, slot)),
         };
         if let Err(e) = opened {
             tracing::warn!(error = %e, "failed to serve a client connection");
@@ -286,11 +310,16 @@ struct Server<M> {
 
 impl<M> Clone for Server<M> {
     fn clone(&self) -> Server<M> {
-        Server { builders: self.builders.clone(), state: self.state.clone(), handshakes: self.handshakes.clone() }
+        Server {
+            builders: self.builders.clone(),
+            state: self.state.clone(),
+            handshakes: self.handshakes.clone(),
+        }
     }
 }
 
-/// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the last two each accept only one HTTP version.
+/// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the last two
+/// each accept only one HTTP version.
 struct Builders {
     all: auto::Builder<TokioExecutor>,
     grpc: auto::Builder<TokioExecutor>,
@@ -299,7 +328,11 @@ struct Builders {
 
 impl Builders {
     fn new(limits: &Limits) -> Builders {
-        Builders { all: builder(limits), grpc: builder(limits).http2_only(), http: builder(limits).http1_only() }
+        Builders {
+            all: builder(limits),
+            grpc: builder(limits).http2_only(),
+            http: builder(limits).http1_only(),
+        }
     }
 
     /// Returns the builder for a connection. With TLS, an HTTP-only listener also accepts HTTP/2.
@@ -339,31 +372,48 @@ impl<M: MemberApi> Server<M> {
                     let conn = ConnectionInfo::plain(&stream);
                     server.serve_connection(stream, protocols, conn, watcher, slot).await;
                 }
-                Some(Secured::Tls(stream, conn)) => server.serve_connection(stream, protocols, conn, watcher, slot).await,
+                Some(Secured::Tls(stream, conn)) => {
+                    server.serve_connection(stream, protocols, conn, watcher, slot).await
+                }
                 None => {}
             }
         });
     }
 
     /// Serves HTTP on a connection whose TLS handshake, if any, is complete.
-    async fn serve_connection<S>(self, stream: S, protocols: Protocols, conn: ConnectionInfo, watcher: Watcher, slot: OwnedSemaphorePermit)
-    where
+    async fn serve_connection<S>(
+        self,
+        stream: S,
+        protocols: Protocols,
+        conn: ConnectionInfo,
+        watcher: Watcher,
+        slot: OwnedSemaphorePermit,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         // Go etcd serves TLS connections with net/http, which does not limit pings.
         let min_time = (!conn.is_encrypted).then(|| self.state.limits.min_client_ping_interval());
         let (stream, cork) = tls::cork(stream);
-        let stream = PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_permit(slot);
+        let stream =
+            PolicyStream::new(stream, min_time, conn.remote.as_deref().copied()).with_permit(slot);
         let builder = self.builders.select(protocols, conn.is_encrypted);
-        let service = ConnectionHandler { server: self.state, protocols, conn: ConnectionInfo { owner: stream.owner(), ..conn } };
+        let service = ConnectionHandler {
+            server: self.state,
+            protocols,
+            conn: ConnectionInfo { owner: stream.owner(), ..conn },
+        };
         let io = TokioIo::new(stream);
-        // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the gateway needs upgrades.
+        // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the
+        // gateway needs upgrades.
         let result = match protocols {
             Protocols::Grpc | Protocols::Metrics => {
                 cork.drive(watcher.watch(builder.serve_connection(io, service).into_owned())).await
             }
             Protocols::All | Protocols::Http => {
-                cork.drive(watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned())).await
+                cork.drive(
+                    watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned()),
+                )
+                .await
             }
         };
         if let Err(e) = result {

@@ -1,15 +1,15 @@
 //! Helpers shared by the gRPC services, and the handlers of RangeStream, Snapshot and Watch.
 
-use crate::response_body::{Body, StreamEncoder, StreamOptions};
-use crate::member_api::{ResponseReceiver, Caller, MemberApi};
 use crate::budget::Account;
+use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::MessageReader;
+use crate::response_body::{Body, StreamEncoder, StreamOptions};
 use crate::spans::{self, WatchSpans};
 use crate::streams::{WatchResponseStream, forward};
 use api::pb::etcdserverpb as pb;
 use futures_util::TryStreamExt as _;
-use prost::Message as _;
 use member::{Request, Response};
+use prost::Message as _;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -52,8 +52,16 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
-    pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, options: StreamOptions) -> Body {
-        let span = caller.span.as_deref().map(|parent| spans::range_span(parent, "range_streaming", &request));
+    pub fn range_stream(
+        &self,
+        caller: Caller,
+        request: pb::RangeRequest,
+        options: StreamOptions,
+    ) -> Body {
+        let span = caller
+            .span
+            .as_deref()
+            .map(|parent| spans::range_span(parent, "range_streaming", &request));
         // The closure owns the span, which therefore ends with the stream.
         let failed = move |e: api::Error| {
             if let Some(span) = &span {
@@ -61,7 +69,10 @@ impl<M: MemberApi> Services<M> {
             }
             status(&e)
         };
-        StreamEncoder::body(self.0.range_stream(caller, request, options.claim.owner().clone()).map_err(failed), options)
+        StreamEncoder::body(
+            self.0.range_stream(caller, request, options.claim.owner().clone()).map_err(failed),
+            options,
+        )
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, options: StreamOptions) -> Body {
@@ -69,13 +80,23 @@ impl<M: MemberApi> Services<M> {
     }
 
     pub fn watch(&self, caller: Caller, requests: MessageReader, options: StreamOptions) -> Body {
-        let spans = caller.span.clone().map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
+        let spans = caller
+            .span
+            .clone()
+            .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let stream = self.0.watch(caller);
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
-        let responses = WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
-        // Read requests in a separate task, so that they are processed even while the client is not reading responses.
+        let responses =
+            WatchResponseStream::new(stream.responses, stream.taken, failure, ledger.clone());
+        // Read requests in a separate task, so that they are processed even while the client is not
+        // reading responses.
         tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
-        StreamEncoder::with_encoder(responses.traced(spans), crate::streams::ResponseBatch::append, |_| false, options)
+        StreamEncoder::with_encoder(
+            responses.traced(spans),
+            crate::streams::ResponseBatch::append,
+            |_| false,
+            options,
+        )
     }
 }

@@ -1,4 +1,6 @@
-//! Logs `request stats` for unary calls that exceed `--warning-unary-request-duration`, and for all of them at debug level (Go etcd's `logUnaryRequestStats`). Requests are formatted as in Go etcd's log: with keys, but without values or passwords.
+//! Logs `request stats` for unary calls that exceed `--warning-unary-request-duration`, and for all
+//! of them at debug level (Go etcd's `logUnaryRequestStats`). Requests are formatted as in Go
+//! etcd's log: with keys, but without values or passwords.
 
 use crate::metrics::calls::CallMetrics;
 use api::pb::etcdserverpb as pb;
@@ -13,7 +15,8 @@ use std::time::Duration;
 /// The value that Go etcd logs for an unknown count or size.
 const UNKNOWN: i64 = -1;
 
-/// The data retained during a call for its `request stats` line. It holds only shared references, to keep the call's future small.
+/// The data retained during a call for its `request stats` line. It holds only shared references,
+/// to keep the call's future small.
 #[derive(Default)]
 pub(crate) struct LogRecord {
     remote: Option<Arc<SocketAddr>>,
@@ -21,7 +24,8 @@ pub(crate) struct LogRecord {
     summary: ResponseSummary,
 }
 
-/// The part of a response that is logged: a key count, whether a transaction succeeded, or nothing. It is packed into one integer to keep the call's future small.
+/// The part of a response that is logged: a key count, whether a transaction succeeded, or nothing.
+/// It is packed into one integer to keep the call's future small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ResponseSummary(i64);
 
@@ -77,7 +81,8 @@ impl LogRecord {
         };
     }
 
-    /// Logs a completed call if it took longer than `slow` or debug logging is enabled. `bytes` is the response size, or `None` after an error.
+    /// Logs a completed call if it took longer than `slow` or debug logging is enabled. `bytes` is
+    /// the response size, or `None` after an error.
     pub fn log(&self, call_metrics: &CallMetrics, slow: Duration, bytes: Option<u64>) {
         let elapsed = call_metrics.started_at.elapsed();
         let slow = elapsed > slow;
@@ -87,9 +92,13 @@ impl LogRecord {
         let method = call_metrics.method();
         let stats = request_stats(&method, &self.request, self.summary);
         let spent = gocompat::format_duration(elapsed);
-        let start = jiff::Timestamp::now() - jiff::SignedDuration::try_from(elapsed).unwrap_or_default();
+        let start =
+            jiff::Timestamp::now() - jiff::SignedDuration::try_from(elapsed).unwrap_or_default();
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        let remote = self.remote.as_ref().map_or_else(|| "No remote client info.".to_owned(), |r| r.to_string());
+        let remote = self
+            .remote
+            .as_ref()
+            .map_or_else(|| "No remote client info.".to_owned(), |r| r.to_string());
         let sent = match (stats.request_size, bytes) {
             (UNKNOWN, _) => UNKNOWN,
             (_, bytes) => i64::try_from(bytes.unwrap_or(0)).unwrap_or(i64::MAX),
@@ -116,26 +125,45 @@ impl LogRecord {
 }
 
 fn request_stats(method: &str, request: &Bytes, summary: ResponseSummary) -> RequestStats {
-    let unknown = || RequestStats { request_count: UNKNOWN, request_size: UNKNOWN, response_count: UNKNOWN, content: String::new() };
+    let unknown = || RequestStats {
+        request_count: UNKNOWN,
+        request_size: UNKNOWN,
+        response_count: UNKNOWN,
+        content: String::new(),
+    };
     let bytes = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
-    let build = |request_count, response_count, content| RequestStats { request_count, request_size: bytes(request.len()), response_count, content };
+    let build = |request_count, response_count, content| RequestStats {
+        request_count,
+        request_size: bytes(request.len()),
+        response_count,
+        content,
+    };
     if method == "/etcdserverpb.KV/Txn" {
         return wire::decode::<pb::TxnRequest>(request.clone())
             .map_or_else(|_| unknown(), |r| txn_stats(&r, summary));
     }
     let response_count = summary.count();
-    format_request(method, request).map_or_else(unknown, |content| build(i64::from(method.ends_with("Put")), response_count, content))
+    format_request(method, request).map_or_else(unknown, |content| {
+        build(i64::from(method.ends_with("Put")), response_count, content)
+    })
 }
 
-/// Formats a Range, Put, DeleteRange or Txn request for the log. Returns `None` for other methods and invalid requests.
+/// Formats a Range, Put, DeleteRange or Txn request for the log. Returns `None` for other methods
+/// and invalid requests.
 fn format_request(method: &str, request: &Bytes) -> Option<String> {
     match method {
-        "/etcdserverpb.KV/Range" => wire::decode::<pb::RangeRequest>(request.clone()).map(|r| range_text(&r)),
-        "/etcdserverpb.KV/Put" => wire::decode::<pb::PutRequest>(request.clone()).map(|r| put_text(&r)),
+        "/etcdserverpb.KV/Range" => {
+            wire::decode::<pb::RangeRequest>(request.clone()).map(|r| range_text(&r))
+        }
+        "/etcdserverpb.KV/Put" => {
+            wire::decode::<pb::PutRequest>(request.clone()).map(|r| put_text(&r))
+        }
         "/etcdserverpb.KV/DeleteRange" => {
             wire::decode::<pb::DeleteRangeRequest>(request.clone()).map(|r| delete_text(&r))
         }
-        "/etcdserverpb.KV/Txn" => wire::decode::<pb::TxnRequest>(request.clone()).map(|r| txn_text(&r)),
+        "/etcdserverpb.KV/Txn" => {
+            wire::decode::<pb::TxnRequest>(request.clone()).map(|r| txn_text(&r))
+        }
         _ => return None,
     }
     .ok()
@@ -149,12 +177,22 @@ pub(crate) fn content(method: &str, request: &Bytes) -> String {
 /// Returns the statistics of a transaction, counting only the branch that was executed.
 fn txn_stats(r: &pb::TxnRequest, summary: ResponseSummary) -> RequestStats {
     if summary == ResponseSummary::NONE {
-        return RequestStats { request_count: 0, request_size: 0, response_count: 0, content: String::new() };
+        return RequestStats {
+            request_count: 0,
+            request_size: 0,
+            response_count: 0,
+            content: String::new(),
+        };
     }
     let executed = if summary == ResponseSummary::txn(true) { &r.success } else { &r.failure };
     let bytes: usize = executed.iter().map(prost::Message::encoded_len).sum();
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
-    RequestStats { request_count: count(executed.len()), request_size: count(bytes), response_count: 0, content: txn_text(r) }
+    RequestStats {
+        request_count: count(executed.len()),
+        request_size: count(bytes),
+        response_count: 0,
+        content: txn_text(r),
+    }
 }
 
 /// Builds a message in protobuf text format, omitting fields with default values.
@@ -251,7 +289,11 @@ fn put_text(r: &pb::PutRequest) -> String {
 }
 
 fn delete_text(r: &pb::DeleteRangeRequest) -> String {
-    ProtoText::default().bytes("key", &r.key).bytes("range_end", &r.range_end).flag("prev_kv", r.prev_kv).0
+    ProtoText::default()
+        .bytes("key", &r.key)
+        .bytes("range_end", &r.range_end)
+        .flag("prev_kv", r.prev_kv)
+        .0
 }
 
 /// Formats a transaction as in Go etcd's log, without values.
@@ -282,7 +324,9 @@ fn compare_text(c: &pb::Compare) -> String {
         .enum_value("target", c.target, c.target().as_str_name())
         .bytes("key", &c.key);
     let text = match &c.target_union {
-        Some(TargetUnion::Value(value)) => text.number("value_size", i64::try_from(value.len()).unwrap_or(i64::MAX)),
+        Some(TargetUnion::Value(value)) => {
+            text.number("value_size", i64::try_from(value.len()).unwrap_or(i64::MAX))
+        }
         Some(TargetUnion::Version(n)) => text.number("version", *n),
         Some(TargetUnion::CreateRevision(n)) => text.number("create_revision", *n),
         Some(TargetUnion::ModRevision(n)) => text.number("mod_revision", *n),
@@ -295,9 +339,13 @@ fn compare_text(c: &pb::Compare) -> String {
 fn write_op(op: &pb::RequestOp, out: &mut String) {
     use pb::request_op::Request;
     match &op.request {
-        Some(Request::RequestRange(r)) => out.push_str(&format!("request_range:<{}>", range_text(r))),
+        Some(Request::RequestRange(r)) => {
+            out.push_str(&format!("request_range:<{}>", range_text(r)))
+        }
         Some(Request::RequestPut(r)) => out.push_str(&format!("request_put:<{}>", put_text(r))),
-        Some(Request::RequestDeleteRange(r)) => out.push_str(&format!("request_delete_range:<{}>", delete_text(r))),
+        Some(Request::RequestDeleteRange(r)) => {
+            out.push_str(&format!("request_delete_range:<{}>", delete_text(r)))
+        }
         Some(Request::RequestTxn(r)) => {
             out.push_str("request_txn:<");
             write_txn(r, out);
@@ -314,9 +362,19 @@ mod tests {
 
     #[test]
     fn request_text_matches_go_and_omits_values() {
-        let put = pb::PutRequest { key: "a".into(), value: "secret".into(), lease: 7, ..Default::default() };
+        let put = pb::PutRequest {
+            key: "a".into(),
+            value: "secret".into(),
+            lease: 7,
+            ..Default::default()
+        };
         assert_eq!(put_text(&put), "key:\"a\" value_size:6 lease:7 ");
-        let range = pb::RangeRequest { key: "\"\u{1}".into(), limit: 2, keys_only: true, ..Default::default() };
+        let range = pb::RangeRequest {
+            key: "\"\u{1}".into(),
+            limit: 2,
+            keys_only: true,
+            ..Default::default()
+        };
         assert_eq!(range_text(&range), "key:\"\\\"\\001\" limit:2 keys_only:true");
         let compare = pb::Compare {
             key: "k".into(),
@@ -326,19 +384,48 @@ mod tests {
         };
         let op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
         let txn = pb::TxnRequest { compare: vec![compare], success: vec![op], failure: Vec::new() };
-        let text = "compare:<target:VALUE key:\"k\" value_size:6> success:<request_put:<key:\"a\" value_size:6 lease:7 >> failure:<>";
+        let text = "compare:<target:VALUE key:\"k\" value_size:6> success:<request_put:<key:\"a\" \
+                    value_size:6 lease:7 >> failure:<>";
         assert_eq!(txn_text(&txn), text);
-        let stats = request_stats("/etcdserverpb.KV/Txn", &txn.encode_to_vec().into(), ResponseSummary::txn(true));
-        assert_eq!((stats.request_count, stats.response_count, stats.content.as_str()), (1, 0, text));
+        let stats = request_stats(
+            "/etcdserverpb.KV/Txn",
+            &txn.encode_to_vec().into(),
+            ResponseSummary::txn(true),
+        );
+        assert_eq!(
+            (stats.request_count, stats.response_count, stats.content.as_str()),
+            (1, 0, text)
+        );
     }
 
     #[test]
     fn stats_cover_only_kv_requests() {
         let password = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
-        let stats = request_stats("/etcdserverpb.Auth/Authenticate", &password.encode_to_vec().into(), ResponseSummary::NONE);
-        assert_eq!(stats, RequestStats { request_count: -1, request_size: -1, response_count: -1, content: String::new() });
-        let range = Bytes::from(pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
+        let stats = request_stats(
+            "/etcdserverpb.Auth/Authenticate",
+            &password.encode_to_vec().into(),
+            ResponseSummary::NONE,
+        );
+        assert_eq!(
+            stats,
+            RequestStats {
+                request_count: -1,
+                request_size: -1,
+                response_count: -1,
+                content: String::new()
+            }
+        );
+        let range =
+            Bytes::from(pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
         let stats = request_stats("/etcdserverpb.KV/Range", &range, ResponseSummary(5));
-        assert_eq!(stats, RequestStats { request_count: 0, request_size: 3, response_count: 5, content: "key:\"a\"".into() });
+        assert_eq!(
+            stats,
+            RequestStats {
+                request_count: 0,
+                request_size: 3,
+                response_count: 5,
+                content: "key:\"a\"".into()
+            }
+        );
     }
 }

@@ -1,15 +1,16 @@
 //! Distributed tracing spans for gRPC calls. The `etcd` crate provides the OpenTelemetry exporter.
 //!
-//! Each sampled call has a span. Key-value, lease and watch requests add child spans with the names and attributes of Go
-//! etcd (`etcdserver/v3_server.go`, `v3rpc/watch.go`). Spans contain keys, but never values, passwords or tokens.
+//! Each sampled call has a span. Key-value, lease and watch requests add child spans with the names
+//! and attributes of Go etcd (`etcdserver/v3_server.go`, `v3rpc/watch.go`). Spans contain keys, but
+//! never values, passwords or tokens.
 
-use crate::member_api::ResponseReceiver;
 use crate::budget::{Account, Charge};
+use crate::member_api::ResponseReceiver;
 use Attribute::{Bool, Int};
 use api::pb::etcdserverpb as pb;
+use member::{Request, Response};
 use parking_lot::Mutex;
 use pb::request_op::Request as Op;
-use member::{Request, Response};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -17,7 +18,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tonic::Code;
 
-/// Maximum bytes of a key in an attribute. It keeps a batch of 512 spans below a collector's default limit of 4 MiB.
+/// Maximum bytes of a key in an attribute. It keeps a batch of 512 spans below a collector's
+/// default limit of 4 MiB.
 const KEY_MAX: usize = 2048;
 /// Approximate bytes of an open span with two keys of [`KEY_MAX`] bytes.
 const SPAN_COST: usize = 1024 + 2 * KEY_MAX;
@@ -35,7 +37,12 @@ pub struct SpanOrigin<'a> {
 /// Creates tracing spans for gRPC calls.
 pub trait CallTracer: Debug + Send + Sync {
     /// Starts the span of a call. Returns `None` if the call is not sampled.
-    fn begin(&self, service: &'static str, method: &'static str, origin: &SpanOrigin<'_>) -> Option<Arc<dyn Span>>;
+    fn begin(
+        &self,
+        service: &'static str,
+        method: &'static str,
+        origin: &SpanOrigin<'_>,
+    ) -> Option<Arc<dyn Span>>;
 }
 
 /// An open span. It ends when it is dropped, at the latest.
@@ -91,11 +98,15 @@ pub(crate) fn request_span(parent: &dyn Span, request: &Request) -> Option<Box<d
             span
         }
         Request::Put(r) => child(parent, "put", [("key", text(&r.key))]),
-        Request::DeleteRange(r) => {
-            child(parent, "delete_range", [("range_begin", text(&r.key)), ("range_end", text(&r.range_end))])
-        }
+        Request::DeleteRange(r) => child(
+            parent,
+            "delete_range",
+            [("range_begin", text(&r.key)), ("range_end", text(&r.range_end))],
+        ),
         Request::Txn(r) => txn_span(parent, r),
-        Request::Compact(r) => child(parent, "compact", [("is_physical", Bool(r.physical)), ("rev", Int(r.revision))]),
+        Request::Compact(r) => {
+            child(parent, "compact", [("is_physical", Bool(r.physical)), ("rev", Int(r.revision))])
+        }
         // The ID is taken from the response, because the member may choose it.
         Request::LeaseGrant(r) => child(parent, "lease_grant", [("ttl", Int(r.ttl))]),
         Request::LeaseRevoke(r) => child(parent, "lease_revoke", [("id", Int(r.id))]),
@@ -105,7 +116,11 @@ pub(crate) fn request_span(parent: &dyn Span, request: &Request) -> Option<Box<d
 }
 
 /// Starts a span with the attributes that Range and RangeStream share.
-pub(crate) fn range_span(parent: &dyn Span, name: &'static str, r: &pb::RangeRequest) -> Box<dyn Span> {
+pub(crate) fn range_span(
+    parent: &dyn Span,
+    name: &'static str,
+    r: &pb::RangeRequest,
+) -> Box<dyn Span> {
     let attributes = [
         ("range_begin", text(&r.key)),
         ("range_end", text(&r.range_end)),
@@ -159,7 +174,8 @@ pub(crate) fn end_on_response(span: Box<dyn Span>, response: ResponseReceiver) -
     receiver
 }
 
-/// The spans of a sampled Watch stream. Each lasts from a watcher's create request until its cancellation.
+/// The spans of a sampled Watch stream. Each lasts from a watcher's create request until its
+/// cancellation.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchSpans(Arc<Mutex<Watchers>>);
 
@@ -177,13 +193,16 @@ struct Watchers {
 
 impl WatchSpans {
     pub fn new(parent: Arc<dyn Span>, account: Account) -> WatchSpans {
-        let watchers = Watchers { parent, account, creating: VecDeque::new(), by_id: BTreeMap::new() };
+        let watchers =
+            Watchers { parent, account, creating: VecDeque::new(), by_id: BTreeMap::new() };
         WatchSpans(Arc::new(Mutex::new(watchers)))
     }
 
     /// Starts a span if `request` creates a watcher.
     pub fn on_request(&self, request: &pb::WatchRequest) {
-        let Some(pb::watch_request::RequestUnion::CreateRequest(r)) = &request.request_union else { return };
+        let Some(pb::watch_request::RequestUnion::CreateRequest(r)) = &request.request_union else {
+            return;
+        };
         // Go records the range after normalizing it.
         let attributes = [
             ("key", text(if r.key.is_empty() { b"\0" } else { &r.key })),

@@ -1,11 +1,12 @@
-//! Request forwarding and response encoding for watch streams, and grpc-go's errors for unreadable stream requests.
+//! Request forwarding and response encoding for watch streams, and grpc-go's errors for unreadable
+//! stream requests.
 
-use crate::response_body::{BATCH_BYTES, append, append_partial, append_chunks};
 use crate::member_api::WatchOutput;
-use crate::throttle::CHUNK_SIZE;
 use crate::messages::{MessageReader, PREFIX_LEN, ReadError};
+use crate::response_body::{BATCH_BYTES, append, append_chunks, append_partial};
 use crate::services::status;
 use crate::spans::WatchSpans;
+use crate::throttle::CHUNK_SIZE;
 use crate::watch_ledger::WatchLedger;
 use api::pb::etcdserverpb as pb;
 use api::wire::DecodeError;
@@ -19,20 +20,23 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// The response side of a watch stream. It ends with an error if a request cannot be read or the member stops.
+/// The response side of a watch stream. It ends with an error if a request cannot be read or the
+/// member stops.
 pub(crate) struct WatchResponseStream {
     outbox: mpsc::Receiver<WatchOutput>,
     taken: Arc<AtomicUsize>,
     /// The responses of the current burst that have not been sent yet.
     burst: Option<BurstResponses>,
-    /// Receives the error that ended the request side. A dropped sender means that the client merely half-closed.
+    /// Receives the error that ended the request side. A dropped sender means that the client
+    /// merely half-closed.
     failed: Option<oneshot::Receiver<Status>>,
     ledger: WatchLedger,
     spans: Option<WatchSpans>,
     ended: bool,
 }
 
-/// Watch responses that differ only in their watch ID. They share pre-encoded events, and the header is encoded once.
+/// Watch responses that differ only in their watch ID. They share pre-encoded events, and the
+/// header is encoded once.
 pub(crate) struct BurstResponses {
     burst: Burst,
     /// Number of the burst's watchers whose response has already been taken.
@@ -54,7 +58,8 @@ const ID_MAX: usize = 11;
 const HEADER_MAX: usize = 2 + 4 * ID_MAX;
 
 impl ResponseBatch {
-    /// Appends the length-prefixed responses to `out`. Returns the tail of the last one if it was too large to copy.
+    /// Appends the length-prefixed responses to `out`. Returns the tail of the last one if it was
+    /// too large to copy.
     pub fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         match self {
             ResponseBatch::One(response) => append(out, response, gzip).map(|()| Bytes::new()),
@@ -76,13 +81,16 @@ impl BurstResponses {
     fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         let events = self.burst.events.encoded();
         let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
-        let header = field(&mut header, |buffer| prost::encoding::message::encode(HEADER, &self.burst.header, buffer));
+        let header = field(&mut header, |buffer| {
+            prost::encoding::message::encode(HEADER, &self.burst.header, buffer)
+        });
         // Encode fields in field number order, like standard protobuf encoders.
         if let [watch_id] = self.watch_ids()
             && events.len() > CHUNK_SIZE
             && !gzip
         {
-            return append_partial(out, &[header, id_field(&mut id, *watch_id)], events.len()).map(|()| events.clone());
+            return append_partial(out, &[header, id_field(&mut id, *watch_id)], events.len())
+                .map(|()| events.clone());
         }
         if !gzip {
             out.reserve(self.watch_ids().len() * self.max_response_len());
@@ -93,7 +101,8 @@ impl BurstResponses {
         Ok(Bytes::new())
     }
 
-    /// Splits off the leading responses that fit in `max_bytes`, and at least one. Returns `None` if that would be all of them.
+    /// Splits off the leading responses that fit in `max_bytes`, and at least one. Returns `None`
+    /// if that would be all of them.
     fn split(&mut self, max_bytes: usize) -> Option<BurstResponses> {
         let count = (max_bytes / self.max_response_len()).max(1);
         if count >= self.watch_ids().len() {
@@ -128,7 +137,15 @@ impl WatchResponseStream {
         failed: oneshot::Receiver<Status>,
         ledger: WatchLedger,
     ) -> WatchResponseStream {
-        WatchResponseStream { outbox, taken, burst: None, failed: Some(failed), ledger, spans: None, ended: false }
+        WatchResponseStream {
+            outbox,
+            taken,
+            burst: None,
+            failed: Some(failed),
+            ledger,
+            spans: None,
+            ended: false,
+        }
     }
 
     /// Reports responses to `spans`, which must also be passed to [`forward`].
@@ -179,15 +196,19 @@ impl Stream for WatchResponseStream {
                     }
                     break (ResponseBatch::One(response), 1);
                 }
-                Some(WatchOutput::Burst(burst)) => this.burst = Some(BurstResponses { burst, sent: 0 }),
+                Some(WatchOutput::Burst(burst)) => {
+                    this.burst = Some(BurstResponses { burst, sent: 0 })
+                }
                 Some(WatchOutput::Revoked(err)) => {
                     this.ended = true;
-                    // On Unavailable, clientv3 authenticates again and resumes its watchers, or reports why it cannot.
+                    // On Unavailable, clientv3 authenticates again and resumes its watchers, or
+                    // reports why it cannot.
                     return Poll::Ready(Some(Err(Status::unavailable(err.message()))));
                 }
                 None => {
                     this.ended = true;
-                    // The member is stopping. Unavailable makes clients resume on another member, whereas Canceled would close clientv3's watchers permanently.
+                    // The member is stopping. Unavailable makes clients resume on another member,
+                    // whereas Canceled would close clientv3's watchers permanently.
                     return Poll::Ready(Some(Err(status(&api::Error::Stopped))));
                 }
             }
@@ -197,7 +218,8 @@ impl Stream for WatchResponseStream {
     }
 }
 
-/// Forwards a watch stream's requests to the member until either side closes. Responses continue after a half-close. Only dropping the response side ends the stream.
+/// Forwards a watch stream's requests to the member until either side closes. Responses continue
+/// after a half-close. Only dropping the response side ends the stream.
 pub(crate) async fn forward(
     mut incoming: MessageReader,
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -239,7 +261,8 @@ pub(crate) async fn forward(
     drop(failed.send(err));
 }
 
-/// Records a failure to receive a stream request in the metrics, unless the client canceled the stream.
+/// Records a failure to receive a stream request in the metrics, unless the client canceled the
+/// stream.
 pub(crate) fn count_failure(api: &str, err: &Status) {
     if err.code() != tonic::Code::Cancelled {
         crate::metrics::STREAM_FAILURES.with(&["receive", api], crate::metrics::Counter::inc);
@@ -269,7 +292,8 @@ mod tests {
     async fn watch_stream_ends_on_request_error_but_not_half_close() {
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream = WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream =
+            WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
         failed.send(Status::internal("bad")).unwrap();
         assert_eq!(stream.next().await.unwrap().err().unwrap().message(), "bad");
         assert!(stream.next().await.is_none());
@@ -277,7 +301,8 @@ mod tests {
 
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut stream = WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
+        let mut stream =
+            WatchResponseStream::new(incoming, Arc::default(), failure, WatchLedger::default());
         drop(failed);
         responses.send(WatchOutput::Response(pb::WatchResponse::default())).await.unwrap();
         assert!(stream.next().await.unwrap().is_ok());
@@ -304,15 +329,29 @@ mod tests {
             let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             hub.handle(
-                Input::Request { stream, request: pb::WatchRequest { request_union }, permitted: Ok(()) },
+                Input::Request {
+                    stream,
+                    request: pb::WatchRequest { request_union },
+                    permitted: Ok(()),
+                },
                 &mut out,
             );
         }
         out.clear();
-        let kv =
-            Arc::new(KeyValue { key: "k".into(), value: vec![7; value].into(), mod_revision: 2, ..Default::default() });
-        let change = store::Change { revision: 2, events: [store::Event::Put { kv, prev: store::Prev::None }].into() };
-        hub.handle(Input::Published { revision: 2, term: u64::MAX, changes: vec![change] }, &mut out);
+        let kv = Arc::new(KeyValue {
+            key: "k".into(),
+            value: vec![7; value].into(),
+            mod_revision: 2,
+            ..Default::default()
+        });
+        let change = store::Change {
+            revision: 2,
+            events: [store::Event::Put { kv, prev: store::Prev::None }].into(),
+        };
+        hub.handle(
+            Input::Published { revision: 2, term: u64::MAX, changes: vec![change] },
+            &mut out,
+        );
         match out.pop() {
             Some(Effect::SendBurst { burst, .. }) => (burst.clone(), burst.responses().collect()),
             other => unreachable!("{other:?}"),
@@ -329,17 +368,24 @@ mod tests {
             let (outbox, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
-            let mut stream = WatchResponseStream::new(incoming, taken.clone(), failure, WatchLedger::default());
+            let mut stream =
+                WatchResponseStream::new(incoming, taken.clone(), failure, WatchLedger::default());
             outbox.send(WatchOutput::Burst(burst.clone())).await.unwrap();
             let (mut actual, mut expected) = (Vec::new(), Vec::new());
             for index in 1..=batches {
                 let batch = stream.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
                 let rest = batch.append(&mut actual, gzip).unwrap();
-                assert_eq!(rest.len() > CHUNK_SIZE, value == CHUNK_SIZE && !gzip, "only large uncompressed events are sent without copying");
+                assert_eq!(
+                    rest.len() > CHUNK_SIZE,
+                    value == CHUNK_SIZE && !gzip,
+                    "only large uncompressed events are sent without copying"
+                );
                 actual.extend(rest);
                 assert_eq!(taken.load(Ordering::Relaxed), individual.len() * index / batches);
             }
-            individual.iter().for_each(|individual| append(&mut expected, individual, gzip).unwrap());
+            individual
+                .iter()
+                .for_each(|individual| append(&mut expected, individual, gzip).unwrap());
             assert_eq!(actual, expected, "{value} bytes, gzip {gzip}");
         }
     }

@@ -1,8 +1,11 @@
 //! Throttles large responses so that they do not delay other calls.
 //!
-//! If a socket never applies backpressure, a single response occupies its network thread until it is written: 30 ms for a range of 100,000 keys. Large responses on a thread are therefore sent round-robin, one chunk at a time, and the thread polls its other sockets between chunks.
+//! If a socket never applies backpressure, a single response occupies its network thread until it
+//! is written: 30 ms for a range of 100,000 keys. Large responses on a thread are therefore sent
+//! round-robin, one chunk at a time, and the thread polls its other sockets between chunks.
 //!
-//! That does not help the core thread when both threads share a CPU. On such machines, large responses use smaller chunks and sleep between them for as long as calls keep arriving.
+//! That does not help the core thread when both threads share a CPU. On such machines, large
+//! responses use smaller chunks and sleep between them for as long as calls keep arriving.
 
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use std::cell::Cell;
@@ -23,25 +26,35 @@ use tokio::time::Instant;
 pub(crate) const CHUNK_SIZE: usize = 64 << 10;
 /// Approximate time to encode and send one full chunk.
 const CHUNK_TIME: Duration = Duration::from_micros(100);
-/// Chunk size in bytes after a sleep. It is small because a put, which takes about 300 µs in total, passes through this thread twice.
+/// Chunk size in bytes after a sleep. It is small because a put, which takes about 300 µs in total,
+/// passes through this thread twice.
 const SMALL_CHUNK_SIZE: usize = 16 << 10;
-/// Ratio of time spent waiting for other tasks to time spent sending. It guarantees large responses one fifth of a saturated thread.
+/// Ratio of time spent waiting for other tasks to time spent sending. It guarantees large responses
+/// one fifth of a saturated thread.
 const WAIT_TO_SEND_RATIO: u32 = 4;
-/// Average amount by which a pause may overrun on a thread that is not saturated. Measured: 60 µs with 8 writing clients, 230 µs with 64.
+/// Average amount by which a pause may overrun on a thread that is not saturated. Measured: 60 µs
+/// with 8 writing clients, 230 µs with 64.
 const TYPICAL_OVERSLEEP: Duration = Duration::from_micros(200);
-/// Accumulated oversleep at which the thread counts as saturated and large responses start to earn send credit. It is long enough for a backlog of calls after a brief stall to drain first.
+/// Accumulated oversleep at which the thread counts as saturated and large responses start to earn
+/// send credit. It is long enough for a backlog of calls after a brief stall to drain first.
 const SATURATION_THRESHOLD: Duration = Duration::from_millis(50);
-/// Maximum oversleep counted for one pause, because a single stall does not indicate load. This also limits a burst of sending to 2 ms.
+/// Maximum oversleep counted for one pause, because a single stall does not indicate load. This
+/// also limits a burst of sending to 2 ms.
 const MAX_OVERSLEEP: Duration = Duration::from_millis(8);
-/// Maximum number of sleeps that continue after calls stop arriving, about 50 ms on one CPU. Steady traffic has gaps when clients stall or all wait for the same fsync, and the calls after such a gap must not be delayed further.
+/// Maximum number of sleeps that continue after calls stop arriving, about 50 ms on one CPU. Steady
+/// traffic has gaps when clients stall or all wait for the same fsync, and the calls after such a
+/// gap must not be delayed further.
 const MAX_TRAILING_SLEEPS: u32 = 64;
-/// Sleep between small chunks on a single CPU, which allows about 18 MB/s. The previous chunk is written during the sleep. Half this value raised the p99 latency of puts 25% above the baseline.
+/// Sleep between small chunks on a single CPU, which allows about 18 MB/s. The previous chunk is
+/// written during the sleep. Half this value raised the p99 latency of puts 25% above the baseline.
 const SLEEP: Duration = Duration::from_micros(800);
 /// Minimum sleep between chunks. A shorter sleep would end before the chunk is written.
 const MIN_SLEEP: Duration = Duration::from_micros(50);
-/// Total weight of waiting responses up to which the full sleep applies. Above it, the sleep shrinks proportionally, because large responses are then the thread's main workload.
+/// Total weight of waiting responses up to which the full sleep applies. Above it, the sleep
+/// shrinks proportionally, because large responses are then the thread's main workload.
 const BASE_WEIGHT: u32 = 32;
-/// Throttling weight of a stream, which must keep up with writes. A unary response has weight 1 because it only has to meet its deadline.
+/// Throttling weight of a stream, which must keep up with writes. A unary response has weight 1
+/// because it only has to meet its deadline.
 const STREAM_WEIGHT: u32 = 2 * BASE_WEIGHT;
 
 thread_local! {
@@ -55,13 +68,15 @@ pub(crate) fn record_call() {
     CALL_ARRIVED.set(true);
 }
 
-/// Returns the sleep between chunks for this machine. It is zero with more than two CPUs, where a network thread rarely shares a CPU with the core thread.
+/// Returns the sleep between chunks for this machine. It is zero with more than two CPUs, where a
+/// network thread rarely shares a CPU with the core thread.
 fn base_sleep() -> Duration {
-    static FULL: LazyLock<Duration> = LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
-        Ok(1) => SLEEP,
-        Ok(2) => SLEEP / 4,
-        _ => Duration::ZERO,
-    });
+    static FULL: LazyLock<Duration> =
+        LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
+            Ok(1) => SLEEP,
+            Ok(2) => SLEEP / 4,
+            _ => Duration::ZERO,
+        });
     *FULL
 }
 
@@ -82,8 +97,11 @@ impl Throttle {
 
     /// Completes when the next chunk may be sent, and returns its maximum size in bytes.
     pub fn poll_chunk_size(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
-        // Wait in a separate task. A response is not polled while its client is not reading, and must not block the queue meanwhile.
-        let waiter = self.waiter.get_or_insert_with(|| tokio::spawn(QUEUE.with(Arc::clone).wait(self.weight)));
+        // Wait in a separate task. A response is not polled while its client is not reading, and
+        // must not block the queue meanwhile.
+        let waiter = self
+            .waiter
+            .get_or_insert_with(|| tokio::spawn(QUEUE.with(Arc::clone).wait(self.weight)));
         // The task only fails if the runtime shuts down, which also drops the response.
         let bytes = ready!(Pin::new(waiter).poll(cx)).unwrap_or(CHUNK_SIZE);
         self.waiter = None;
@@ -108,7 +126,8 @@ impl SendQueue {
         if !pacer.is_pause_due() {
             return CHUNK_SIZE;
         }
-        let (start, sleep) = (Instant::now(), pacer.next_sleep(CALL_ARRIVED.take(), total_weight, base_sleep()));
+        let (start, sleep) =
+            (Instant::now(), pacer.next_sleep(CALL_ARRIVED.take(), total_weight, base_sleep()));
         // If the timer fails because no file descriptor is available, yield instead of sleeping.
         if sleep.is_zero() || timer.sleep(sleep).await.is_err() {
             tokio::task::yield_now().await;
@@ -124,7 +143,8 @@ struct Pacer {
     credit: Duration,
     /// Accumulated overrun of recent pauses, minus [`TYPICAL_OVERSLEEP`] for each pause.
     oversleep: Duration,
-    /// Number of further sleeps if no new call arrives. The core thread may still be processing recent calls, and more may follow.
+    /// Number of further sleeps if no new call arrives. The core thread may still be processing
+    /// recent calls, and more may follow.
     trailing_sleeps: u32,
 }
 
@@ -135,21 +155,31 @@ impl Pacer {
         self.credit.is_zero()
     }
 
-    /// Returns how long to sleep before the next chunk, given the `total_weight` of the waiting responses.
+    /// Returns how long to sleep before the next chunk, given the `total_weight` of the waiting
+    /// responses.
     fn next_sleep(&mut self, call_arrived: bool, total_weight: u32, base: Duration) -> Duration {
         let has_recent_calls = call_arrived || self.trailing_sleeps > 0;
         self.trailing_sleeps = match call_arrived {
             true => MAX_TRAILING_SLEEPS.min(self.trailing_sleeps + 1),
             false => self.trailing_sleeps.saturating_sub(1),
         };
-        Some(base * BASE_WEIGHT / total_weight.max(BASE_WEIGHT)).filter(|sleep| has_recent_calls && *sleep >= MIN_SLEEP).unwrap_or_default()
+        Some(base * BASE_WEIGHT / total_weight.max(BASE_WEIGHT))
+            .filter(|sleep| has_recent_calls && *sleep >= MIN_SLEEP)
+            .unwrap_or_default()
     }
 
-    /// Records that a pause planned to last `sleep` took `elapsed`. Returns the size of the next chunk in bytes.
+    /// Records that a pause planned to last `sleep` took `elapsed`. Returns the size of the next
+    /// chunk in bytes.
     fn record_pause(&mut self, sleep: Duration, elapsed: Duration) -> usize {
         let oversleep = elapsed.saturating_sub(sleep).min(MAX_OVERSLEEP);
-        self.oversleep = (self.oversleep + oversleep).saturating_sub(TYPICAL_OVERSLEEP).min(2 * SATURATION_THRESHOLD);
-        self.credit = if self.oversleep >= SATURATION_THRESHOLD { oversleep / WAIT_TO_SEND_RATIO } else { Duration::ZERO };
+        self.oversleep = (self.oversleep + oversleep)
+            .saturating_sub(TYPICAL_OVERSLEEP)
+            .min(2 * SATURATION_THRESHOLD);
+        self.credit = if self.oversleep >= SATURATION_THRESHOLD {
+            oversleep / WAIT_TO_SEND_RATIO
+        } else {
+            Duration::ZERO
+        };
         if sleep.is_zero() || self.credit >= CHUNK_TIME { CHUNK_SIZE } else { SMALL_CHUNK_SIZE }
     }
 }
@@ -161,8 +191,10 @@ struct Timer(Option<AsyncFd<OwnedFd>>);
 impl Timer {
     async fn sleep(&mut self, time: Duration) -> io::Result<()> {
         let timer = self.0.take().map_or_else(Timer::open, Ok)?;
-        let once =
-            Itimerspec { it_interval: Timespec::default(), it_value: time.try_into().map_err(io::Error::other)? };
+        let once = Itimerspec {
+            it_interval: Timespec::default(),
+            it_value: time.try_into().map_err(io::Error::other)?,
+        };
         // Rearming the timer also clears earlier expirations.
         rustix::time::timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
         timer.readable().await?.clear_ready();
@@ -170,7 +202,10 @@ impl Timer {
         Ok(())
     }
 
-    #[expect(deprecated, reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here")]
+    #[expect(
+        deprecated,
+        reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here"
+    )]
     fn open() -> io::Result<AsyncFd<OwnedFd>> {
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
         AsyncFd::with_interest(timer, Interest::READABLE)
@@ -198,7 +233,9 @@ mod tests {
             (true, streams(4)),
             (true, streams(9)),
         ];
-        let sleeps = sleeps.map(|(call_arrived, total_weight)| pacer.next_sleep(call_arrived, total_weight, SLEEP).as_micros());
+        let sleeps = sleeps.map(|(call_arrived, total_weight)| {
+            pacer.next_sleep(call_arrived, total_weight, SLEEP).as_micros()
+        });
         assert_eq!(sleeps, [0, 800, 800, 0, 800, 640, 400, 100, 0]);
     }
 
@@ -207,24 +244,42 @@ mod tests {
         for (called, expected) in [(1, 1), (10, 10), (10_000, MAX_TRAILING_SLEEPS as usize)] {
             let mut pacer = Pacer::default();
             (0..called).for_each(|_| assert_eq!(pacer.next_sleep(true, 1, SLEEP), SLEEP));
-            let sleeps = std::iter::repeat_with(|| pacer.next_sleep(false, 1, SLEEP)).take_while(|sleep| !sleep.is_zero());
+            let sleeps = std::iter::repeat_with(|| pacer.next_sleep(false, 1, SLEEP))
+                .take_while(|sleep| !sleep.is_zero());
             assert_eq!(sleeps.count(), expected, "after {called} pauses with calls");
         }
     }
 
-    /// Returns the KiB sent after a series of pauses, which overran `sleep` by the given numbers of microseconds.
+    /// Returns the KiB sent after a series of pauses, which overran `sleep` by the given numbers of
+    /// microseconds.
     fn sent_after(sleep: Duration, oversleep_us: &[u64]) -> usize {
         let mut pacer = Pacer::default();
-        let first = oversleep_us.iter().fold(0, |_, oversleep| pacer.record_pause(sleep, sleep + Duration::from_micros(*oversleep)));
-        (first + CHUNK_SIZE * std::iter::repeat_with(|| pacer.is_pause_due()).take_while(|due| !due).count()) >> 10
+        let first = oversleep_us.iter().fold(0, |_, oversleep| {
+            pacer.record_pause(sleep, sleep + Duration::from_micros(*oversleep))
+        });
+        (first
+            + CHUNK_SIZE
+                * std::iter::repeat_with(|| pacer.is_pause_due()).take_while(|due| !due).count())
+            >> 10
     }
 
     #[test]
     fn saturated_thread_still_sends_large_responses() {
         let oversleep_us = [0, 399, 1200, 2000, 1_000_000];
-        assert_eq!(oversleep_us.map(|oversleep| sent_after(SLEEP, &[oversleep; 100])), [16, 16, 3 * 64, 5 * 64, 20 * 64]);
-        assert_eq!(sent_after(SLEEP, &[0, 0, 4000].repeat(50)), 10 * 64, "a thread that idles only during fsyncs counts as saturated");
-        assert_eq!(sent_after(Duration::ZERO, &[0; 2]), 64, "without other calls, chunks have the full size");
+        assert_eq!(
+            oversleep_us.map(|oversleep| sent_after(SLEEP, &[oversleep; 100])),
+            [16, 16, 3 * 64, 5 * 64, 20 * 64]
+        );
+        assert_eq!(
+            sent_after(SLEEP, &[0, 0, 4000].repeat(50)),
+            10 * 64,
+            "a thread that idles only during fsyncs counts as saturated"
+        );
+        assert_eq!(
+            sent_after(Duration::ZERO, &[0; 2]),
+            64,
+            "without other calls, chunks have the full size"
+        );
     }
 
     #[test]
@@ -258,7 +313,10 @@ mod tests {
         for _ in 0..10 * RESPONSES * CHUNKS {
             tokio::task::yield_now().await;
             let now = sent.load(Ordering::Relaxed);
-            assert!(now - std::mem::replace(&mut before, now) <= 1, "more than one chunk was sent in a scheduler round");
+            assert!(
+                now - std::mem::replace(&mut before, now) <= 1,
+                "more than one chunk was sent in a scheduler round"
+            );
         }
         assert_eq!(before, RESPONSES * CHUNKS);
     }

@@ -1,4 +1,5 @@
-//! Memory accounting for one Watch stream: its watchers, and the responses that its client has not read.
+//! Memory accounting for one Watch stream: its watchers, and the responses that its client has not
+//! read.
 
 use crate::budget::{Account, Charge, Owner};
 use crate::footprint::watcher_footprint;
@@ -31,7 +32,10 @@ struct Charges {
 
 impl WatchLedger {
     pub fn new(owner: &Owner) -> WatchLedger {
-        WatchLedger(Arc::new(Mutex::new(Charges { account: Account::new(owner), ..Charges::default() })))
+        WatchLedger(Arc::new(Mutex::new(Charges {
+            account: Account::new(owner),
+            ..Charges::default()
+        })))
     }
 
     /// Charges for a request that is about to be forwarded to the member.
@@ -75,10 +79,19 @@ mod tests {
     #[test]
     fn only_live_watchers_stay_charged() {
         let ledger = WatchLedger::default();
-        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(Default::default())) };
+        let create = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(Default::default())),
+        };
         (0..3).for_each(|_| ledger.on_request(&create).unwrap());
-        for (watch_id, created, canceled) in [(0, true, false), (-1, true, true), (1, true, false), (0, false, true)] {
-            ledger.on_response(&pb::WatchResponse { watch_id, created, canceled, ..Default::default() });
+        for (watch_id, created, canceled) in
+            [(0, true, false), (-1, true, true), (1, true, false), (0, false, true)]
+        {
+            ledger.on_response(&pb::WatchResponse {
+                watch_id,
+                created,
+                canceled,
+                ..Default::default()
+            });
         }
         ledger.on_outbox_empty();
         let charges = ledger.0.lock();

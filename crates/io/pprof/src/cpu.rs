@@ -1,6 +1,9 @@
-//! CPU profiling with TiKV's `pprof` crate. A process timer (`ITIMER_PROF`) interrupts the running thread 100 times per second of CPU time and records its stack.
+//! CPU profiling with TiKV's `pprof` crate. A process timer (`ITIMER_PROF`) interrupts the running
+//! thread 100 times per second of CPU time and records its stack.
 //!
-//! Stacks are unwound with the unwind tables of the program and the C library. Samples in the unwinder, the dynamic loader and the vDSO are skipped, because unwinding there could interfere with an unwind that is in progress.
+//! Stacks are unwound with the unwind tables of the program and the C library. Samples in the
+//! unwinder, the dynamic loader and the vDSO are skipped, because unwinding there could interfere
+//! with an unwind that is in progress.
 
 use crate::format::Profile;
 use crate::symbols::{Call, Frame};
@@ -30,12 +33,13 @@ impl CpuProfiler {
     /// # Errors
     /// Fails if another CPU profile is running or a temporary file cannot be created.
     pub fn start() -> Result<CpuProfiler, String> {
-        let guard = ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&BLOCKLIST).build();
+        let guard =
+            ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&BLOCKLIST).build();
         let guard = guard.map_err(|e| match e {
             pprof::Error::Running => "cpu profiling already in use".to_owned(),
-            pprof::Error::CreatingError => {
-                "failed to create a temporary file for the profiler; set TMPDIR to a writable directory".to_owned()
-            }
+            pprof::Error::CreatingError => "failed to create a temporary file for the profiler; \
+                                            set TMPDIR to a writable directory"
+                .to_owned(),
             other => other.to_string(),
         })?;
         Ok(CpuProfiler { guard, started_at: Instant::now() })
@@ -62,7 +66,11 @@ impl Samples {
             let stack = Frames::from(stack);
             let frames: Vec<Frame> = stack.frames.iter().map(|calls| frame(calls)).collect();
             let count = count as i64;
-            profile.add(&frames, &[count, count * period], &[("thread", &stack.thread_name_or_id())]);
+            profile.add(
+                &frames,
+                &[count, count * period],
+                &[("thread", &stack.thread_name_or_id())],
+            );
         }
         profile
     }

@@ -1,4 +1,6 @@
-//! The subset of pprof's `profile.proto` that this crate writes. Strings, functions and locations are stored in tables, which samples reference by index or ID. See <https://github.com/google/pprof/blob/main/proto/profile.proto>.
+//! The subset of pprof's `profile.proto` that this crate writes. Strings, functions and locations
+//! are stored in tables, which samples reference by index or ID. See
+//! <https://github.com/google/pprof/blob/main/proto/profile.proto>.
 
 use crate::symbols::{Call, Frame};
 use flate2::Compression;
@@ -99,7 +101,8 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Creates an empty profile. `types` lists the name and unit of each sample value, such as `("cpu", "nanoseconds")`.
+    /// Creates an empty profile. `types` lists the name and unit of each sample value, such as
+    /// `("cpu", "nanoseconds")`.
     pub fn new(types: &[(&str, &str)]) -> Profile {
         let mut profile = Profile {
             root: Root::default(),
@@ -109,8 +112,10 @@ impl Profile {
         };
         // The pprof format requires the string table to start with the empty string.
         profile.string("");
-        profile.root.sample_types = types.iter().map(|sample_type| profile.value_type(*sample_type)).collect();
-        profile.root.time_nanos = nanos(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        profile.root.sample_types =
+            types.iter().map(|sample_type| profile.value_type(*sample_type)).collect();
+        profile.root.time_nanos =
+            nanos(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         profile
     }
 
@@ -145,10 +150,17 @@ impl Profile {
     }
 
     /// Adds a sample with one value per sample type. `stack` starts with the innermost frame.
-    pub fn add<'a>(&mut self, stack: impl IntoIterator<Item = &'a Frame>, values: &[i64], labels: &[(&str, &str)]) {
+    pub fn add<'a>(
+        &mut self,
+        stack: impl IntoIterator<Item = &'a Frame>,
+        values: &[i64],
+        labels: &[(&str, &str)],
+    ) {
         let locations = stack.into_iter().map(|frame| self.location(frame)).collect();
-        let labels =
-            labels.iter().map(|(key, text)| Label { key: self.string(key), text: self.string(text) }).collect();
+        let labels = labels
+            .iter()
+            .map(|(key, text)| Label { key: self.string(key), text: self.string(text) })
+            .collect();
         self.root.samples.push(Sample { locations, values: values.to_vec(), labels });
     }
 
@@ -186,7 +198,8 @@ impl Profile {
         let (name, file) = (self.string(&call.name), self.string(&call.file));
         let next = self.root.functions.len() as u64 + 1;
         let function = *self.functions.entry((name, file)).or_insert_with(|| {
-            // Omit `system_name`. If it equals the name, pprof tools treat the symbol as C++ and strip its generic arguments.
+            // Omit `system_name`. If it equals the name, pprof tools treat the symbol as C++ and
+            // strip its generic arguments.
             self.root.functions.push(Function { id: next, name, file });
             next
         });
@@ -205,7 +218,10 @@ mod tests {
 
     fn frame(calls: &[(&str, u32)]) -> Frame {
         Frame(
-            calls.iter().map(|(name, line)| Call { name: (*name).into(), file: "a.rs".into(), line: *line }).collect(),
+            calls
+                .iter()
+                .map(|(name, line)| Call { name: (*name).into(), file: "a.rs".into(), line: *line })
+                .collect(),
         )
     }
 
@@ -224,15 +240,25 @@ mod tests {
         let root = Root::decode(&plain[..]).unwrap();
         let text = |index: i64| root.strings[usize::try_from(index).unwrap()].as_str();
         assert_eq!(text(0), "");
-        let types: Vec<_> = root.sample_types.iter().map(|sample_type| (text(sample_type.kind), text(sample_type.unit))).collect();
+        let types: Vec<_> = root
+            .sample_types
+            .iter()
+            .map(|sample_type| (text(sample_type.kind), text(sample_type.unit)))
+            .collect();
         assert_eq!(types, [("samples", "count"), ("cpu", "nanoseconds")]);
         assert_eq!((root.samples.len(), root.locations.len(), root.functions.len()), (2, 2, 3));
         assert_eq!(root.samples[0].locations, [1, 2]);
         assert_eq!(root.samples[1].locations, [2]);
-        let names: Vec<_> =
-            root.locations[0].lines.iter().map(|line| text(root.functions[line.function as usize - 1].name)).collect();
+        let names: Vec<_> = root.locations[0]
+            .lines
+            .iter()
+            .map(|line| text(root.functions[line.function as usize - 1].name))
+            .collect();
         assert_eq!(names, ["inner", "middle"], "inlined calls must share one location");
         assert_eq!(text(root.samples[1].labels[0].text), "core");
-        assert_eq!((root.period, root.duration_nanos, text(root.comments[0])), (10, 1_000_000_000, "of a test"));
+        assert_eq!(
+            (root.period, root.duration_nanos, text(root.comments[0])),
+            (10, 1_000_000_000, "of a test")
+        );
     }
 }

@@ -1,4 +1,6 @@
-//! Heap profiling. After [`start`], jemalloc records the stack of about one allocation per 512 KiB allocated. This requires jemalloc to be built and configured for profiling (`prof:true,prof_active:false,prof_accum:true` in `.cargo/config.toml`).
+//! Heap profiling. After [`start`], jemalloc records the stack of about one allocation per 512 KiB
+//! allocated. This requires jemalloc to be built and configured for profiling
+//! (`prof:true,prof_active:false,prof_accum:true` in `.cargo/config.toml`).
 
 use crate::format::Profile;
 use crate::symbols::Symbols;
@@ -12,7 +14,8 @@ use std::os::fd::AsRawFd as _;
 use tikv_jemalloc_ctl::{profiling, raw};
 
 /// The error message for a jemalloc without profiling support.
-const NOT_BUILT: &str = "heap profiling is unavailable: jemalloc was built or started without prof:true";
+const NOT_BUILT: &str =
+    "heap profiling is unavailable: jemalloc was built or started without prof:true";
 
 /// Name prefixes of jemalloc's internal functions, which are trimmed from allocation stacks.
 const ALLOCATOR_PREFIXES: [&str; 3] = ["_rjem_", "prof_", "imalloc"];
@@ -59,7 +62,8 @@ pub fn start() -> Result<(), String> {
         return Err(NOT_BUILT.to_owned());
     }
     // SAFETY: `prof.active` has type `bool` ("prof.active (bool) rw" in the jemalloc manual).
-    unsafe { raw::write(b"prof.active\0", true) }.map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
+    unsafe { raw::write(b"prof.active\0", true) }
+        .map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
 }
 
 fn is_available() -> bool {
@@ -76,20 +80,26 @@ impl Heap {
         if !is_available() {
             return Err(NOT_BUILT.to_owned());
         }
-        let failed = |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
+        let failed =
+            |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
         // Use a memfd, because jemalloc can only dump a profile to a file.
         let memory = memfd_create("heap", MemfdFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
-        let path = CString::new(format!("/proc/self/fd/{}", memory.as_raw_fd())).map_err(|e| e.to_string())?;
-        // SAFETY: `prof.dump` takes a pointer to a C string ("prof.dump (const char *) -w" in the jemalloc manual). `path` is a valid C string that outlives the call.
+        let path = CString::new(format!("/proc/self/fd/{}", memory.as_raw_fd()))
+            .map_err(|e| e.to_string())?;
+        // SAFETY: `prof.dump` takes a pointer to a C string ("prof.dump (const char *) -w" in the
+        // jemalloc manual). `path` is a valid C string that outlives the call.
         let dumped = unsafe { raw::write(b"prof.dump\0", path.as_ptr()) };
         dumped.map_err(|e| format!("failed to dump the jemalloc heap profile: {e}"))?;
         let mut text = String::new();
         let mut file = File::from(memory);
         file.rewind().and_then(|()| file.read_to_string(&mut text)).map_err(failed)?;
-        Heap::parse(&text).ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
+        Heap::parse(&text)
+            .ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
     }
 
-    /// Parses a jemalloc heap dump. It starts with `heap_v2/INTERVAL`. Each allocation site has a line `@ ADDRESS ...`, followed by per-thread counts. The `t*` line sums all threads as `objects: bytes [objects: bytes]`, first in use and then cumulative.
+    /// Parses a jemalloc heap dump. It starts with `heap_v2/INTERVAL`. Each allocation site has a
+    /// line `@ ADDRESS ...`, followed by per-thread counts. The `t*` line sums all threads as
+    /// `objects: bytes [objects: bytes]`, first in use and then cumulative.
     fn parse(text: &str) -> Option<Heap> {
         let (head, rest) = text.split_once('\n')?;
         let interval = head.strip_prefix("heap_v2/")?.parse().ok()?;
@@ -99,28 +109,42 @@ impl Heap {
             let stack = lines.next()?.split_whitespace();
             let address = |word: &str| usize::from_str_radix(word.strip_prefix("0x")?, 16).ok();
             let totals = lines.find_map(|line| line.trim().strip_prefix("t*:"))?;
-            let mut numbers = totals.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok());
-            let mut amount = || Some(Amount::from_samples(numbers.next()?, numbers.next()?, interval));
-            Some(AllocationSite { stack: stack.map(address).collect::<Option<_>>()?, in_use: amount()?, allocated: amount()? })
+            let mut numbers = totals
+                .split(|c: char| !c.is_ascii_digit())
+                .filter_map(|word| word.parse::<u64>().ok());
+            let mut amount =
+                || Some(Amount::from_samples(numbers.next()?, numbers.next()?, interval));
+            Some(AllocationSite {
+                stack: stack.map(address).collect::<Option<_>>()?,
+                in_use: amount()?,
+                allocated: amount()?,
+            })
         };
         let sites = rest.split("\n@ ").skip(1).map(site).collect::<Option<_>>()?;
         Some(Heap { interval, sites })
     }
 
-    /// Returns the change since `earlier`, without the stacks that did not change. Freed memory is negative.
+    /// Returns the change since `earlier`, without the stacks that did not change. Freed memory is
+    /// negative.
     #[must_use]
     pub fn since(self, earlier: Heap) -> Heap {
         let mut changes = BTreeMap::<Vec<usize>, [Amount; 2]>::new();
         for (sign, sites) in [(1.0, self.sites), (-1.0, earlier.sites)] {
             for AllocationSite { stack, in_use, allocated } in sites {
-                for (change, amount) in changes.entry(stack).or_default().iter_mut().zip([in_use, allocated]) {
+                for (change, amount) in
+                    changes.entry(stack).or_default().iter_mut().zip([in_use, allocated])
+                {
                     change.objects += sign * amount.objects;
                     change.bytes += sign * amount.bytes;
                 }
             }
         }
         changes.retain(|_, change| *change != [Amount::default(); 2]);
-        let sites = changes.into_iter().map(|(stack, [in_use, allocated])| AllocationSite { stack, in_use, allocated });
+        let sites = changes.into_iter().map(|(stack, [in_use, allocated])| AllocationSite {
+            stack,
+            in_use,
+            allocated,
+        });
         Heap { interval: self.interval, sites: sites.collect() }
     }
 
@@ -137,20 +161,27 @@ impl Heap {
             ("inuse_objects", "count"),
             ("inuse_space", "bytes"),
         ];
-        let type_name = if default_type == DefaultSampleType::InUse { "inuse_space" } else { "alloc_space" };
+        let type_name =
+            if default_type == DefaultSampleType::InUse { "inuse_space" } else { "alloc_space" };
         let period = i64::try_from(self.interval).unwrap_or(i64::MAX);
-        let mut profile = Profile::new(&types).with_period(("space", "bytes"), period).with_default_type(type_name);
+        let mut profile = Profile::new(&types)
+            .with_period(("space", "bytes"), period)
+            .with_default_type(type_name);
         let mut symbols = Symbols::default();
         for AllocationSite { stack, in_use, allocated } in &self.sites {
-            let frames: Vec<_> = stack.iter().map(|address| symbols.frame(*address).clone()).collect();
-            let skipped = frames.iter().take_while(|frame| is_allocator_frame(&frame.0[0].name)).count();
-            let values = [allocated.objects, allocated.bytes, in_use.objects, in_use.bytes].map(|n| n.round() as i64);
+            let frames: Vec<_> =
+                stack.iter().map(|address| symbols.frame(*address).clone()).collect();
+            let skipped =
+                frames.iter().take_while(|frame| is_allocator_frame(&frame.0[0].name)).count();
+            let values = [allocated.objects, allocated.bytes, in_use.objects, in_use.bytes]
+                .map(|n| n.round() as i64);
             profile.add(&frames[skipped..], &values, &[]);
         }
         profile
     }
 
-    /// Formats the samples in the legacy text format for heap profiles, which pprof tools also read.
+    /// Formats the samples in the legacy text format for heap profiles, which pprof tools also
+    /// read.
     pub fn text(&self) -> String {
         let sum = |amount: fn(&AllocationSite) -> Amount| {
             self.sites.iter().map(amount).fold(Amount::default(), |sum, next| Amount {
@@ -159,11 +190,17 @@ impl Heap {
             })
         };
         let format_amounts = |in_use: Amount, allocated: Amount| {
-            format!("{:.0}: {:.0} [{:.0}: {:.0}]", in_use.objects, in_use.bytes, allocated.objects, allocated.bytes)
+            format!(
+                "{:.0}: {:.0} [{:.0}: {:.0}]",
+                in_use.objects, in_use.bytes, allocated.objects, allocated.bytes
+            )
         };
-        // Declare a sampling interval of 1, because the values are already scaled to estimate all allocations.
-        let mut out =
-            format!("heap profile: {} @ heap/1\n", format_amounts(sum(|site| site.in_use), sum(|site| site.allocated)));
+        // Declare a sampling interval of 1, because the values are already scaled to estimate all
+        // allocations.
+        let mut out = format!(
+            "heap profile: {} @ heap/1\n",
+            format_amounts(sum(|site| site.in_use), sum(|site| site.allocated))
+        );
         let mut symbols = Symbols::default();
         for AllocationSite { stack, in_use, allocated } in &self.sites {
             let addresses: String = stack.iter().map(|address| format!(" {address:#x}")).collect();
@@ -171,7 +208,11 @@ impl Heap {
             let _ = writeln!(out, "{} @{addresses}", format_amounts(*in_use, *allocated));
             for address in stack {
                 for call in &symbols.frame(*address).0 {
-                    let _ = writeln!(out, "#\t{address:#x}\t{}\t{}:{}", call.name, call.file, call.line);
+                    let _ = writeln!(
+                        out,
+                        "#\t{address:#x}\t{}\t{}:{}",
+                        call.name, call.file, call.line
+                    );
                 }
             }
             out.push('\n');
@@ -185,7 +226,8 @@ fn is_allocator_frame(name: &str) -> bool {
 }
 
 impl Amount {
-    /// Scales sampled counts to estimated totals. An allocation of `size = bytes / objects` bytes is sampled with probability `1 - exp(-size / interval)`.
+    /// Scales sampled counts to estimated totals. An allocation of `size = bytes / objects` bytes
+    /// is sampled with probability `1 - exp(-size / interval)`.
     fn from_samples(objects: u64, bytes: u64, interval: u64) -> Amount {
         if objects == 0 || interval == 0 {
             return Amount::default();
@@ -202,15 +244,16 @@ mod tests {
 
     #[test]
     fn jemalloc_dump_is_parsed_and_scaled() {
-        let text = "heap_v2/524288\n  t*: 3: 1049088 [4: 1573376]\n  t0: 0: 0 [0: 0]\n@ 0x10 0x20\n  \
-                    t*: 1: 512 [2: 524800]\n  t0: 1: 512 [2: 524800]\n@ 0x30\n  t*: 2: 1048576 [2: 1048576]\n\n\
-                    MAPPED_LIBRARIES:\n@ 55-66 r--p\n";
+        let text = "heap_v2/524288\n  t*: 3: 1049088 [4: 1573376]\n  t0: 0: 0 [0: 0]\n@ 0x10 \
+                    0x20\n  t*: 1: 512 [2: 524800]\n  t0: 1: 512 [2: 524800]\n@ 0x30\n  t*: 2: \
+                    1048576 [2: 1048576]\n\nMAPPED_LIBRARIES:\n@ 55-66 r--p\n";
         let heap = Heap::parse(text).unwrap();
         assert_eq!((heap.interval, heap.site_count()), (524_288, 2));
         assert_eq!(heap.sites[0].stack, [0x10, 0x20]);
         // About one in 1024 allocations of 512 bytes is sampled.
         assert!((heap.sites[0].in_use.objects - 1024.5).abs() < 0.1, "{heap:?}");
-        // About two thirds of 512 KiB allocations are sampled, so two samples stand for about three.
+        // About two thirds of 512 KiB allocations are sampled, so two samples stand for about
+        // three.
         assert!((heap.sites[1].in_use.objects - 3.16).abs() < 0.01, "{heap:?}");
         assert_eq!(Heap::parse("heap profile: 1: 2 [1: 2] @ heap/1"), None);
         assert_eq!(Heap::parse("heap_v2/1\n t*: 0: 0 [0: 0]\n@ x\n t*: 1: 1 [1: 1]\n"), None);

@@ -1,9 +1,11 @@
-//! Profiles the current process in the pprof format (gzipped `profile.proto`), for `go tool pprof` and profile collectors.
+//! Profiles the current process in the pprof format (gzipped `profile.proto`), for `go tool pprof`
+//! and profile collectors.
 //!
 //! * [`cpu`]: CPU profiles, sampled by a timer that interrupts the running thread.
 //! * [`heap`]: heap profiles, sampled by jemalloc.
 //! * [`memory`]: allocator statistics.
-//! * [`threads`]: the list of threads. It has no stack traces, because Rust cannot pause a thread to capture one.
+//! * [`threads`]: the list of threads. It has no stack traces, because Rust cannot pause a thread
+//!   to capture one.
 //! * [`symbols`]: resolves addresses to function names.
 
 pub mod cpu;

@@ -1,4 +1,5 @@
-//! Resolves addresses to function names, using the symbol table and any debug information that was not stripped.
+//! Resolves addresses to function names, using the symbol table and any debug information that was
+//! not stripped.
 
 use std::collections::HashMap;
 
@@ -40,7 +41,11 @@ fn look_up(address: usize) -> Frame {
         if let Some(name) = symbol.name() {
             let file = symbol.filename().map(|file| file.display().to_string()).unwrap_or_default();
             // The alternate format omits the hash that the compiler appends to symbol names.
-            calls.push(Call { name: format!("{name:#}"), file, line: symbol.lineno().unwrap_or(0) });
+            calls.push(Call {
+                name: format!("{name:#}"),
+                file,
+                line: symbol.lineno().unwrap_or(0),
+            });
         }
     });
     if calls.is_empty() {

@@ -5,7 +5,8 @@ use crate::symbols::Frame;
 use std::fmt::Write as _;
 use std::io;
 
-/// Clock ticks per second of the CPU times in `/proc`. The value is the same on all supported Linux platforms.
+/// Clock ticks per second of the CPU times in `/proc`. The value is the same on all supported Linux
+/// platforms.
 const TICKS: u64 = 100;
 
 /// The name, state and CPU time of a thread.
@@ -29,7 +30,11 @@ pub fn all() -> io::Result<Vec<Thread>> {
         let name = entry?.file_name();
         let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
         // Skip threads that have exited since the directory was listed.
-        threads.extend(std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok().and_then(|s| parse_stat(id, &s)));
+        threads.extend(
+            std::fs::read_to_string(format!("/proc/self/task/{id}/stat"))
+                .ok()
+                .and_then(|s| parse_stat(id, &s)),
+        );
     }
     threads.sort_by_key(|thread| thread.id);
     Ok(threads)
@@ -53,20 +58,28 @@ fn parse_stat(id: u32, stat: &str) -> Option<Thread> {
     Some(Thread { id, name: name.to_owned(), state, cpu_ms })
 }
 
-/// Builds a profile with one sample per thread. `kind` is Go's name for the profile: `goroutine` or `threadcreate`.
+/// Builds a profile with one sample per thread. `kind` is Go's name for the profile: `goroutine` or
+/// `threadcreate`.
 pub fn profile(kind: &str, threads: &[Thread]) -> Profile {
     delta(kind, &[], threads)
 }
 
-/// Like [`profile`], with a sample of 1 for each thread that has started and of -1 for each that has exited.
+/// Like [`profile`], with a sample of 1 for each thread that has started and of -1 for each that
+/// has exited.
 pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     let mut profile = Profile::new(&[(kind, "count")])
         .with_period((kind, "count"), 1)
         .with_comment("threads of this process; stack traces are not available");
     for (count, threads, others) in [(1, after, before), (-1, before, after)] {
-        for thread in threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id)) {
+        for thread in
+            threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id))
+        {
             let frame = Frame::named(&thread.name, "");
-            profile.add([&frame], &[count], &[("thread", &thread.id.to_string()), ("state", thread.state)]);
+            profile.add(
+                [&frame],
+                &[count],
+                &[("thread", &thread.id.to_string()), ("state", thread.state)],
+            );
         }
     }
     profile
@@ -77,8 +90,12 @@ pub fn text(kind: &str, threads: &[Thread]) -> String {
     let mut out = format!("{kind} profile: total {}\n", threads.len());
     for Thread { id, name, state, cpu_ms } in threads {
         // Writing to a String can't fail.
-        let _ =
-            writeln!(out, "thread {id} [{state}]: {name}, {}.{:03} s of CPU time", cpu_ms / 1000, cpu_ms % 1000);
+        let _ = writeln!(
+            out,
+            "thread {id} [{state}]: {name}, {}.{:03} s of CPU time",
+            cpu_ms / 1000,
+            cpu_ms % 1000
+        );
     }
     out
 }
@@ -101,7 +118,10 @@ mod tests {
         let found = all().unwrap();
         assert!(found.iter().any(|thread| thread.name == "odd) name (R"), "{found:?}");
         let output = text("goroutine", &found);
-        assert!(output.starts_with(&format!("goroutine profile: total {}\n", found.len())), "{output}");
+        assert!(
+            output.starts_with(&format!("goroutine profile: total {}\n", found.len())),
+            "{output}"
+        );
         drop(release);
         thread.unwrap().join().unwrap();
     }

@@ -1,4 +1,5 @@
-//! Profiles the test process and checks that known CPU-bound and allocating functions appear in the profiles.
+//! Profiles the test process and checks that known CPU-bound and allocating functions appear in the
+//! profiles.
 
 use oxetcd_pprof::cpu::CpuProfiler;
 use oxetcd_pprof::heap::{self, DefaultSampleType, Heap};
@@ -20,7 +21,9 @@ struct Strings {
 
 fn strings(compressed: &[u8]) -> Vec<String> {
     let mut plain = Vec::new();
-    flate2::read::GzDecoder::new(compressed).read_to_end(&mut plain).expect("the profile is valid gzip");
+    flate2::read::GzDecoder::new(compressed)
+        .read_to_end(&mut plain)
+        .expect("the profile is valid gzip");
     Strings::decode(&plain[..]).expect("the profile is valid protobuf").strings
 }
 
@@ -43,7 +46,9 @@ fn cpu_profile_contains_busy_function() {
         assert_eq!(CpuProfiler::start().unwrap_err(), "cpu profiling already in use");
         let worker = std::thread::Builder::new().name("worker".into()).spawn(|| burn_cpu(300));
         black_box(worker.expect("the worker starts").join().expect("the worker does not panic"));
-        let found = strings(&profiler.finish().expect("the samples are readable").into_profile().into_bytes());
+        let found = strings(
+            &profiler.finish().expect("the samples are readable").into_profile().into_bytes(),
+        );
         let has = |text: &str| found.iter().any(|found| found.contains(text));
         if has("burn_cpu") && has("worker") {
             return;

@@ -1,9 +1,9 @@
 //! The client side of a TLS handshake.
 
-use crate::store::CertStore;
-use crate::verify::{VerifyReport, VerifyDetails, Verifier};
 use crate::errors::{alert_text, format_error};
-use crate::x509::{Certificate, CertSummary};
+use crate::store::CertStore;
+use crate::verify::{Verifier, VerifyDetails, VerifyReport};
+use crate::x509::{CertSummary, Certificate};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
@@ -52,7 +52,9 @@ impl Client {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match client_cert {
-            Some(client_cert) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert))),
+            Some(client_cert) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)))
+            }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.clone_from(&self.protocols);
@@ -60,7 +62,8 @@ impl Client {
         Ok(Arc::new(config))
     }
 
-    /// Performs a handshake and verifies that the server is `host`, a name or IP address without brackets or port.
+    /// Performs a handshake and verifies that the server is `host`, a name or IP address without
+    /// brackets or port.
     ///
     /// # Errors
     /// Returns Go's message for the failure.
@@ -75,16 +78,23 @@ impl Client {
     ///
     /// # Errors
     /// Returns Go's message, the kind of failure and the server's certificate.
-    pub async fn handshake<S>(&self, host: &str, stream: S) -> Result<ClientStream<S>, HandshakeError>
+    pub async fn handshake<S>(
+        &self,
+        host: &str,
+        stream: S,
+    ) -> Result<ClientStream<S>, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let settings = self.store.settings();
         let host = settings.server_name.as_deref().unwrap_or(host);
-        // This name is only used for SNI. rustls sends none for an IP address, so one stands in for names that it rejects.
-        let name = ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
+        // This name is only used for SNI. rustls sends none for an IP address, so one stands in for
+        // names that it rejects.
+        let name =
+            ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
         let report = Arc::<VerifyReport>::default();
-        let connector = TlsConnector::from(self.config(host, &report).map_err(HandshakeError::other)?);
+        let connector =
+            TlsConnector::from(self.config(host, &report).map_err(HandshakeError::other)?);
         let connected = connector.connect(name, stream).await;
         connected.map(ClientStream).map_err(|e| HandshakeError::from_io(&e, report.take()))
     }
@@ -127,7 +137,13 @@ impl HandshakeError {
     fn from_io(e: &io::Error, details: VerifyDetails) -> HandshakeError {
         let reason = match e.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             Some(error) => HandshakeErrorKind::from_rustls(error),
-            None if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => HandshakeErrorKind::Closed,
+            None if matches!(
+                e.kind(),
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+            ) =>
+            {
+                HandshakeErrorKind::Closed
+            }
             None => HandshakeErrorKind::Other,
         };
         HandshakeError {
@@ -149,7 +165,8 @@ impl HandshakeErrorKind {
     }
 }
 
-/// A TLS connection to a server. Its I/O errors also use Go's messages, because in TLS 1.3 a rejected client certificate is reported only on the first read.
+/// A TLS connection to a server. Its I/O errors also use Go's messages, because in TLS 1.3 a
+/// rejected client certificate is reported only on the first read.
 #[derive(Debug)]
 pub struct ClientStream<S>(tokio_rustls::client::TlsStream<S>);
 
@@ -170,13 +187,21 @@ fn with_go_error<T>(poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         with_go_error(Pin::new(&mut self.0).poll_read(cx, buffer))
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         with_go_error(Pin::new(&mut self.0).poll_write(cx, bytes))
     }
 

@@ -1,12 +1,17 @@
 //! Coalesces everything that a connection writes during one poll into a single write.
 //!
-//! h2 writes and flushes each DATA frame of 256 bytes or more separately. A response with a value and trailers therefore takes two system calls, two packets and two TLS records, which costs more than looking up the value. h2 does not signal its last flush, so the end of its poll is used instead.
+//! h2 writes and flushes each DATA frame of 256 bytes or more separately. A response with a value
+//! and trailers therefore takes two system calls, two packets and two TLS records, which costs more
+//! than looking up the value. h2 does not signal its last flush, so the end of its poll is used
+//! instead.
 //!
 //! ```text
 //! Cork::drive ─ polls ─► hyper ─ writes ─► Corked ─► buffer ─ full, shutdown, end of the poll ─► socket
 //! ```
 //!
-//! Invariants: bytes are sent in order. They wait only for the socket, never for a timer or more data. An idle connection holds no buffer. Outside [`Cork::drive`], such as after a WebSocket upgrade, writes are not buffered.
+//! Invariants: bytes are sent in order. They wait only for the socket, never for a timer or more
+//! data. An idle connection holds no buffer. Outside [`Cork::drive`], such as after a WebSocket
+//! upgrade, writes are not buffered.
 
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -17,36 +22,45 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum number of buffered bytes before the writer waits for the socket. This is the largest packet that Linux sends.
+/// Maximum number of buffered bytes before the writer waits for the socket. This is the largest
+/// packet that Linux sends.
 const BUFFER_MAX: usize = 64 << 10;
 
 thread_local! {
-    /// A reusable write buffer. One per thread usually suffices, because connections are polled one at a time and sockets rarely block.
+    /// A reusable write buffer. One per thread usually suffices, because connections are polled one
+    /// at a time and sockets rarely block.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A stream that buffers writes while its `Cork` is polling the connection.
 pub struct Corked<S>(Arc<Mutex<Outgoing<S>>>);
 
-/// The handle that corks and flushes a `Corked` stream. Both belong to the same task, so the lock is uncontended.
+/// The handle that corks and flushes a `Corked` stream. Both belong to the same task, so the lock
+/// is uncontended.
 pub struct Cork<S>(Arc<Mutex<Outgoing<S>>>);
 
 /// Wraps `stream` and returns it with its cork handle. The stream is closed when both are dropped.
 pub fn cork<S>(stream: S) -> (Corked<S>, Cork<S>) {
-    let outgoing = Outgoing { stream, is_corked: false, needs_flush: false, buffer: Vec::new(), written: 0 };
+    let outgoing =
+        Outgoing { stream, is_corked: false, needs_flush: false, buffer: Vec::new(), written: 0 };
     let outgoing = Arc::new(Mutex::new(outgoing));
     (Corked(outgoing.clone()), Cork(outgoing))
 }
 
 impl<S: AsyncWrite + Unpin> Cork<S> {
-    /// Drives `connection`, flushing its writes after each poll. If it completes without a shutdown, any bytes still buffered are flushed by the next user of the stream.
+    /// Drives `connection`, flushing its writes after each poll. If it completes without a
+    /// shutdown, any bytes still buffered are flushed by the next user of the stream.
     ///
     /// # Errors
     /// Returns errors from `connection` or from the socket.
-    pub async fn drive<E: From<io::Error>>(self, connection: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+    pub async fn drive<E: From<io::Error>>(
+        self,
+        connection: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
-            // Also flush before polling. A connection that always has input would otherwise exhaust the task's cooperative budget and starve its writes.
+            // Also flush before polling. A connection that always has input would otherwise exhaust
+            // the task's cooperative budget and starve its writes.
             self.set(true, cx)?;
             let result = connection.as_mut().poll(cx);
             self.set(false, cx)?;
@@ -73,7 +87,11 @@ struct Outgoing<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Outgoing<S> {
-    fn poll_write(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         self.needs_flush = true;
         if !self.is_corked || self.buffer.len() + bytes > BUFFER_MAX {
@@ -124,9 +142,14 @@ impl<S: AsyncWrite + Unpin> Outgoing<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut outgoing = self.0.lock();
-        // Flush first to avoid a deadlock after an upgrade: the client may be waiting for bytes that are still buffered.
+        // Flush first to avoid a deadlock after an upgrade: the client may be waiting for bytes
+        // that are still buffered.
         if !outgoing.is_corked {
             outgoing.try_flush(cx)?;
         }
@@ -135,7 +158,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.lock().poll_write(cx, &[IoSlice::new(buf)])
     }
 

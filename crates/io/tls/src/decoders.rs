@@ -43,7 +43,13 @@ impl ChainVerifier {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
         [None, Some("localhost".to_owned())].map(|host| {
             let (settings, roots) = (Settings::default(), Some(self.0.clone()));
-            let verifier = Verifier { settings, material: Arc::default(), roots, host, report: Arc::default() };
+            let verifier = Verifier {
+                settings,
+                material: Arc::default(),
+                roots,
+                host,
+                report: Arc::default(),
+            };
             verifier.verify(&leaf.into(), &others, now).is_ok()
         })
     }

@@ -1,4 +1,5 @@
-//! Formats TLS errors like Go's `crypto/tls` and `crypto/x509`, because operators search etcd's logs for those messages.
+//! Formats TLS errors like Go's `crypto/tls` and `crypto/x509`, because operators search etcd's
+//! logs for those messages.
 
 use crate::x509::der::EPOCH;
 use jiff::SignedDuration;
@@ -31,8 +32,12 @@ pub(crate) fn format_rustls_error(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("{ALERT_PREFIX}{}", alert_text(*alert)),
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
-        Error::InvalidMessage(_) => "tls: first record does not look like a TLS handshake".to_owned(),
-        Error::NoApplicationProtocol => "tls: client requested unsupported application protocols".to_owned(),
+        Error::InvalidMessage(_) => {
+            "tls: first record does not look like a TLS handshake".to_owned()
+        }
+        Error::NoApplicationProtocol => {
+            "tls: client requested unsupported application protocols".to_owned()
+        }
         Error::PeerIncompatible(reason) => format!("tls: {}", incompatibility_text(reason)),
         other => format!("tls: {other}"),
     }
@@ -40,12 +45,16 @@ pub(crate) fn format_rustls_error(error: &Error) -> String {
 
 fn incompatibility_text(reason: &PeerIncompatible) -> String {
     match reason {
-        PeerIncompatible::NoCipherSuitesInCommon => "no cipher suite supported by both client and server".to_owned(),
+        PeerIncompatible::NoCipherSuitesInCommon => {
+            "no cipher suite supported by both client and server".to_owned()
+        }
         PeerIncompatible::ServerDoesNotSupportTls12Or13
         | PeerIncompatible::SupportedVersionsExtensionRequired
         | PeerIncompatible::Tls12NotOffered
         | PeerIncompatible::Tls12NotOfferedOrEnabled
-        | PeerIncompatible::Tls13RequiredForQuic => "client offered only unsupported versions".to_owned(),
+        | PeerIncompatible::Tls13RequiredForQuic => {
+            "client offered only unsupported versions".to_owned()
+        }
         PeerIncompatible::NoSignatureSchemesInCommon => {
             "peer doesn't support any of the certificate's signature algorithms".to_owned()
         }

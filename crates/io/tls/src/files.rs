@@ -1,7 +1,8 @@
 //! Reading files of certificates, keys and revocation lists, and noticing when they change.
 //!
-//! A pipe, FIFO or terminal (`<(command)`, `/dev/stdin`) yields its contents only once, but several parts of a program
-//! may need them. Such a file is read on first use and kept for the life of the process. It is never reloaded.
+//! A pipe, FIFO or terminal (`<(command)`, `/dev/stdin`) yields its contents only once, but several
+//! parts of a program may need them. Such a file is read on first use and kept for the life of the
+//! process. It is never reloaded.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ pub(crate) const CRL_MAX: u64 = 64 << 20;
 /// The contents of the files that cannot be read twice, by path.
 static STREAMS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-/// Returns the contents of a certificate or key file of at most 8 MiB. A pipe returns the same contents on every call.
+/// Returns the contents of a certificate or key file of at most 8 MiB. A pipe returns the same
+/// contents on every call.
 ///
 /// # Errors
 /// The file cannot be read or is too large. The message names the path.
@@ -29,7 +31,9 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
     if let Some(bytes) = STREAMS.lock().get(path) {
         return Ok(bytes.clone());
     }
-    let failed = |operation: &str, e: std::io::Error| format!("{operation} {path}: {}", gocompat::format_os_error(&e));
+    let failed = |operation: &str, e: std::io::Error| {
+        format!("{operation} {path}: {}", gocompat::format_os_error(&e))
+    };
     let file = File::open(path).map_err(|e| failed("open", e))?;
     let is_stream = !file.metadata().map_err(|e| failed("stat", e))?.is_file();
     let mut bytes = Vec::new();
@@ -42,8 +46,8 @@ pub(crate) fn read_limited(path: &str, max: u64) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// File metadata that changes when the file is modified or replaced. `None` if there is nothing to reload because the
-/// file is missing or is not a regular file.
+/// File metadata that changes when the file is modified or replaced. `None` if there is nothing to
+/// reload because the file is missing or is not a regular file.
 pub type Stamp = Option<(u64, u64, i64, i64, i64, i64, u64)>;
 
 /// Returns the current [`Stamp`] of a file.

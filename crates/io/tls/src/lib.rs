@@ -1,4 +1,5 @@
-//! TLS for etcd's client and peer listeners and for outgoing connections (etcd `client/pkg/transport`).
+//! TLS for etcd's client and peer listeners and for outgoing connections (etcd
+//! `client/pkg/transport`).
 //!
 //! ```text
 //! Settings (flags) ─► material (chain, key, CA, CRL) ─► CertStore ─┬─► Server: handshake ─► stream, client identity
@@ -19,7 +20,9 @@
 //! | `self_signed` | certificates for `--auto-tls` |
 //! | `errors` | Go's error messages, which scripts match on |
 //!
-//! Invariants: a set of files is reloaded completely or not at all. A reload never affects established connections. Session resumption is disabled, so every new connection is verified against the current files.
+//! Invariants: a set of files is reloaded completely or not at all. A reload never affects
+//! established connections. Session resumption is disabled, so every new connection is verified
+//! against the current files.
 
 mod address;
 mod client;
@@ -27,33 +30,33 @@ mod cork;
 #[doc(hidden)]
 pub mod decoders;
 mod dial;
+mod errors;
 mod files;
 pub mod keys;
-mod store;
+mod limiter;
 mod material;
 mod p521;
-mod limiter;
 pub mod pem;
 mod self_signed;
 mod server;
 mod settings;
+mod store;
 mod tunnel;
 mod verify;
-mod errors;
 mod x509;
 
 pub use address::{ReverseLookup, check_address};
 pub use client::{Client, ClientStream, HandshakeError, HandshakeErrorKind};
 pub use cork::{Cork, Corked, cork};
 pub use dial::dial;
+pub use errors::{alert, format_error, format_time};
 pub use files::{Stamp, read_file, stamp};
-pub use store::{Expiry, CertStore};
+pub use limiter::{Evicted, HandshakeLimiter};
 pub use material::read_cert_summary;
-pub use limiter::{HandshakeLimiter, Evicted};
 pub use self_signed::{SelfSignedCert, self_signed_cert};
 pub use server::{Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Settings, Version};
+pub use store::{CertStore, Expiry};
 pub use tokio_rustls::rustls::pki_types::ServerName;
 pub use tunnel::{http_connect, proxy_authorization, socks5_connect};
-pub use errors::{alert, format_time, format_error};
 pub use x509::{CertNames, CertSummary};

@@ -1,8 +1,12 @@
 //! Per-thread limits that keep TLS handshakes from starving other work.
 //!
-//! The number of connections that have not sent any data is bounded, and the oldest is evicted when the limit is reached. Legitimate clients send data immediately, so this only stops idle connections from using up the connection limit.
+//! The number of connections that have not sent any data is bounded, and the oldest is evicted when
+//! the limit is reached. Legitimate clients send data immediately, so this only stops idle
+//! connections from using up the connection limit.
 //!
-//! One handshake step takes up to a millisecond of CPU, so a thousand simultaneous clients could block a thread for a second. Only a few steps therefore run before other tasks get to run. A handshake that is waiting for input holds no permit.
+//! One handshake step takes up to a millisecond of CPU, so a thousand simultaneous clients could
+//! block a thread for a second. Only a few steps therefore run before other tasks get to run. A
+//! handshake that is waiting for input holds no permit.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -13,10 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::sync::{Notify, Semaphore};
 
-/// Maximum number of handshake steps before yielding to the thread's other tasks, about a millisecond of CPU.
+/// Maximum number of handshake steps before yielding to the thread's other tasks, about a
+/// millisecond of CPU.
 const STEPS_MAX: usize = 2;
 
-/// Maximum number of connections per thread that have not sent their first message. Beyond it, the oldest is evicted.
+/// Maximum number of connections per thread that have not sent their first message. Beyond it, the
+/// oldest is evicted.
 const PENDING_MAX: usize = 256;
 
 /// Limits the CPU time and pending connections of one thread's TLS handshakes.
@@ -103,7 +109,8 @@ impl PendingConnections {
     }
 }
 
-/// A waker that records whether the inner future was woken, as opposed to the task being woken for a permit.
+/// A waker that records whether the inner future was woken, as opposed to the task being woken for
+/// a permit.
 #[derive(Debug, Default)]
 struct WakeFlag {
     woken: AtomicBool,
@@ -111,7 +118,11 @@ struct WakeFlag {
 }
 
 impl WakeFlag {
-    fn poll<F: Future>(self: &Arc<WakeFlag>, work: std::pin::Pin<&mut F>, task: &Waker) -> Poll<F::Output> {
+    fn poll<F: Future>(
+        self: &Arc<WakeFlag>,
+        work: std::pin::Pin<&mut F>,
+        task: &Waker,
+    ) -> Poll<F::Output> {
         *self.task.lock() = Some(task.clone());
         self.woken.store(false, Ordering::SeqCst);
         let waker = Waker::from(self.clone());
@@ -142,7 +153,9 @@ mod tests {
 
     #[test]
     fn other_tasks_run_between_handshake_steps() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("failed to build the runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .expect("failed to build the runtime");
         let local = tokio::task::LocalSet::new();
         local.block_on(&runtime, async {
             let (limiter, steps) = (HandshakeLimiter::default(), Rc::new(Cell::new(0)));
@@ -151,13 +164,14 @@ mod tests {
                 .map(|_| {
                     let (limiter, steps) = (limiter.clone(), steps.clone());
                     tokio::task::spawn_local(async move {
-                        limiter.run(async {
-                            for _ in 0..3 {
-                                steps.set(steps.get() + 1);
-                                tokio::task::yield_now().await;
-                            }
-                        })
-                        .await;
+                        limiter
+                            .run(async {
+                                for _ in 0..3 {
+                                    steps.set(steps.get() + 1);
+                                    tokio::task::yield_now().await;
+                                }
+                            })
+                            .await;
                     })
                 })
                 .collect();
@@ -198,7 +212,9 @@ mod tests {
     #[tokio::test]
     async fn oldest_idle_connection_is_evicted() {
         let limiter = HandshakeLimiter::default();
-        let silent = |limiter: HandshakeLimiter| tokio::spawn(async move { limiter.await_first(std::future::pending::<()>()).await });
+        let silent = |limiter: HandshakeLimiter| {
+            tokio::spawn(async move { limiter.await_first(std::future::pending::<()>()).await })
+        };
         let waiting: Vec<_> = (0..=PENDING_MAX).map(|_| silent(limiter.clone())).collect();
         let mut waiting = waiting.into_iter();
         let oldest = waiting.next().expect("tasks were spawned");

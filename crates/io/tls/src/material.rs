@@ -2,7 +2,7 @@
 
 use crate::files::{CRL_MAX, Stamp, read_file, read_limited, stamp};
 use crate::settings::Settings;
-use crate::x509::{Certificate, Pool, Revoked, CertSummary};
+use crate::x509::{CertSummary, Certificate, Pool, Revoked};
 use crate::{keys, pem};
 use rustls::DistinguishedName;
 use rustls::pki_types::CertificateDer;
@@ -10,7 +10,8 @@ use rustls::sign::CertifiedKey;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Maximum size in bytes of the CA names in a certificate request. The whole message must fit in 64 KiB.
+/// Maximum size in bytes of the CA names in a certificate request. The whole message must fit in 64
+/// KiB.
 const HINTS_MAX: usize = 60_000;
 
 /// The loaded files of one [`Settings`].
@@ -39,7 +40,8 @@ impl Material {
     /// Reads every file that `settings` names.
     ///
     /// # Errors
-    /// A file is unreadable or malformed, or a key does not match its certificate. The message names the file.
+    /// A file is unreadable or malformed, or a key does not match its certificate. The message
+    /// names the file.
     pub fn read(settings: &Settings) -> Result<Material, String> {
         let mut material = Material::default();
         material.server_cert = material.key_pair(&settings.cert, &settings.key)?;
@@ -47,70 +49,95 @@ impl Material {
         material.client_cert = client_cert.or_else(|| material.server_cert.clone());
         let Settings { trusted_ca, crl, .. } = settings;
         if !trusted_ca.is_empty() {
-            let roots = Roots::parse(&read_file(trusted_ca)?).map_err(|e| format!("{trusted_ca}: {e}"))?;
+            let roots =
+                Roots::parse(&read_file(trusted_ca)?).map_err(|e| format!("{trusted_ca}: {e}"))?;
             material.record_expiry(trusted_ca, roots.pool.certificates());
             material.roots = Some(Arc::new(roots));
         }
         if !crl.is_empty() {
-            material.revoked = Some(Revoked::parse(&read_limited(crl, CRL_MAX)?).map_err(|e| format!("{crl}: {e}"))?);
+            material.revoked = Some(
+                Revoked::parse(&read_limited(crl, CRL_MAX)?).map_err(|e| format!("{crl}: {e}"))?,
+            );
         }
         Ok(material)
     }
 
-    /// Loads a certificate chain and its key like Go's `tls.LoadX509KeyPair`. Returns `None` if `cert` is empty.
+    /// Loads a certificate chain and its key like Go's `tls.LoadX509KeyPair`. Returns `None` if
+    /// `cert` is empty.
     fn key_pair(&mut self, cert: &str, key: &str) -> Result<Option<Arc<CertifiedKey>>, String> {
         if cert.is_empty() {
             return Ok(None);
         }
         let (leaf, chain) = read_chain(cert)?;
         let text = read_file(key)?;
-        let block =
-            pem::blocks(&text).find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
+        let block = pem::blocks(&text)
+            .find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
         let block = block.ok_or_else(|| match pem::blocks(&text).next() {
             None => format!("tls: failed to find any PEM data in key input ({key})"),
             Some(block) if block.label == "CERTIFICATE" => {
-                format!("tls: found a certificate rather than a key in the PEM for the private key ({key})")
+                format!(
+                    "tls: found a certificate rather than a key in the PEM for the private key \
+                     ({key})"
+                )
             }
             Some(_) => {
-                format!("tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input ({key})")
+                format!(
+                    "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key \
+                     input ({key})"
+                )
             }
         })?;
-        let signer =
-            keys::signing_key(&block.der).map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
-        let public = leaf.key.as_ref().ok_or_else(|| format!("tls: unknown public key algorithm ({cert})"))?;
+        let signer = keys::signing_key(&block.der)
+            .map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
+        let public = leaf
+            .key
+            .as_ref()
+            .ok_or_else(|| format!("tls: unknown public key algorithm ({cert})"))?;
         if signer.public_key().as_deref() != Some(public.spki()) {
-            return Err(format!("tls: private key does not match public key (of {key} and {cert})"));
+            return Err(format!(
+                "tls: private key does not match public key (of {key} and {cert})"
+            ));
         }
-        let issuers: Vec<_> = chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+        let issuers: Vec<_> =
+            chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
         self.record_expiry(cert, issuers.iter().chain([&leaf]));
         Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
     }
 
-    fn record_expiry<'a>(&mut self, file: &str, certificates: impl Iterator<Item = &'a Certificate>) {
+    fn record_expiry<'a>(
+        &mut self,
+        file: &str,
+        certificates: impl Iterator<Item = &'a Certificate>,
+    ) {
         let first = certificates.min_by_key(|certificate| certificate.not_after);
-        self.expiries.extend(first.map(|certificate| (file.to_owned(), certificate.summary().not_after)));
+        self.expiries
+            .extend(first.map(|certificate| (file.to_owned(), certificate.summary().not_after)));
     }
 }
 
 impl Roots {
-    /// Parses a CA bundle like etcd's `tlsutil.NewCertPool`: every PEM block must be a certificate, whatever its label.
+    /// Parses a CA bundle like etcd's `tlsutil.NewCertPool`: every PEM block must be a certificate,
+    /// whatever its label.
     ///
     /// # Errors
     /// A block is not a valid certificate.
     pub fn parse(text: &[u8]) -> Result<Roots, String> {
         let certificates = pem::blocks(text).zip(1..).map(|(block, number)| {
-            Certificate::parse(&block.der).map_err(|e| format!("{e} (PEM block {number}, {})", gocompat::quote(&block.label)))
+            Certificate::parse(&block.der)
+                .map_err(|e| format!("{e} (PEM block {number}, {})", gocompat::quote(&block.label)))
         });
         Ok(Roots::new(certificates.collect::<Result<_, _>>()?))
     }
 
     pub fn new(pool: Pool) -> Roots {
         let fits = pool.subjects().map(|subject| 2 + subject.len()).sum::<usize>() <= HINTS_MAX;
-        let hints = pool.subjects().filter(|_| fits).map(|subject| subject.to_vec().into()).collect();
+        let hints =
+            pool.subjects().filter(|_| fits).map(|subject| subject.to_vec().into()).collect();
         Roots { pool, hints }
     }
 
-    /// Loads the operating system's CAs, skipping those that cannot be parsed. As in Go, their names are not sent to clients.
+    /// Loads the operating system's CAs, skipping those that cannot be parsed. As in Go, their
+    /// names are not sent to clients.
     ///
     /// # Errors
     /// The system has none.
@@ -118,7 +145,9 @@ impl Roots {
         let found = rustls_native_certs::load_native_certs().certs;
         let pool: Pool = found.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
         if pool.is_empty() {
-            return Err("x509: no system root certificates available: specify a trusted CA file".into());
+            return Err(
+                "x509: no system root certificates available: specify a trusted CA file".into()
+            );
         }
         Ok(Roots { pool, hints: Vec::new() })
     }
@@ -132,10 +161,12 @@ fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>),
     let leaf = chain.first().ok_or_else(|| match pem::blocks(&text).next() {
         None => format!("tls: failed to find any PEM data in certificate input ({file})"),
         Some(block) if block.label.ends_with("PRIVATE KEY") => format!(
-            "tls: failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may \
-             have been switched ({file})"
+            "tls: failed to find certificate PEM data in certificate input, but did find a \
+             private key; PEM inputs may have been switched ({file})"
         ),
-        Some(_) => format!("tls: failed to find \"CERTIFICATE\" PEM block in certificate input ({file})"),
+        Some(_) => {
+            format!("tls: failed to find \"CERTIFICATE\" PEM block in certificate input ({file})")
+        }
     })?;
     Ok((Certificate::parse(leaf).map_err(|e| format!("{file}: {e}"))?, chain))
 }

@@ -10,7 +10,8 @@ pub(crate) struct P521;
 
 impl SupportedKxGroup for P521 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
-        let private = PrivateKey::generate(&ECDH_P521).map_err(|_| Error::FailedToGetRandomBytes)?;
+        let private =
+            PrivateKey::generate(&ECDH_P521).map_err(|_| Error::FailedToGetRandomBytes)?;
         let public = private.compute_public_key().map_err(|_| Error::FailedToGetRandomBytes)?;
         Ok(Box::new(Exchange { private, public }))
     }
@@ -32,7 +33,12 @@ impl ActiveKeyExchange for Exchange {
         if peer.first() != Some(&4) {
             return Err(invalid);
         }
-        agreement::agree(&self.private, UnparsedPublicKey::new(&ECDH_P521, peer), invalid, |secret| Ok(secret.into()))
+        agreement::agree(
+            &self.private,
+            UnparsedPublicKey::new(&ECDH_P521, peer),
+            invalid,
+            |secret| Ok(secret.into()),
+        )
     }
 
     fn pub_key(&self) -> &[u8] {

@@ -1,11 +1,13 @@
-//! PEM decoding with the tolerance of Go's `encoding/pem`: text between blocks and damaged blocks are skipped, and headers
-//! inside a block are ignored.
+//! PEM decoding with the tolerance of Go's `encoding/pem`: text between blocks and damaged blocks
+//! are skipped, and headers inside a block are ignored.
 
 use base64::Engine as _;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 
-const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
 
 /// One PEM block.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,8 +26,12 @@ pub fn blocks(text: &[u8]) -> impl Iterator<Item = Block> {
         if let Some(rest) = line.strip_prefix(b"-----BEGIN ") {
             open = rest.strip_suffix(b"-----").map(|label| (label, Vec::new()));
         } else if let Some(rest) = line.strip_prefix(b"-----END ") {
-            let (label, body) = open.take().filter(|(label, _)| rest.strip_suffix(b"-----") == Some(label))?;
-            return Some(Block { label: String::from_utf8_lossy(label).into_owned(), der: BASE64.decode(body).ok()? });
+            let (label, body) =
+                open.take().filter(|(label, _)| rest.strip_suffix(b"-----") == Some(label))?;
+            return Some(Block {
+                label: String::from_utf8_lossy(label).into_owned(),
+                der: BASE64.decode(body).ok()?,
+            });
         } else if let Some((_, body)) = &mut open {
             let is_header = body.is_empty() && line.contains(&b':');
             if !is_header {

@@ -1,6 +1,10 @@
-//! Self-signed certificates for `--auto-tls`, generated on first startup and then reused (etcd `transport.SelfCert`).
+//! Self-signed certificates for `--auto-tls`, generated on first startup and then reused (etcd
+//! `transport.SelfCert`).
 
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P521_SHA512};
+use rcgen::{
+    CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P521_SHA512,
+};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -18,18 +22,29 @@ pub struct SelfSignedCert {
     pub key: PathBuf,
 }
 
-/// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing, generates a certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
+/// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing, generates a
+/// certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
 ///
 /// # Errors
 /// Fails if `years` is out of range or the files cannot be created.
-pub fn self_signed_cert(dir: &Path, hosts: &[String], years: u64) -> Result<SelfSignedCert, String> {
+pub fn self_signed_cert(
+    dir: &Path,
+    hosts: &[String],
+    years: u64,
+) -> Result<SelfSignedCert, String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
     }
     if years > YEARS_MAX {
         return Err(format!("--self-signed-cert-validity={years} is more than {YEARS_MAX} years"));
     }
-    let failed = |e: std::io::Error| format!("failed to create a self-signed certificate in {}: {}", dir.display(), gocompat::format_os_error(&e));
+    let failed = |e: std::io::Error| {
+        format!(
+            "failed to create a self-signed certificate in {}: {}",
+            dir.display(),
+            gocompat::format_os_error(&e)
+        )
+    };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
     let dir = dir.canonicalize().map_err(failed)?;
     let files = SelfSignedCert { cert: dir.join("cert.pem"), key: dir.join("key.pem") };
@@ -41,7 +56,8 @@ pub fn self_signed_cert(dir: &Path, hosts: &[String], years: u64) -> Result<Self
         "certificate-validity-bound-not-after" = crate::errors::format_time(not_after),
         "automatically generate certificates"
     );
-    let (cert, key) = sign(hosts, not_after).map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
+    let (cert, key) = sign(hosts, not_after)
+        .map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
     // Write the key first, so that a crash cannot leave a certificate without its key.
     write(&files.key, 0o600, &key).map_err(failed)?;
     write(&files.cert, 0o666, &cert).map_err(failed)?;
@@ -64,7 +80,8 @@ fn sign(hosts: &[String], not_after: SystemTime) -> Result<(String, String), rcg
 }
 
 fn write(path: &Path, mode: u32, text: &str) -> std::io::Result<()> {
-    let mut file: File = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
+    let mut file: File =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }

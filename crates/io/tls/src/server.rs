@@ -1,10 +1,10 @@
 //! The server side of a TLS handshake.
 
-use crate::store::CertStore;
-use crate::limiter::{HandshakeLimiter, Evicted};
-use crate::verify::{VerifyReport, Verifier};
 use crate::errors::format_error;
-use crate::x509::{Certificate, CertNames};
+use crate::limiter::{Evicted, HandshakeLimiter};
+use crate::store::CertStore;
+use crate::verify::{Verifier, VerifyReport};
+use crate::x509::{CertNames, Certificate};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
@@ -19,7 +19,8 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Error message for a connection that was evicted before it sent a ClientHello.
-const EVICTED_MESSAGE: &str = "closed idle connection: too many connections have not started a TLS handshake";
+const EVICTED_MESSAGE: &str =
+    "closed idle connection: too many connections have not started a TLS handshake";
 
 /// An encrypted connection to a client.
 pub type ServerStream<S> = tokio_rustls::server::TlsStream<S>;
@@ -49,7 +50,8 @@ impl Server {
     /// Creates an acceptor that offers the given ALPN protocols.
     ///
     /// # Errors
-    /// Fails if there is no server certificate, or if client certificates are required but there are no trusted CAs.
+    /// Fails if there is no server certificate, or if client certificates are required but there
+    /// are no trusted CAs.
     pub fn new(store: Arc<CertStore>, protocols: &[&str]) -> Result<Server, String> {
         if store.settings().is_empty() {
             return Err("KeyFile and CertFile are not presented".into());
@@ -63,31 +65,43 @@ impl Server {
     fn config(&self, report: &Arc<VerifyReport>) -> Result<Arc<ServerConfig>, String> {
         let (settings, provider) = (self.store.settings(), self.store.provider());
         let material = self.store.material();
-        let server_cert = material.server_cert.clone().ok_or("KeyFile and CertFile are not presented")?;
+        let server_cert =
+            material.server_cert.clone().ok_or("KeyFile and CertFile are not presented")?;
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?;
         let builder = if settings.requires_client_cert() {
             let roots = Some(self.store.roots(&material)?);
-            let verifier =
-                Verifier { settings: settings.clone(), material, roots, host: None, report: report.clone() };
+            let verifier = Verifier {
+                settings: settings.clone(),
+                material,
+                roots,
+                host: None,
+                report: report.clone(),
+            };
             builder.with_client_cert_verifier(Arc::new(verifier))
         } else {
             builder.with_no_client_auth()
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_cert)));
         config.alpn_protocols.clone_from(&self.protocols);
-        // Disable resumption, because a resumed session would skip the revocation and allow list checks.
+        // Disable resumption, because a resumed session would skip the revocation and allow list
+        // checks.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 
-    /// Performs the server handshake with a 10 second timeout. `limiter` schedules the CPU-intensive steps, and an idle client uses only its connection.
+    /// Performs the server handshake with a 10 second timeout. `limiter` schedules the
+    /// CPU-intensive steps, and an idle client uses only its connection.
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
-    pub async fn handshake<S>(&self, stream: S, limiter: &HandshakeLimiter) -> Result<ServerStream<S>, Rejected>
+    pub async fn handshake<S>(
+        &self,
+        stream: S,
+        limiter: &HandshakeLimiter,
+    ) -> Result<ServerStream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -99,7 +113,12 @@ impl Server {
             let details = report.take();
             let disconnected = details.error.is_none() && e.kind() == io::ErrorKind::UnexpectedEof;
             let names = details.peer_cert.map(|cert| cert.names);
-            Rejected { error: details.error.unwrap_or_else(|| format_error(&e)), server_name, names, disconnected }
+            Rejected {
+                error: details.error.unwrap_or_else(|| format_error(&e)),
+                server_name,
+                names,
+                disconnected,
+            }
         })
     }
 
@@ -114,7 +133,8 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let first = limiter.await_first(LazyConfigAcceptor::new(Acceptor::default(), stream)).await;
-        let start: StartHandshake<S> = first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
+        let start: StartHandshake<S> =
+            first.map_err(|Evicted| io::Error::other(EVICTED_MESSAGE))??;
         *server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
         let config = self.config(report).map_err(io::Error::other)?;
         limiter.run(start.into_stream(config)).await
@@ -146,7 +166,8 @@ impl Rejected {
     pub fn log(&self, endpoint: &str, remote: &str) {
         let Rejected { error, server_name, names, disconnected } = self;
         let (error, server_name) = (error.as_str(), server_name.as_str());
-        let addresses = |names: &CertNames| names.ips.iter().map(ToString::to_string).collect::<Vec<_>>();
+        let addresses =
+            |names: &CertNames| names.ips.iter().map(ToString::to_string).collect::<Vec<_>>();
         macro_rules! rejected {
             ($level:ident, $text:literal) => {
                 match names {

@@ -11,7 +11,8 @@ pub enum Version {
     Tls13,
 }
 
-/// TLS settings for one kind of listener and the corresponding outgoing connections. An empty path means unset.
+/// TLS settings for one kind of listener and the corresponding outgoing connections. An empty path
+/// means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub cert: String,
@@ -19,7 +20,8 @@ pub struct Settings {
     /// Certificate file for outgoing connections. Defaults to `cert`.
     pub client_cert: String,
     pub client_key: String,
-    /// CA file for verifying both clients and servers. Setting it makes a listener require client certificates.
+    /// CA file for verifying both clients and servers. Setting it makes a listener require client
+    /// certificates.
     pub trusted_ca: String,
     /// Path of the certificate revocation list.
     pub crl: String,
@@ -53,16 +55,20 @@ impl Settings {
     /// Checks that the settings are consistent.
     ///
     /// # Errors
-    /// Returns Go etcd's message if a certificate and key are not given together, or if both allow lists are set.
+    /// Returns Go etcd's message if a certificate and key are not given together, or if both allow
+    /// lists are set.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.cert.is_empty() != self.key.is_empty() {
             let (key, cert) = (&self.key, &self.cert);
-            return Err(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"));
+            return Err(format!(
+                "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
+            ));
         }
         if self.client_cert.is_empty() != self.client_key.is_empty() {
             let (key, cert) = (&self.client_key, &self.client_cert);
             return Err(format!(
-                "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
+                "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
+                 {key}, cert: {cert}]"
             ));
         }
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
@@ -93,12 +99,14 @@ impl Settings {
             if !provider.cipher_suites.iter().any(|suite| is_named(suite, name)) {
                 tracing::warn!(
                     suite = name,
-                    "ignoring unsupported entry in --cipher-suites; only AEAD suites with forward secrecy are supported"
+                    "ignoring unsupported entry in --cipher-suites; only AEAD suites with forward \
+                     secrecy are supported"
                 );
             }
         }
         provider.cipher_suites.retain(is_enabled);
-        let named = |suite: &SupportedCipherSuite| self.suites.iter().any(|name| is_named(suite, name));
+        let named =
+            |suite: &SupportedCipherSuite| self.suites.iter().any(|name| is_named(suite, name));
         match provider.cipher_suites.iter().any(named) {
             true => Ok(provider),
             false => Err(format!(
@@ -118,11 +126,16 @@ impl Settings {
             };
             self.min.is_none_or(|min| version >= min) && self.max.is_none_or(|max| version <= max)
         };
-        [&rustls::version::TLS13, &rustls::version::TLS12].iter().filter(in_range).copied().collect()
+        [&rustls::version::TLS13, &rustls::version::TLS12]
+            .iter()
+            .filter(in_range)
+            .copied()
+            .collect()
     }
 }
 
-/// Returns whether `name` refers to `suite`. Go accepts IANA names and two legacy names without the hash suffix.
+/// Returns whether `name` refers to `suite`. Go accepts IANA names and two legacy names without the
+/// hash suffix.
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
     let iana_name = iana(suite);
     iana_name == name || iana_name.strip_suffix("_SHA256") == Some(name)
@@ -150,7 +163,8 @@ mod tests {
 
     #[test]
     fn cipher_suites_use_go_names() {
-        let (gcm, chacha) = ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305");
+        let (gcm, chacha) =
+            ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305");
         assert_eq!(enabled_suites(&[gcm]).unwrap(), [gcm]);
         assert_eq!(enabled_suites(&[chacha]).unwrap(), [format!("{chacha}_SHA256")]);
         assert_eq!(enabled_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA", gcm]).unwrap(), [gcm]);
@@ -172,10 +186,15 @@ mod tests {
             text(Settings { client_cert: cert(), ..Settings::default() }),
             "ClientKeyFile and ClientCertFile must both be present or both absent: key: , cert: c]"
         );
-        let both = Settings { allowed_cns: vec![cert()], allowed_hostnames: vec![cert()], ..Settings::default() };
+        let both = Settings {
+            allowed_cns: vec![cert()],
+            allowed_hostnames: vec![cert()],
+            ..Settings::default()
+        };
         assert_eq!(
             text(both),
-            "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"c\"], hostnames=[\"c\"])"
+            "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"c\"], \
+             hostnames=[\"c\"])"
         );
     }
 }

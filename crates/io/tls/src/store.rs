@@ -1,12 +1,15 @@
-//! Hot reloading of TLS files. Every handshake calls `stat` on each file. If any changed, all are read again and take effect only if they are valid together.
+//! Hot reloading of TLS files. Every handshake calls `stat` on each file. If any changed, all are
+//! read again and take effect only if they are valid together.
 //!
-//! Go etcd reads the certificate and key separately on each handshake, and the CAs only once. There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart (etcd#11555).
+//! Go etcd reads the certificate and key separately on each handshake, and the CAs only once.
+//! There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart
+//! (etcd#11555).
 
+use crate::errors;
 use crate::files::Stamp;
 use crate::material::{Material, Roots, stamps};
 use crate::settings::Settings;
-use crate::errors;
-use crate::x509::{Certificate, CertNames};
+use crate::x509::{CertNames, Certificate};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +19,8 @@ use std::time::{Duration, Instant, SystemTime};
 /// A warning is logged when a loaded certificate expires in fewer than this many days.
 const EXPIRY_WARNING_DAYS: i64 = 30;
 const DAY_S: u64 = 86_400;
-/// Interval between retries of a failed reload when the files have not changed, because the read error may have been transient.
+/// Interval between retries of a failed reload when the files have not changed, because the read
+/// error may have been transient.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// TLS settings with the current contents of their files, which are reloaded when they change.
@@ -84,7 +88,12 @@ impl CertStore {
         // Take the stamps before reading, so that a concurrent write is detected next time.
         let stamps = stamps(&self.settings);
         let has_changed = stamps != current.stamps;
-        if has_changed || current.reload_error.as_ref().is_some_and(|(_, read)| read.elapsed() >= RELOAD_RETRY_INTERVAL) {
+        if has_changed
+            || current
+                .reload_error
+                .as_ref()
+                .is_some_and(|(_, read)| read.elapsed() >= RELOAD_RETRY_INTERVAL)
+        {
             current.stamps = stamps;
             self.reload(&mut current, has_changed);
         }
@@ -93,7 +102,8 @@ impl CertStore {
 
     fn reload(&self, current: &mut Current, has_changed: bool) {
         // A CA file that is being rewritten is empty for a moment.
-        let loaded = Material::read(&self.settings).and_then(|material| self.check_roots(&material).map(|()| material));
+        let loaded = Material::read(&self.settings)
+            .and_then(|material| self.check_roots(&material).map(|()| material));
         match loaded {
             Ok(material) => {
                 warn_if_expiring(&material);
@@ -108,7 +118,9 @@ impl CertStore {
                 );
             }
             Err(reason) => {
-                if has_changed || current.reload_error.as_ref().is_none_or(|(previous, _)| *previous != reason) {
+                if has_changed
+                    || current.reload_error.as_ref().is_none_or(|(previous, _)| *previous != reason)
+                {
                     self.failures.fetch_add(1, Ordering::Relaxed);
                     tracing::warn!(
                         error = reason,
@@ -121,7 +133,8 @@ impl CertStore {
         }
     }
 
-    /// Returns the trusted certificates: those of the CA file, or the operating system's if no file is configured.
+    /// Returns the trusted certificates: those of the CA file, or the operating system's if no file
+    /// is configured.
     ///
     /// # Errors
     /// Fails if there are no trusted certificates.
@@ -133,12 +146,14 @@ impl CertStore {
         }
     }
 
-    /// Fails if the CA file has no certificate. As in Go, that is harmless as long as nothing has to be verified.
+    /// Fails if the CA file has no certificate. As in Go, that is harmless as long as nothing has
+    /// to be verified.
     fn check_roots(&self, material: &Material) -> Result<(), String> {
         match material.roots.as_ref().is_some_and(|roots| roots.pool.is_empty()) {
-            true => {
-                Err(format!("tls: failed to find any PEM data in certificate input ({})", self.settings.trusted_ca))
-            }
+            true => Err(format!(
+                "tls: failed to find any PEM data in certificate input ({})",
+                self.settings.trusted_ca
+            )),
             false => Ok(()),
         }
     }
@@ -168,7 +183,11 @@ impl CertStore {
     /// Returns the expiry of each certificate file in use, after reloading any changes.
     pub fn expiries(&self) -> Vec<Expiry> {
         let material = self.material();
-        material.expiries.iter().map(|(file, not_after)| Expiry { file: file.clone(), days: days_to(*not_after) }).collect()
+        material
+            .expiries
+            .iter()
+            .map(|(file, not_after)| Expiry { file: file.clone(), days: days_to(*not_after) })
+            .collect()
     }
 }
 
@@ -185,7 +204,12 @@ fn warn_if_expiring(material: &Material) {
         let days = days_to(*not_after);
         if days < EXPIRY_WARNING_DAYS {
             let when = errors::format_time(*not_after);
-            tracing::warn!(file, days, "not-after" = when, "certificate has expired or expires soon; replace the file");
+            tracing::warn!(
+                file,
+                days,
+                "not-after" = when,
+                "certificate has expired or expires soon; replace the file"
+            );
         }
     }
 }

@@ -17,7 +17,8 @@ pub fn proxy_authorization(proxy: &Url) -> Option<String> {
     Some(format!("Basic {}", STANDARD.encode(credentials)))
 }
 
-/// Asks the HTTP proxy at the other end of `stream` for a tunnel to `authority` (`host:port`; RFC 9110, 9.3.6).
+/// Asks the HTTP proxy at the other end of `stream` for a tunnel to `authority` (`host:port`; RFC
+/// 9110, 9.3.6).
 ///
 /// # Errors
 /// The connection failed, or the proxy's status was not 200.
@@ -26,8 +27,12 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let target = gocompat::escape_host(authority);
-    let authorization = proxy_authorization(proxy).map(|value| format!("Proxy-Authorization: {value}\r\n"));
-    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", authorization.unwrap_or_default());
+    let authorization =
+        proxy_authorization(proxy).map(|value| format!("Proxy-Authorization: {value}\r\n"));
+    let request = format!(
+        "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n",
+        authorization.unwrap_or_default()
+    );
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     // Read one byte at a time, because the bytes after the header belong to the tunneled protocol.
@@ -46,8 +51,8 @@ where
     }
 }
 
-/// Asks the SOCKS5 proxy at the other end of `stream` for a tunnel (RFC 1928; RFC 1929 for passwords). The proxy
-/// resolves host names.
+/// Asks the SOCKS5 proxy at the other end of `stream` for a tunnel (RFC 1928; RFC 1929 for
+/// passwords). The proxy resolves host names.
 ///
 /// # Errors
 /// The connection failed, the proxy refused, or a name or password is longer than 255 bytes.
@@ -66,11 +71,20 @@ where
         Ok(length) => Ok([&[length], bytes].concat()),
         Err(_) => Err(io::Error::other("SOCKS5 limits names and passwords to 255 bytes")),
     };
-    let methods: &[u8] = if proxy.user.is_some() { &[VERSION, 2, NO_AUTH, PASSWORD] } else { &[VERSION, 1, NO_AUTH] };
+    let methods: &[u8] = if proxy.user.is_some() {
+        &[VERSION, 2, NO_AUTH, PASSWORD]
+    } else {
+        &[VERSION, 1, NO_AUTH]
+    };
     match (exchange(stream, methods).await?, &proxy.user) {
         ([VERSION, NO_AUTH], _) => {}
         ([VERSION, PASSWORD], Some((name, password))) => {
-            let login = [vec![1], with_length(name)?, with_length(password.as_deref().unwrap_or_default())?].concat();
+            let login = [
+                vec![1],
+                with_length(name)?,
+                with_length(password.as_deref().unwrap_or_default())?,
+            ]
+            .concat();
             if !matches!(exchange(stream, &login).await?, [_, 0]) {
                 return Err(io::Error::other("username/password authentication failed"));
             }
@@ -87,7 +101,9 @@ where
         [VERSION, 0, _, IPV4] => 4,
         [VERSION, 0, _, IPV6] => 16,
         [VERSION, 0, _, NAME] => usize::from(stream.read_u8().await?),
-        [_, code, ..] => return Err(io::Error::other(format!("CONNECT was refused with SOCKS5 reply {code}"))),
+        [_, code, ..] => {
+            return Err(io::Error::other(format!("CONNECT was refused with SOCKS5 reply {code}")));
+        }
     };
     stream.read_exact(&mut vec![0; bound_address_bytes + size_of::<u16>()]).await.map(drop)
 }
@@ -127,7 +143,8 @@ mod tests {
         let (mut client, proxy) = proxy_responding(b"HTTP/1.1 200 OK\r\nVia: x\r\n\r\n!").await;
         http_connect(&mut client, &url, "a:2").await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), b'!');
-        let request = b"CONNECT a:2 HTTP/1.1\r\nHost: a:2\r\nProxy-Authorization: Basic dTpwQA==\r\n\r\n";
+        let request =
+            b"CONNECT a:2 HTTP/1.1\r\nHost: a:2\r\nProxy-Authorization: Basic dTpwQA==\r\n\r\n";
         assert_eq!(sent(client, proxy).await, request);
 
         let (mut client, _proxy) = proxy_responding(b"HTTP/1.1 403 Forbidden\r\n\r\n").await;
@@ -138,10 +155,14 @@ mod tests {
     #[tokio::test]
     async fn socks5_logs_in_and_passes_the_name_to_the_proxy() {
         let url = Url::parse("socks5://u:p@proxy").unwrap();
-        let (mut client, proxy) = proxy_responding(b"\x05\x02\x01\x00\x05\x00\x00\x01\0\0\0\0\0\0!").await;
+        let (mut client, proxy) =
+            proxy_responding(b"\x05\x02\x01\x00\x05\x00\x00\x01\0\0\0\0\0\0!").await;
         socks5_connect(&mut client, &url, "a", 258).await.unwrap();
         assert_eq!(client.read_u8().await.unwrap(), b'!');
-        assert_eq!(sent(client, proxy).await, b"\x05\x02\x00\x02\x01\x01u\x01p\x05\x01\x00\x03\x01a\x01\x02");
+        assert_eq!(
+            sent(client, proxy).await,
+            b"\x05\x02\x00\x02\x01\x01u\x01p\x05\x01\x00\x03\x01a\x01\x02"
+        );
 
         let (mut client, _proxy) = proxy_responding(b"\x05\x00\x05\x02\x00\x01").await;
         assert!(socks5_connect(&mut client, &url, "10.0.0.1", 1).await.is_err());

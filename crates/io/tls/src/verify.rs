@@ -1,25 +1,31 @@
-//! Authenticates the other side of a handshake. Client, peer and metrics listeners and all outgoing connections use the
-//! same steps, in Go's order: parse the certificates, verify the chain, apply the allow lists, check for revocation.
+//! Authenticates the other side of a handshake. Client, peer and metrics listeners and all outgoing
+//! connections use the same steps, in Go's order: parse the certificates, verify the chain, apply
+//! the allow lists, check for revocation.
 
 use crate::client::HandshakeErrorKind;
 use crate::keys::{KeyType, SCHEMES};
 use crate::material::{Material, Roots};
 use crate::settings::Settings;
-use crate::x509::{self, Certificate, CertSummary, Usage, VerifyError};
+use crate::x509::{self, CertSummary, Certificate, Usage, VerifyError};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved,
+    SignatureScheme,
+};
 use std::sync::Arc;
 
-/// The largest RSA key that Go's `crypto/tls` accepts from a peer, in bits. Larger keys make verification slow.
+/// The largest RSA key that Go's `crypto/tls` accepts from a peer, in bits. Larger keys make
+/// verification slow.
 const RSA_BITS_MAX: usize = 8192;
 
 /// The error for which rustls sends the `bad_certificate` alert.
 const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
-/// Carries the details of one verification to the caller of the handshake, because rustls's errors cannot.
+/// Carries the details of one verification to the caller of the handshake, because rustls's errors
+/// cannot.
 #[derive(Debug, Default)]
 pub(crate) struct VerifyReport(Mutex<VerifyDetails>);
 
@@ -58,7 +64,12 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    pub fn verify(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+    pub fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
         let reject = |message| self.report.reject(message, BAD_CERTIFICATE);
         let mut presented = vec![self.parse(leaf).map_err(reject)?];
         self.report.0.lock().peer_cert = Some(presented[0].summary());
@@ -76,7 +87,9 @@ impl Verifier {
             return Err(reject("client certificate authentication failed".into()));
         }
         let Some(revoked) = &self.material.revoked else { return Ok(()) };
-        revoked.check(&presented).map_err(|message| self.report.reject(message, CertificateError::Revoked))
+        revoked
+            .check(&presented)
+            .map_err(|message| self.report.reject(message, CertificateError::Revoked))
     }
 
     fn parse(&self, der: &[u8]) -> Result<Certificate, String> {
@@ -84,19 +97,24 @@ impl Verifier {
             Some(_) => ("server", "certificate from server"),
             None => ("client", "client certificate"),
         };
-        let certificate = Certificate::parse(der).map_err(|e| format!("tls: failed to parse {description}: {e}"))?;
+        let certificate = Certificate::parse(der)
+            .map_err(|e| format!("tls: failed to parse {description}: {e}"))?;
         match certificate.key.as_ref().map(|key| key.kind) {
-            Some(KeyType::Rsa(bits)) if bits > RSA_BITS_MAX => {
-                Err(format!("tls: {side} sent certificate containing RSA key larger than {RSA_BITS_MAX} bits"))
-            }
+            Some(KeyType::Rsa(bits)) if bits > RSA_BITS_MAX => Err(format!(
+                "tls: {side} sent certificate containing RSA key larger than {RSA_BITS_MAX} bits"
+            )),
             _ => Ok(certificate),
         }
     }
 
     fn reject_chain(&self, error: &VerifyError) -> Error {
         let (reason, alert) = match error {
-            VerifyError::UnknownAuthority(_) => (HandshakeErrorKind::UnknownAuthority, CertificateError::UnknownIssuer),
-            VerifyError::OutsideValidity { .. } => (HandshakeErrorKind::OutsideValidity, CertificateError::Expired),
+            VerifyError::UnknownAuthority(_) => {
+                (HandshakeErrorKind::UnknownAuthority, CertificateError::UnknownIssuer)
+            }
+            VerifyError::OutsideValidity { .. } => {
+                (HandshakeErrorKind::OutsideValidity, CertificateError::Expired)
+            }
             VerifyError::Hostname(_) => (HandshakeErrorKind::HostnameMismatch, BAD_CERTIFICATE),
             _ => (HandshakeErrorKind::Other, BAD_CERTIFICATE),
         };
@@ -104,14 +122,16 @@ impl Verifier {
         self.report.reject(format!("tls: failed to verify certificate: {error}"), alert)
     }
 
-    /// Applies the allowed common names or host names. As in Go, an unverified certificate is on neither list.
+    /// Applies the allowed common names or host names. As in Go, an unverified certificate is on
+    /// neither list.
     fn is_allowed(&self, leaf: &Certificate) -> bool {
         let Settings { allowed_cns, allowed_hostnames, .. } = &self.settings;
         let is_listed = || {
             allowed_cns.contains(&leaf.subject.common_name)
                 || allowed_hostnames.iter().any(|host| leaf.verify_hostname(host).is_ok())
         };
-        (allowed_cns.is_empty() && allowed_hostnames.is_empty()) || (self.roots.is_some() && is_listed())
+        (allowed_cns.is_empty() && allowed_hostnames.is_empty())
+            || (self.roots.is_some() && is_listed())
     }
 
     /// Checks that the other side holds the private key of `leaf`.
@@ -126,13 +146,17 @@ impl Verifier {
             let message = "tls: certificate contains an unsupported type of public key".into();
             return Err(self.report.reject(message, CertificateError::InvalidPurpose));
         };
-        let scheme = SCHEMES.into_iter().find(|(id, scheme)| *id == signed.scheme && key.supports(*scheme, is_tls13));
+        let scheme = SCHEMES
+            .into_iter()
+            .find(|(id, scheme)| *id == signed.scheme && key.supports(*scheme, is_tls13));
         let (_, scheme) = scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-        key.verify(scheme, message, signed.signature()).map(|()| HandshakeSignatureValid::assertion()).map_err(|e| {
-            let side = if self.host.is_some() { "server" } else { "client" };
-            let message = format!("tls: invalid signature by the {side} certificate: {e}");
-            self.report.reject(message, CertificateError::BadSignature)
-        })
+        key.verify(scheme, message, signed.signature())
+            .map(|()| HandshakeSignatureValid::assertion())
+            .map_err(|e| {
+                let side = if self.host.is_some() { "server" } else { "client" };
+                let message = format!("tls: invalid signature by the {side} certificate: {e}");
+                self.report.reject(message, CertificateError::BadSignature)
+            })
     }
 }
 
@@ -174,7 +198,8 @@ impl ClientCertVerifier for Verifier {
 }
 
 impl ServerCertVerifier for Verifier {
-    /// Uses `self.host` instead of rustls's name, which cannot represent every host name that Go accepts.
+    /// Uses `self.host` instead of rustls's name, which cannot represent every host name that Go
+    /// accepts.
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,

@@ -13,7 +13,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter, du
 struct Writes(Arc<Mutex<Vec<Vec<u8>>>>);
 
 impl AsyncWrite for Writes {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.0.lock().push(buf.to_vec());
         Poll::Ready(Ok(buf.len()))
     }
@@ -33,7 +37,8 @@ async fn write_frame(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io
     stream.flush().await
 }
 
-/// Runs `work` and returns `None` if it deadlocks. The paused clock advances only when all tasks are idle.
+/// Runs `work` and returns `None` if it deadlocks. The paused clock advances only when all tasks
+/// are idle.
 async fn unless_stuck<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -61,7 +66,8 @@ async fn flushes_within_one_poll_become_one_write() {
 async fn slow_readers_receive_all_data_in_order() {
     let transfer = async |capacity: usize| {
         let sizes = [1, 0, 300, 65_235, 1, 65_536, 9, 200_000, 16_393, 65_535, 7];
-        let frames = sizes.map(|size| (0..size).map(|n| ((n + size + capacity) % 251) as u8).collect::<Vec<_>>());
+        let frames = sizes
+            .map(|size| (0..size).map(|n| ((n + size + capacity) % 251) as u8).collect::<Vec<_>>());
         let (ours, mut theirs) = duplex(capacity);
         let (mut stream, cork) = tls::cork(ours);
         let connection = async {
@@ -72,7 +78,10 @@ async fn slow_readers_receive_all_data_in_order() {
         };
         let mut received = Vec::new();
         tokio::try_join!(cork.drive(connection), theirs.read_to_end(&mut received)).unwrap();
-        assert!(received == frames.concat(), "data differs with a pipe capacity of {capacity} bytes");
+        assert!(
+            received == frames.concat(),
+            "data differs with a pipe capacity of {capacity} bytes"
+        );
     };
     unless_stuck(async { tokio::join!(transfer(100), transfer(70_000)) }).await.unwrap();
 }
@@ -132,5 +141,8 @@ async fn upgraded_stream_flushes_leftovers_and_is_uncorked() {
         theirs.write_u8(7).await?;
         theirs.read_u8().await
     };
-    assert_eq!(unless_stuck(async { tokio::try_join!(websocket, client) }).await.unwrap().unwrap(), ((), 8));
+    assert_eq!(
+        unless_stuck(async { tokio::try_join!(websocket, client) }).await.unwrap().unwrap(),
+        ((), 8)
+    );
 }

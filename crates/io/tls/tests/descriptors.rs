@@ -1,4 +1,5 @@
-//! Tests TLS reloading after a transient read error. This is a separate test binary because it lowers the process's file descriptor limit.
+//! Tests TLS reloading after a transient read error. This is a separate test binary because it
+//! lowers the process's file descriptor limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::path::Path;
@@ -16,17 +17,23 @@ fn reload_is_retried_after_transient_read_error() {
         dir.join(name).display().to_string()
     };
     let (cert, key) = (put("server.crt", "cert"), put("server.key", "key"));
-    let store = CertStore::open(Settings { cert, key, ..Settings::default() }).expect("failed to load TLS files");
+    let store = CertStore::open(Settings { cert, key, ..Settings::default() })
+        .expect("failed to load TLS files");
     put("one.crt", "cert");
     put("one.key", "key");
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).expect("failed to lower the descriptor limit");
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit })
+        .expect("failed to lower the descriptor limit");
     store.expiries();
     setrlimit(Resource::Nofile, limit).expect("failed to restore the descriptor limit");
     assert_eq!((store.reloads(), store.failures()), (0, 1), "{:?}", store.reload_error());
     let deadline = Instant::now() + Duration::from_secs(60);
     while store.reloads() == 0 {
-        assert!(Instant::now() < deadline, "the reload was not retried: {:?}", store.reload_error());
+        assert!(
+            Instant::now() < deadline,
+            "the reload was not retried: {:?}",
+            store.reload_error()
+        );
         store.expiries();
         std::thread::sleep(Duration::from_millis(10));
     }

@@ -4,7 +4,7 @@ use rcgen::ExtendedKeyUsagePurpose::{self as Purpose, Any, ClientAuth, ServerAut
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tls::{Client, CertStore, CertNames, HandshakeLimiter, Server, Settings, Version};
+use tls::{CertNames, CertStore, Client, HandshakeLimiter, Server, Settings, Version};
 
 fn testdata(name: &str) -> String {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata").join(name).display().to_string()
@@ -25,7 +25,8 @@ async fn handshake(server: &Arc<CertStore>, client: Settings) -> Result<Option<C
     let client = Client::new(CertStore::open(client)?, &["h2"])?;
     let (ours, theirs) = tokio::io::duplex(1 << 16);
     let limiter = HandshakeLimiter::default();
-    let (accepted, connected) = tokio::join!(server.handshake(ours, &limiter), client.connect("localhost", theirs));
+    let (accepted, connected) =
+        tokio::join!(server.handshake(ours, &limiter), client.connect("localhost", theirs));
     let accepted = accepted.map_err(|rejected| rejected.error)?;
     connected?;
     Ok(tls::peer_cert_names(&accepted))
@@ -34,8 +35,12 @@ async fn handshake(server: &Arc<CertStore>, client: Settings) -> Result<Option<C
 #[tokio::test]
 async fn v1_client_certificate_is_accepted() {
     for version in [Version::Tls12, Version::Tls13] {
-        let server = CertStore::open(Settings { max: Some(version), ..pair("server") }).expect("failed to load TLS files");
-        let names = handshake(&server, pair("one")).await.expect("handshake failed").expect("no client certificate");
+        let server = CertStore::open(Settings { max: Some(version), ..pair("server") })
+            .expect("failed to load TLS files");
+        let names = handshake(&server, pair("one"))
+            .await
+            .expect("handshake failed")
+            .expect("no client certificate");
         assert_eq!(names.common_name, "one", "{version:?}");
     }
 }
@@ -44,11 +49,17 @@ async fn v1_client_certificate_is_accepted() {
 async fn v1_certificate_from_untrusted_ca_is_rejected() {
     let dir = TempDir::new();
     // Trust a certificate that did not sign the client's.
-    std::fs::copy(testdata("server.crt"), dir.0.join("ca.crt")).expect("temporary directory is writable");
+    std::fs::copy(testdata("server.crt"), dir.0.join("ca.crt"))
+        .expect("temporary directory is writable");
     let trusted_ca = dir.0.join("ca.crt").display().to_string();
-    let server = CertStore::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
-    let error = handshake(&server, pair("one")).await.expect_err("an untrusted client must be rejected");
-    assert_eq!(error, "tls: failed to verify certificate: x509: certificate signed by unknown authority");
+    let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
+        .expect("failed to load TLS files");
+    let error =
+        handshake(&server, pair("one")).await.expect_err("an untrusted client must be rejected");
+    assert_eq!(
+        error,
+        "tls: failed to verify certificate: x509: certificate signed by unknown authority"
+    );
 }
 
 struct TempDir(PathBuf);
@@ -82,13 +93,18 @@ impl Drop for TempDir {
 }
 
 /// Generates a CA and returns its PEM certificate and an issuer that signs with it.
-fn generate_ca(name: &str, purposes: &[Purpose], parent: Option<&Issuer<'_, KeyPair>>) -> (String, Issuer<'static, KeyPair>) {
+fn generate_ca(
+    name: &str,
+    purposes: &[Purpose],
+    parent: Option<&Issuer<'_, KeyPair>>,
+) -> (String, Issuer<'static, KeyPair>) {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.extended_key_usages = purposes.to_vec();
     let key = KeyPair::generate().expect("failed to generate a key");
-    let signed = parent.map_or_else(|| params.self_signed(&key), |issuer| params.signed_by(&key, issuer));
+    let signed =
+        parent.map_or_else(|| params.self_signed(&key), |issuer| params.signed_by(&key, issuer));
     (signed.expect("failed to sign").pem(), Issuer::new(params, key))
 }
 
@@ -104,7 +120,8 @@ async fn server_only_ca_cannot_issue_client_certificates() {
         (&[ServerAuth], &[], false),
     ] {
         let (root, root_issuer) = generate_ca("root", root, None);
-        let (intermediate, intermediate_issuer) = generate_ca("between", intermediate, Some(&root_issuer));
+        let (intermediate, intermediate_issuer) =
+            generate_ca("between", intermediate, Some(&root_issuer));
         for is_ca in [IsCa::NoCa, IsCa::Ca(BasicConstraints::Unconstrained)] {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "client");
@@ -118,12 +135,13 @@ async fn server_only_ca_cannot_issue_client_certificates() {
                 key: dir.write("client.key", &key.serialize_pem()),
                 ..pair("server")
             };
-            let server = CertStore::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
+            let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
+                .expect("failed to load TLS files");
             match handshake(&server, client).await {
                 Ok(names) => assert!(is_accepted && names.is_some(), "{is_ca:?} {intermediate}"),
                 Err(error) => {
-                    let text =
-                        "tls: failed to verify certificate: x509: certificate specifies an incompatible key usage";
+                    let text = "tls: failed to verify certificate: x509: certificate specifies an \
+                                incompatible key usage";
                     assert!(!is_accepted && error == text, "{is_ca:?}: {error}");
                 }
             }
@@ -131,7 +149,8 @@ async fn server_only_ca_cannot_issue_client_certificates() {
     }
 }
 
-/// Performs a handshake with a client certificate signed by `issuer`, sent along with `intermediates`, against a server that trusts `trusted`.
+/// Performs a handshake with a client certificate signed by `issuer`, sent along with
+/// `intermediates`, against a server that trusts `trusted`.
 async fn handshake_with_issuer(
     dir: &TempDir,
     issuer: &Issuer<'_, KeyPair>,
@@ -148,11 +167,13 @@ async fn handshake_with_issuer(
         ..pair("server")
     };
     let trusted_ca = dir.write("root.crt", trusted);
-    let server = CertStore::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
+    let server = CertStore::open(Settings { trusted_ca, ..pair("server") })
+        .expect("failed to load TLS files");
     handshake(&server, client).await
 }
 
-/// Some clients send every certificate they have. Unrelated ones must not use up the limit on chain building.
+/// Some clients send every certificate they have. Unrelated ones must not use up the limit on chain
+/// building.
 #[tokio::test]
 async fn issuer_is_found_among_unrelated_certificates() {
     let dir = TempDir::new();
@@ -165,7 +186,8 @@ async fn issuer_is_found_among_unrelated_certificates() {
     }
 }
 
-/// Go also checks the validity period of CAs, so that the key of an expired CA cannot issue accepted certificates.
+/// Go also checks the validity period of CAs, so that the key of an expired CA cannot issue
+/// accepted certificates.
 #[tokio::test]
 async fn expired_ca_is_not_trusted() {
     let dir = TempDir::new();
@@ -173,14 +195,17 @@ async fn expired_ca_is_not_trusted() {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(expiry_year, 1, 1));
+        (params.not_before, params.not_after) =
+            (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(expiry_year, 1, 1));
         let key = KeyPair::generate().expect("failed to generate a key");
         (params.self_signed(&key).expect("failed to sign").pem(), Issuer::new(params, key))
     };
     let ((old, old_issuer), (new, new_issuer)) = (make_ca("old", 2020), make_ca("new", 4000));
-    for (issuer, trusted, is_accepted) in
-        [(&old_issuer, old.clone(), false), (&new_issuer, old.clone() + &new, true), (&old_issuer, old + &new, false)]
-    {
+    for (issuer, trusted, is_accepted) in [
+        (&old_issuer, old.clone(), false),
+        (&new_issuer, old.clone() + &new, true),
+        (&old_issuer, old + &new, false),
+    ] {
         let result = handshake_with_issuer(&dir, issuer, "", &trusted).await;
         assert_eq!(result.is_ok(), is_accepted, "{result:?}");
     }
@@ -195,8 +220,11 @@ fn self_signed(name: &str) -> Settings {
 async fn every_key_type_completes_a_mutual_handshake() {
     for name in ["rsa1024", "p521", "ed25519"] {
         for version in [Version::Tls12, Version::Tls13] {
-            let server = CertStore::open(Settings { max: Some(version), ..self_signed(name) }).unwrap();
-            let names = handshake(&server, self_signed(name)).await.unwrap_or_else(|e| panic!("{name} {version:?}: {e}"));
+            let server =
+                CertStore::open(Settings { max: Some(version), ..self_signed(name) }).unwrap();
+            let names = handshake(&server, self_signed(name))
+                .await
+                .unwrap_or_else(|e| panic!("{name} {version:?}: {e}"));
             assert_eq!(names.unwrap().common_name, "root");
         }
     }
@@ -208,20 +236,32 @@ async fn a_certificate_without_its_key_is_rejected() {
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
     for version in rustls::ALL_VERSIONS {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let key = provider.key_provider.load_private_key(PrivateKeyDer::from_pem_file(testdata("server.key")).unwrap());
+        let key = provider
+            .key_provider
+            .load_private_key(PrivateKeyDer::from_pem_file(testdata("server.key")).unwrap());
         let chain = vec![CertificateDer::from_pem_file(testdata("one.crt")).unwrap()];
-        let stolen = rustls::sign::SingleCertAndKey::from(rustls::sign::CertifiedKey::new(chain, key.unwrap()));
+        let stolen = rustls::sign::SingleCertAndKey::from(rustls::sign::CertifiedKey::new(
+            chain,
+            key.unwrap(),
+        ));
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(testdata("ca.crt")).unwrap()).unwrap();
-        let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
-        let config = config.with_root_certificates(roots).with_client_cert_resolver(Arc::new(stolen));
+        let config = rustls::ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[version])
+            .unwrap();
+        let config =
+            config.with_root_certificates(roots).with_client_cert_resolver(Arc::new(stolen));
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let server = Server::new(CertStore::open(pair("server")).unwrap(), &[]).unwrap();
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (limiter, name) = (HandshakeLimiter::default(), "localhost".try_into().unwrap());
-        let (accepted, _client) = tokio::join!(server.handshake(ours, &limiter), connector.connect(name, theirs));
+        let (accepted, _client) =
+            tokio::join!(server.handshake(ours, &limiter), connector.connect(name, theirs));
         let error = accepted.unwrap_err().error;
-        assert!(error.starts_with("tls: invalid signature by the client certificate"), "{version:?}: {error}");
+        assert!(
+            error.starts_with("tls: invalid signature by the client certificate"),
+            "{version:?}: {error}"
+        );
     }
 }
 
@@ -244,7 +284,12 @@ async fn an_empty_ca_file_is_an_error_only_where_it_is_needed() {
     let empty = Settings { trusted_ca: dir.write("empty", ""), ..pair("one") };
     let trusted_ca = dir.put("ca.crt", "ca");
     let server = CertStore::open(Settings { trusted_ca, ..pair("server") }).unwrap();
-    assert!(handshake(&server, empty.clone()).await.unwrap_err().contains("failed to find any PEM data"));
+    assert!(
+        handshake(&server, empty.clone())
+            .await
+            .unwrap_err()
+            .contains("failed to find any PEM data")
+    );
     // The server keeps its CA while the file is being rewritten.
     dir.write("ca", "");
     handshake(&server, Settings { skip_verify: true, ..empty }).await.unwrap();
@@ -268,9 +313,15 @@ async fn files_are_reloaded_only_as_a_consistent_set() {
         handshake(&server, pair("one")).await.expect("the old files are in use");
     }
     assert_eq!((server.reloads(), server.failures()), (0, 1));
-    assert!(server.reload_error().is_some_and(|error| error.starts_with("tls: private key does not match")));
+    assert!(
+        server
+            .reload_error()
+            .is_some_and(|error| error.starts_with("tls: private key does not match"))
+    );
     dir.put("one.crt", "cert");
-    let error = handshake(&server, pair("one")).await.expect_err("the client must reject the reloaded v1 server certificate");
+    let error = handshake(&server, pair("one"))
+        .await
+        .expect_err("the client must reject the reloaded v1 server certificate");
     assert!(!error.is_empty());
     dir.put("server.key", "key");
     dir.put("server.crt", "cert");

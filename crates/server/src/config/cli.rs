@@ -1,6 +1,9 @@
-//! Builds a [`Config`] from the command line and the environment, with Go's flag syntax and etcd's precedence rules.
+//! Builds a [`Config`] from the command line and the environment, with Go's flag syntax and etcd's
+//! precedence rules.
 //!
-//! Flags are parsed first, and `--version`, `--help` or an unknown flag returns early. If a configuration file is given, it replaces flags and environment variables. Otherwise each setting comes from its flag or its environment variable. Setting both is an error.
+//! Flags are parsed first, and `--version`, `--help` or an unknown flag returns early. If a
+//! configuration file is given, it replaces flags and environment variables. Otherwise each setting
+//! comes from its flag or its environment variable. Setting both is an error.
 
 use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
@@ -9,11 +12,12 @@ use crate::logging::{Level, LogRecord};
 use gocompat::{NumberError, quote};
 use std::collections::{BTreeMap, BTreeSet};
 
-const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding command-line flag (either unset \
-                        environment variable or disable flag))";
-const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is \
-                              enforced, ignoring user input.";
-const MAX_SNAPSHOTS: &str = "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
+const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding \
+                        command-line flag (either unset environment variable or disable flag))";
+const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for removal in v3.8. \
+                              The default value is enforced, ignoring user input.";
+const MAX_SNAPSHOTS: &str =
+    "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
 
 /// The action that the command line selects.
 #[derive(Debug)]
@@ -40,9 +44,11 @@ pub struct LoadedConfig {
 pub enum LoadError {
     /// An invalid setting, logged as `failed to verify flags`.
     Verify(String),
-    /// A flag and its environment variable are both set. Logged at fatal level with the variable's name.
+    /// A flag and its environment variable are both set. Logged at fatal level with the variable's
+    /// name.
     Conflict { variable: String },
-    /// An error that is printed to stderr verbatim, such as an invalid URL list in the configuration file.
+    /// An error that is printed to stderr verbatim, such as an invalid URL list in the
+    /// configuration file.
     Print(String),
     /// An error that is printed to stderr with the usage text. The exit code is 2.
     Usage(String),
@@ -80,7 +86,8 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     if version {
         return Invocation::Version;
     }
-    let variables: BTreeMap<&str, &str> = env.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+    let variables: BTreeMap<&str, &str> =
+        env.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
     if config_file.is_empty() {
         config_file = variables.get("ETCD_CONFIG_FILE").copied().unwrap_or_default().to_owned();
     }
@@ -88,7 +95,10 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
         from_flags_and_env(&mut loaded.config, &given, &removed, &variables, &mut logs)
     } else {
         let result = from_file(&mut loaded.config, &config_file, &mut logs);
-        logs.extend(ignored_settings_warning(given.iter().chain(removed.keys()).copied(), &variables));
+        logs.extend(ignored_settings_warning(
+            given.iter().chain(removed.keys()).copied(),
+            &variables,
+        ));
         result
     };
     loaded.failure = result.err();
@@ -136,7 +146,10 @@ fn parse_args(args: &[String]) -> Result<CommandLine, Box<Invocation>> {
             }
             "h" | "help" => return Err(Box::new(Invocation::Help)),
             _ => match Removed::lookup(name) {
-                Some(removed) => drop(line.removed.insert(removed.name, removed_value(removed, value, &mut args_iter)?)),
+                Some(removed) => drop(
+                    line.removed
+                        .insert(removed.name, removed_value(removed, value, &mut args_iter)?),
+                ),
                 None => parse_flag(&mut line, name, value, &mut args_iter)?,
             },
         }
@@ -177,7 +190,10 @@ fn removed_value<'a>(
         false => text_value(name, value, args_iter)?.to_owned(),
     };
     if removed.is_unsupported(&text) {
-        return Err(usage_error(format!("flag provided but not defined: -{name}\n{}", removed.advice())));
+        return Err(usage_error(format!(
+            "flag provided but not defined: -{name}\n{}",
+            removed.advice()
+        )));
     }
     removed.check(&text).map_err(|reason| invalid_value(name, &text, &reason))?;
     Ok(text)
@@ -185,7 +201,9 @@ fn removed_value<'a>(
 
 fn invalid_value(name: &str, text: &str, reason: &str) -> Box<Invocation> {
     let hint = match (name, text) {
-        ("v2-deprecation", "not-yet") => "\nthe v2 store was removed in etcd 3.6; leave this flag out",
+        ("v2-deprecation", "not-yet") => {
+            "\nthe v2 store was removed in etcd 3.6; leave this flag out"
+        }
         _ => "",
     };
     usage_error(format!("invalid value {} for flag -{name}: {reason}{hint}", quote(text)))
@@ -199,7 +217,11 @@ fn bool_value(name: &str, value: Option<&str>) -> Result<bool, Box<Invocation>> 
     match value {
         None => Ok(true),
         Some(text) => gocompat::parse_bool(text).map_err(|e: NumberError| {
-            usage_error(format!("invalid boolean value {} for -{name}: {}", quote(text), e.flag_text()))
+            usage_error(format!(
+                "invalid boolean value {} for -{name}: {}",
+                quote(text),
+                e.flag_text()
+            ))
         }),
     }
 }
@@ -211,7 +233,10 @@ fn text_value<'a>(
 ) -> Result<&'a str, Box<Invocation>> {
     match value {
         Some(text) => Ok(text),
-        None => args_iter.next().map(String::as_str).ok_or_else(|| usage_error(format!("flag needs an argument: -{name}"))),
+        None => args_iter
+            .next()
+            .map(String::as_str)
+            .ok_or_else(|| usage_error(format!("flag needs an argument: -{name}"))),
     }
 }
 
@@ -233,22 +258,32 @@ fn from_flags_and_env(
     result?;
     let mut sources = Sources::default();
     for name in &used {
-        sources.record(name, if given.contains(name) { format!("--{name}") } else { flag_to_env(name) });
+        sources.record(
+            name,
+            if given.contains(name) { format!("--{name}") } else { flag_to_env(name) },
+        );
     }
     for old in REMOVED {
         let variable = flag_to_env(old.name);
         if let Some(value) = removed.get(old.name) {
-            logs.push(sources.apply_removed(config, old, &format!("--{}", old.name), value).map_err(LoadError::Verify)?);
+            logs.push(
+                sources
+                    .apply_removed(config, old, &format!("--{}", old.name), value)
+                    .map_err(LoadError::Verify)?,
+            );
         }
         if let Some(value) = variables.get(variable.as_str()).filter(|value| !value.is_empty()) {
-            logs.push(sources.apply_removed(config, old, &variable, value).unwrap_or_else(not_applied));
+            logs.push(
+                sources.apply_removed(config, old, &variable, value).unwrap_or_else(not_applied),
+            );
         }
     }
     raise_timeouts(config, logs);
     warn_deprecated(config, |flag| used.contains(flag), logs);
     if config.discovery_fallback == "proxy" {
         return Err(LoadError::Verify(
-            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into(),
+            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
+                .into(),
         ));
     }
     // Like Go etcd, check the values, so that an empty variable does not enable discovery.
@@ -266,7 +301,8 @@ fn from_flags_and_env(
     Ok(())
 }
 
-/// Warns about deprecated settings. Their flags and file keys have the same names, so `is_given` may check either.
+/// Warns about deprecated settings. Their flags and file keys have the same names, so `is_given`
+/// may check either.
 fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut Vec<LogRecord>) {
     for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
         if is_given(name) {
@@ -274,20 +310,26 @@ fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut 
         }
     }
     if config.drops_v2_data() {
-        let text =
-            "oxetcd does not ignore this value of --v2-deprecation: any v2 keys in the data directory are discarded";
+        let text = "oxetcd does not ignore this value of --v2-deprecation: any v2 keys in the \
+                    data directory are discarded";
         logs.push(LogRecord::new(Level::Warn, text));
     }
 }
 
-/// Raises the peer connection timeouts to their minimum, because shorter ones would drop connections on every brief stall.
+/// Raises the peer connection timeouts to their minimum, because shorter ones would drop
+/// connections on every brief stall.
 fn raise_timeouts(config: &mut Config, logs: &mut Vec<LogRecord>) {
-    let timeouts =
-        [("raft-read-timeout", &mut config.raft_read_timeout), ("raft-write-timeout", &mut config.raft_write_timeout)];
+    let timeouts = [
+        ("raft-read-timeout", &mut config.raft_read_timeout),
+        ("raft-write-timeout", &mut config.raft_write_timeout),
+    ];
     for (name, timeout) in timeouts {
         if *timeout < RAFT_TIMEOUT_MIN {
             *timeout = RAFT_TIMEOUT_MIN;
-            let text = format!("{name} increased to minimum value: {}", gocompat::format_duration(RAFT_TIMEOUT_MIN));
+            let text = format!(
+                "{name} increased to minimum value: {}",
+                gocompat::format_duration(RAFT_TIMEOUT_MIN)
+            );
             logs.push(LogRecord::new(Level::Info, &text));
         }
     }
@@ -312,11 +354,18 @@ fn from_env(
         used.insert(flag.name);
         match flag.set(config, value) {
             // Like Go etcd, report the last invalid variable.
-            Err(reason) => failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value))),
+            Err(reason) => {
+                failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value)))
+            }
             Ok(()) => {
                 let redacted = grpc::redact_flag_value(flag.name, value);
-                let record = LogRecord::new(Level::Info, "recognized and used environment variable");
-                logs.push(record.with_str("variable-name", &variable).with_str("variable-value", &redacted));
+                let record =
+                    LogRecord::new(Level::Info, "recognized and used environment variable");
+                logs.push(
+                    record
+                        .with_str("variable-name", &variable)
+                        .with_str("variable-value", &redacted),
+                );
             }
         }
     }
@@ -331,7 +380,8 @@ fn check_env(
 ) -> Result<(), LoadError> {
     let shadowed: BTreeSet<String> = given.iter().map(|f| flag_to_env(f)).collect();
     let removed = REMOVED.iter().map(|removed| &removed.name);
-    let known: BTreeSet<String> = used.iter().chain(IGNORED).chain(removed).copied().map(flag_to_env).collect();
+    let known: BTreeSet<String> =
+        used.iter().chain(IGNORED).chain(removed).copied().map(flag_to_env).collect();
     for (name, value) in variables {
         if shadowed.contains(*name) {
             return Err(LoadError::Conflict { variable: (*name).to_owned() });
@@ -344,27 +394,35 @@ fn check_env(
             logs.push(record.with_str("key", name).with_str("value", value));
         } else {
             let record = LogRecord::new(Level::Warn, "unrecognized environment variable");
-            // Do not log the value, which may be a secret: some container images set `ETCD_ROOT_PASSWORD`.
+            // Do not log the value, which may be a secret: some container images set
+            // `ETCD_ROOT_PASSWORD`.
             logs.push(record.with_str("environment-variable", name));
         }
     }
     Ok(())
 }
 
-/// Returns a warning that names the flags and variables that have no effect because a configuration file is used.
-fn ignored_settings_warning<'a>(flags: impl Iterator<Item = &'a str>, variables: &BTreeMap<&str, &str>) -> Option<LogRecord> {
+/// Returns a warning that names the flags and variables that have no effect because a configuration
+/// file is used.
+fn ignored_settings_warning<'a>(
+    flags: impl Iterator<Item = &'a str>,
+    variables: &BTreeMap<&str, &str>,
+) -> Option<LogRecord> {
     let flags = flags.filter(|name| !matches!(*name, "raft-read-timeout" | "raft-write-timeout"));
-    let names = FLAGS.iter().map(|flag| flag.name).chain(REMOVED.iter().map(|removed| removed.name));
-    let is_set = |variable: &String| variables.get(variable.as_str()).is_some_and(|value| !value.is_empty());
+    let names =
+        FLAGS.iter().map(|flag| flag.name).chain(REMOVED.iter().map(|removed| removed.name));
+    let is_set =
+        |variable: &String| variables.get(variable.as_str()).is_some_and(|value| !value.is_empty());
     let set = names.filter(|name| !name.is_empty()).map(flag_to_env).filter(is_set);
     let ignored: Vec<String> = flags.map(|name| format!("--{name}")).chain(set).collect();
-    let message = "ignoring flags and environment variables because a configuration file is used; move them into it";
+    let message = "ignoring flags and environment variables because a configuration file is used; \
+                   move them into it";
     (!ignored.is_empty()).then(|| LogRecord::new(Level::Warn, message).with("ignored", ignored))
 }
 
 fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Result<(), LoadError> {
-    let text = "loaded server configuration, other configuration command line flags and environment variables will be \
-                ignored if provided";
+    let text = "loaded server configuration, other configuration command line flags and \
+                environment variables will be ignored if provided";
     logs.push(LogRecord::new(Level::Info, text).with_str("path", path));
     // As in Go etcd, these two timeout flags apply even when a configuration file is used.
     let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);

@@ -9,14 +9,16 @@ use std::time::Duration;
 
 const DEFAULT_HOST: &str = "localhost";
 const WARNING_UNARY: Duration = Duration::from_millis(300);
-/// etcd's `DefaultSnapshotCount` and `DefaultSnapshotCatchUpEntries`, which it uses when the flags are 0.
+/// etcd's `DefaultSnapshotCount` and `DefaultSnapshotCatchUpEntries`, which it uses when the flags
+/// are 0.
 const SNAPSHOT_COUNT: u64 = 10_000;
 const SNAPSHOT_CATCHUP_ENTRIES: u64 = 5_000;
-/// Largest request that can be replicated, in bytes. A request must fit into one WAL record and one peer message, and
-/// both are limited to 512 MiB. Go members have the same limit on peer messages.
+/// Largest request that can be replicated, in bytes. A request must fit into one WAL record and one
+/// peer message, and both are limited to 512 MiB. Go members have the same limit on peer messages.
 const REQUEST_BYTES_MAX: u64 = 511 << 20;
 
-/// Fills in defaults that depend on other settings, such as the advertised URLs when listening on 0.0.0.0 and the single-member initial cluster.
+/// Fills in defaults that depend on other settings, such as the advertised URLs when listening on
+/// 0.0.0.0 and the single-member initial cluster.
 pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
     if config.warning_unary_request_duration.is_zero() {
         config.warning_unary_request_duration = WARNING_UNARY;
@@ -28,8 +30,13 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
         config.snapshot_catchup_entries = SNAPSHOT_CATCHUP_ENTRIES;
     }
     if config.max_request_bytes > REQUEST_BYTES_MAX {
-        let record = LogRecord::new(Level::Warn, "--max-request-bytes exceeds the largest request that can be replicated");
-        logs.push(record.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX));
+        let record = LogRecord::new(
+            Level::Warn,
+            "--max-request-bytes exceeds the largest request that can be replicated",
+        );
+        logs.push(
+            record.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX),
+        );
         config.max_request_bytes = REQUEST_BYTES_MAX;
     }
     config.raft_read_timeout = config.raft_read_timeout.max(RAFT_TIMEOUT_MIN);
@@ -47,7 +54,8 @@ pub fn fill(config: &mut Config, logs: &mut Vec<LogRecord>) {
 
 fn initial_cluster_of(config: &Config) -> String {
     let name = if config.name.is_empty() { DEFAULT_NAME } else { &config.name };
-    let members: Vec<String> = config.initial_advertise_peer_urls.iter().map(|u| format!("{name}={u}")).collect();
+    let members: Vec<String> =
+        config.initial_advertise_peer_urls.iter().map(|u| format!("{name}={u}")).collect();
     members.join(",")
 }
 
@@ -60,11 +68,13 @@ fn listens_on_all_interfaces(urls: &[Url]) -> bool {
 }
 
 fn peers_need_host(config: &Config) -> bool {
-    is_default(&config.initial_advertise_peer_urls, 2380) && listens_on_all_interfaces(&config.listen_peer_urls)
+    is_default(&config.initial_advertise_peer_urls, 2380)
+        && listens_on_all_interfaces(&config.listen_peer_urls)
 }
 
 fn clients_need_host(config: &Config) -> bool {
-    is_default(&config.advertise_client_urls, 2379) && listens_on_all_interfaces(&config.listen_client_urls)
+    is_default(&config.advertise_client_urls, 2379)
+        && listens_on_all_interfaces(&config.listen_client_urls)
 }
 
 fn advertises_defaults(config: &Config) -> bool {
@@ -80,7 +90,9 @@ fn advertise(config: &mut Config, host: &str, logs: &mut Vec<LogRecord>) {
         config.advertise_client_urls =
             vec![rehost(&config.advertise_client_urls[0], host, &config.listen_client_urls[0])];
     }
-    logs.push(LogRecord::new(Level::Info, "detected default host for advertise").with_str("host", host));
+    logs.push(
+        LogRecord::new(Level::Info, "detected default host for advertise").with_str("host", host),
+    );
 }
 
 /// Returns the advertised URL with `host` as its host and the port of the listen URL.
@@ -115,8 +127,10 @@ mod tests {
 
     #[test]
     fn wildcard_listener_advertises_default_host_and_listen_port() {
-        let mut config =
-            Config { listen_client_urls: Url::parse_list("http://0.0.0.0:7379").unwrap(), ..Config::default() };
+        let mut config = Config {
+            listen_client_urls: Url::parse_list("http://0.0.0.0:7379").unwrap(),
+            ..Config::default()
+        };
         advertise(&mut config, "10.1.2.3", &mut Vec::new());
         assert_eq!(config.advertise_client_urls[0].as_str(), "http://10.1.2.3:7379");
         assert_eq!(config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
@@ -124,7 +138,8 @@ mod tests {
 
     #[test]
     fn zero_snapshot_settings_mean_the_defaults() {
-        let mut config = Config { snapshot_count: 0, snapshot_catchup_entries: 0, ..Config::default() };
+        let mut config =
+            Config { snapshot_count: 0, snapshot_catchup_entries: 0, ..Config::default() };
         fill(&mut config, &mut Vec::new());
         assert_eq!(config, Config::default());
     }

@@ -1,19 +1,23 @@
-//! Generates the configuration reference, the sample configuration file and the man page from the flag table.
-//! `cargo run -p oxetcd-xtask -- docs` writes them, and a test checks that they are up to date.
+//! Generates the configuration reference, the sample configuration file and the man page from the
+//! flag table. `cargo run -p oxetcd-xtask -- docs` writes them, and a test checks that they are up
+//! to date.
 
+use super::flag_to_env;
 use super::gates;
 use super::gates::GATES;
 use super::removed::REMOVED;
 use super::table::{FLAGS, Flag, Section, Slot};
-use super::flag_to_env;
 use std::fmt::Write as _;
 
 /// A generated file: its path in the repository and the function that renders it.
 pub type Document = (&'static str, fn() -> String);
 
 /// All files generated from the flag table.
-pub const DOCUMENTS: [Document; 3] =
-    [("docs/configuration.md", reference), ("docs/etcd.conf.yml.sample", sample), ("docs/man/etcd.1", man_page)];
+pub const DOCUMENTS: [Document; 3] = [
+    ("docs/configuration.md", reference),
+    ("docs/etcd.conf.yml.sample", sample),
+    ("docs/man/etcd.1", man_page),
+];
 
 /// Appends a line to a `String`, which cannot fail.
 macro_rules! put {
@@ -34,26 +38,54 @@ fn reference() -> String {
     put!(out, "# Configuration\n");
     put!(
         out,
-        "Generated from `crates/server/src/config/table.rs` by `cargo run -p oxetcd-xtask -- docs`: change the table, not this page.\n"
-    );
-    put!(out, "Settings can be given as flags, as environment variables or in a configuration file (`--config-file`, YAML or JSON).\n");
-    put!(
-        out,
-        "* With a config file, flags and variables are ignored with a warning, except the flags of the two raft timeouts."
-    );
-    put!(out, "* Otherwise, set either a flag or its variable. Setting both is an error. An empty variable is treated as unset.");
-    put!(out, "* Durations use Go's syntax (`300ms`, `1h2m`). In the file they may also be whole nanoseconds.");
-    put!(out, "* Keys are case-insensitive. If a key is repeated, the last value wins. See [unknown keys](#unknown-keys).");
-    put!(
-        out,
-        "* `ETCD_UNSUPPORTED_ARCH=ARCH` is required on architectures other than amd64, arm64, ppc64le and s390x."
+        "Generated from `crates/server/src/config/table.rs` by `cargo run -p oxetcd-xtask -- \
+         docs`: change the table, not this page.\n"
     );
     put!(
         out,
-        "* `ETCD_VERIFY=all` enables expensive invariant checks at startup and shutdown. `storage_wal` checks only the files, and `assert` only the state."
+        "Settings can be given as flags, as environment variables or in a configuration file \
+         (`--config-file`, YAML or JSON).\n"
     );
-    put!(out, "* Invalid settings are reported before any data is modified. The exit code is 2 for command-line syntax errors and 1 otherwise.\n");
-    put!(out, "`testing/e2e/testdata/configuration/settings.txt` lists the test that covers each setting.");
+    put!(
+        out,
+        "* With a config file, flags and variables are ignored with a warning, except the flags \
+         of the two raft timeouts."
+    );
+    put!(
+        out,
+        "* Otherwise, set either a flag or its variable. Setting both is an error. An empty \
+         variable is treated as unset."
+    );
+    put!(
+        out,
+        "* Durations use Go's syntax (`300ms`, `1h2m`). In the file they may also be whole \
+         nanoseconds."
+    );
+    put!(
+        out,
+        "* Keys are case-insensitive. If a key is repeated, the last value wins. See [unknown \
+         keys](#unknown-keys)."
+    );
+    put!(
+        out,
+        "* `ETCD_UNSUPPORTED_ARCH=ARCH` is required on architectures other than amd64, arm64, \
+         ppc64le and s390x."
+    );
+    put!(
+        out,
+        "* `ETCD_VERIFY=all` enables expensive invariant checks at startup and shutdown. \
+         `storage_wal` checks only the files, and `assert` only the state."
+    );
+    put!(
+        out,
+        "* Invalid settings are reported before any data is modified. The exit code is 2 for \
+         command-line syntax errors and 1 otherwise.\n"
+    );
+    put!(
+        out,
+        "`testing/e2e/testdata/configuration/settings.txt` lists the test that covers each \
+         setting."
+    );
     for (section, heading) in Section::ALL {
         put!(out, "\n## {heading}\n");
         put!(out, "| flag | default | variable | file key | description |");
@@ -64,13 +96,19 @@ fn reference() -> String {
                 name => (cell(&format!("--{name}")), cell(&flag_to_env(name))),
             };
             let help = flag.help.replace('|', "\\|").replace('<', "&lt;");
-            put!(out, "| {name} | {} | {variable} | {} | {help} |", cell(flag.default), cell(flag.key));
+            put!(
+                out,
+                "| {name} | {} | {variable} | {} | {help} |",
+                cell(flag.default),
+                cell(flag.key)
+            );
         }
     }
     put!(out, "\n## Feature gates\n");
     put!(
         out,
-        "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all gates of a stage, except those set by name.\n"
+        "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all \
+         gates of a stage, except those set by name.\n"
     );
     put!(out, "| gate | default | stage |\n|---|---|---|");
     for (_, name, stage, default) in GATES {
@@ -87,26 +125,36 @@ fn reference() -> String {
 const UNKNOWN_KEYS: &str = "
 ## Unknown keys
 
-Go etcd ignores keys that it does not know. Here each one causes a warning that names the right key, if there is one.
+Go etcd ignores keys that it does not know. Here each one causes a warning that names the right \
+                            key, if there is one.
 Fix these keys before going back to Go etcd.
 
-* A key is applied if its meaning is clear: a flag's name (`client-cert-auth` or `peer-cert-file` at the top level), other
-  punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing errors.
-* Such a key is never applied to `force-new-cluster`, `unsafe-no-fsync` or `v2-deprecation`. It is not applied to `name`,
+* A key is applied if its meaning is clear: a flag's name (`client-cert-auth` or `peer-cert-file` \
+                            at the top level), other
+  punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing \
+                            errors.
+* Such a key is never applied to `force-new-cluster`, `unsafe-no-fsync` or `v2-deprecation`. It is \
+                            not applied to `name`,
   `data-dir` or `wal-dir` if the directory that Go etcd would use already has a WAL.
-* If it contradicts the right key, it is ignored. A TLS or auth setting prevents the start instead, unless it has a typing
+* If it contradicts the right key, it is ignored. A TLS or auth setting prevents the start \
+                            instead, unless it has a typing
   error or holds the default value.
-* A misplaced CA file is ignored if `client-cert-auth: false` is set, because it would make client certificates mandatory.
+* A misplaced CA file is ignored if `client-cert-auth: false` is set, because it would make client \
+                            certificates mandatory.
 * Keys inside an unknown section are not applied.
-* A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go requires a comma-separated
-  string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a warning too.
+* A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go \
+                            requires a comma-separated
+  string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a \
+                            warning too.
 ";
 
 const REMOVED_FLAGS: &str = "
 ## Flags of older releases
 
-These are accepted as flags, variables and file keys, with a warning. Renamed flags and feature gates take effect. The
-member does not start if a removed flag contradicts its replacement; a variable or file key that does so is ignored.
+These are accepted as flags, variables and file keys, with a warning. Renamed flags and feature \
+                             gates take effect. The
+member does not start if a removed flag contradicts its replacement; a variable or file key that \
+                             does so is ignored.
 A flag that turns on a removed feature, such
 as `--enable-v2=true`, is an error; the same variable or key is ignored with a warning.
 ";
@@ -116,20 +164,25 @@ fn yaml_default(flag: &Flag) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     match flag.slot {
         Slot::Bool(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => flag.default.to_owned(),
-        Slot::Duration(_) | Slot::Nanoseconds(_) => {
-            gocompat::parse_duration(flag.default).expect("a test checks that every default parses").to_string()
-        }
+        Slot::Duration(_) | Slot::Nanoseconds(_) => gocompat::parse_duration(flag.default)
+            .expect("a test checks that every default parses")
+            .to_string(),
         Slot::List(_) => "[]".into(),
         Slot::Set(_) if flag.key == "log-outputs" => format!("[{}]", flag.default),
         _ => quoted(flag.default),
     }
 }
 
-/// Returns the section's settings that have a file key, in table order but with the keys of each nested mapping adjacent. A mapping must be written only once, because a repeated one replaces the earlier one.
+/// Returns the section's settings that have a file key, in table order but with the keys of each
+/// nested mapping adjacent. A mapping must be written only once, because a repeated one replaces
+/// the earlier one.
 fn grouped(section: Section) -> Vec<&'static Flag> {
     let flags: Vec<&Flag> = flags_in(section).filter(|flag| !flag.key.is_empty()).collect();
-    let first =
-        |prefix: &str| flags.iter().position(|flag| flag.key == prefix || flag.key.starts_with(&format!("{prefix}.")));
+    let first = |prefix: &str| {
+        flags
+            .iter()
+            .position(|flag| flag.key == prefix || flag.key.starts_with(&format!("{prefix}.")))
+    };
     let sort_key = |flag: &&Flag| -> Vec<Option<usize>> {
         let ends = flag.key.match_indices('.').map(|(at, _)| at).chain([flag.key.len()]);
         ends.map(|end| first(&flag.key[..end])).collect()
@@ -142,8 +195,15 @@ fn grouped(section: Section) -> Vec<&'static Flag> {
 /// Renders `docs/etcd.conf.yml.sample`, in which every key has its default value.
 fn sample() -> String {
     let mut out = String::new();
-    put!(out, "# Sample configuration file for etcd --config-file=PATH. Every key has its default value.");
-    put!(out, "# Flags and ETCD_* variables are ignored when a file is used. Durations are in nanoseconds.");
+    put!(
+        out,
+        "# Sample configuration file for etcd --config-file=PATH. Every key has its default value."
+    );
+    put!(
+        out,
+        "# Flags and ETCD_* variables are ignored when a file is used. Durations are in \
+         nanoseconds."
+    );
     put!(out, "# Generated by cargo run -p oxetcd-xtask -- docs.");
     for (section, heading) in Section::ALL {
         put!(out, "\n# ---- {heading}");
@@ -177,33 +237,47 @@ fn man_page() -> String {
     put!(out, ".\\\" Generated by cargo run -p oxetcd-xtask -- docs.");
     put!(out, ".TH ETCD 1 \"\" \"oxetcd {}\" \"User Commands\"", roff(env!("CARGO_PKG_VERSION")));
     put!(out, ".SH NAME\netcd \\- distributed, reliable key\\-value store");
-    put!(out, ".SH SYNOPSIS\n.B etcd\n[\\fIflags\\fR]\n.br\n.B etcd \\-\\-version\n.br\n.B etcd \\-\\-help");
+    put!(
+        out,
+        ".SH SYNOPSIS\n.B etcd\n[\\fIflags\\fR]\n.br\n.B etcd \\-\\-version\n.br\n.B etcd \
+         \\-\\-help"
+    );
     put!(out, ".SH DESCRIPTION");
     put!(
         out,
         "{}",
         roff(
-            "Runs a member of an etcd cluster. It stores keys and values, replicates every change with Raft, and serves clients over gRPC and HTTP."
+            "Runs a member of an etcd cluster. It stores keys and values, replicates every change \
+             with Raft, and serves clients over gRPC and HTTP."
         )
     );
     put!(
         out,
         "{}",
         roff(
-            "Settings come either from flags and environment variables or from a configuration file. Setting both a flag and its variable is an error."
+            "Settings come either from flags and environment variables or from a configuration \
+             file. Setting both a flag and its variable is an error."
         )
     );
     put!(out, ".SH OPTIONS");
     put!(
         out,
         ".TP\n\\fB\\-\\-config\\-file\\fR \\fIPATH\\fR\n{}",
-        roff("Path to the server configuration file (YAML or JSON). If set, other flags and environment variables are ignored.")
+        roff(
+            "Path to the server configuration file (YAML or JSON). If set, other flags and \
+             environment variables are ignored."
+        )
     );
     put!(out, ".TP\n\\fB\\-\\-version\\fR\nPrint the version and exit.");
     for (section, heading) in Section::ALL {
         put!(out, ".SS {}", roff(heading));
         for flag in flags_in(*section).filter(|flag| !flag.name.is_empty()) {
-            put!(out, ".TP\n\\fB{}\\fR (default \\(aq{}\\(aq)", roff(&format!("--{}", flag.name)), roff(flag.default));
+            put!(
+                out,
+                ".TP\n\\fB{}\\fR (default \\(aq{}\\(aq)",
+                roff(&format!("--{}", flag.name)),
+                roff(flag.default)
+            );
             put!(out, "{}", roff(flag.help));
             if let Slot::Gates(_) = flag.slot {
                 gates::help_lines().iter().for_each(|line| {
@@ -217,7 +291,9 @@ fn man_page() -> String {
         out,
         "{}",
         roff(
-            "Each flag has an environment variable: ETCD_ followed by the flag name in upper case with underscores, such as ETCD_LISTEN_CLIENT_URLS. An empty variable is treated as unset."
+            "Each flag has an environment variable: ETCD_ followed by the flag name in upper case \
+             with underscores, such as ETCD_LISTEN_CLIENT_URLS. An empty variable is treated as \
+             unset."
         )
     );
     put!(
@@ -229,21 +305,38 @@ fn man_page() -> String {
         out,
         ".TP\n.B ETCD_VERIFY\n{}",
         roff(
-            "Set to all, storage_wal or assert to verify the invariants of files and state at startup and shutdown. The member exits with an error if one is violated."
+            "Set to all, storage_wal or assert to verify the invariants of files and state at \
+             startup and shutdown. The member exits with an error if one is violated."
         )
     );
-    put!(out, ".TP\n.B NOTIFY_SOCKET\n{}", roff("Socket on which to notify systemd that the member is ready."));
+    put!(
+        out,
+        ".TP\n.B NOTIFY_SOCKET\n{}",
+        roff("Socket on which to notify systemd that the member is ready.")
+    );
     put!(out, ".SH EXIT STATUS");
     put!(
         out,
         ".TP\n0\n{}",
         roff(
-            "--version or --help was given, the member was removed from its cluster, or it was stopped by a signal while running as PID 1."
+            "--version or --help was given, the member was removed from its cluster, or it was \
+             stopped by a signal while running as PID 1."
         )
     );
-    put!(out, ".TP\n1\n{}", roff("A setting, file or address is invalid, or a disk operation failed."));
+    put!(
+        out,
+        ".TP\n1\n{}",
+        roff("A setting, file or address is invalid, or a disk operation failed.")
+    );
     put!(out, ".TP\n2\n{}", roff("The command line could not be parsed."));
-    put!(out, "{}", roff("On SIGINT or SIGTERM, a leader transfers leadership, and the process then terminates with that signal."));
+    put!(
+        out,
+        "{}",
+        roff(
+            "On SIGINT or SIGTERM, a leader transfers leadership, and the process then terminates \
+             with that signal."
+        )
+    );
     put!(out, ".SH SEE ALSO\n.BR etcdctl (1),\n.BR etcdutl (1)");
     out
 }
@@ -265,13 +358,17 @@ mod tests {
         assert_eq!(read_file(&sample(), &mut config), Ok(()));
         assert_eq!(config, Config::default());
         let sample = sample();
-        let groups: Vec<&str> = sample.lines().filter(|line| line.ends_with(':') && !line.contains('#')).collect();
+        let groups: Vec<&str> =
+            sample.lines().filter(|line| line.ends_with(':') && !line.contains('#')).collect();
         let distinct: std::collections::BTreeSet<&&str> = groups.iter().collect();
         assert_eq!(distinct.len(), groups.len(), "{groups:?}");
         for flag in FLAGS.iter().filter(|flag| !flag.key.is_empty()) {
             let key = flag.key.rsplit('.').next().unwrap_or_default();
             assert!(
-                sample.lines().any(|line| line.trim_start().trim_start_matches("# ").starts_with(&format!("{key}: "))),
+                sample.lines().any(|line| line
+                    .trim_start()
+                    .trim_start_matches("# ")
+                    .starts_with(&format!("{key}: "))),
                 "{key}"
             );
         }
@@ -291,7 +388,10 @@ mod tests {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for (path, generate) in DOCUMENTS {
             let committed = std::fs::read_to_string(root.join(path)).unwrap_or_default();
-            assert!(committed == generate(), "{path} is stale: run `cargo run -p oxetcd-xtask -- docs`");
+            assert!(
+                committed == generate(),
+                "{path} is stale: run `cargo run -p oxetcd-xtask -- docs`"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Feature gates (`--feature-gates A=true,B=false`), as Kubernetes' component-base defines their syntax.
+//! Feature gates (`--feature-gates A=true,B=false`), as Kubernetes' component-base defines their
+//! syntax.
 
 use gocompat::{parse_bool, quote};
 use std::collections::BTreeMap;
@@ -36,7 +37,9 @@ macro_rules! gates {
 gates! {
     /// The leader periodically compares its compaction hashes with those of its followers.
     CompactHashCheck: Alpha = false,
-    /// A keepalive for a known lease skips waiting for the applied index. It can then renew a lease whose revocation was already acknowledged, so oxetcd does this only if the gate is enabled by name.
+    /// A keepalive for a known lease skips waiting for the applied index. It can then renew a lease
+    /// whose revocation was already acknowledged, so oxetcd does this only if the gate is enabled
+    /// by name.
     FastLeaseKeepAlive: Beta = true,
     /// A restarted member compares its data hash with its peers before serving clients.
     InitialCorruptCheck: Alpha = false,
@@ -59,14 +62,16 @@ gates! {
 pub struct FeatureGates {
     on: Vec<bool>,
     explicit: Vec<bool>,
-    /// Values that the user set, by gate or stage name, including the gates set through their stage.
+    /// Values that the user set, by gate or stage name, including the gates set through their
+    /// stage.
     overrides: BTreeMap<&'static str, bool>,
 }
 
 /// Formats the gates that the user set, sorted by name, as in Go etcd's log.
 impl fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let overrides: Vec<String> = self.overrides.iter().map(|(name, on)| format!("{name}={on}")).collect();
+        let overrides: Vec<String> =
+            self.overrides.iter().map(|(name, on)| format!("{name}={on}")).collect();
         f.write_str(&overrides.join(","))
     }
 }
@@ -87,7 +92,8 @@ impl FeatureGates {
         self.on[gate as usize]
     }
 
-    /// Returns whether the user enabled `gate` by name. Used for features that are on by default in Go etcd but opt-in in oxetcd.
+    /// Returns whether the user enabled `gate` by name. Used for features that are on by default in
+    /// Go etcd but opt-in in oxetcd.
     pub fn explicitly_enabled(&self, gate: Gate) -> bool {
         self.enabled(gate) && self.explicit[gate as usize]
     }
@@ -99,20 +105,33 @@ impl FeatureGates {
 
     /// Returns `(name, stage, enabled)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (String, &'static str, bool)> {
-        let all_enabled = |stage| GATES.iter().zip(&self.on).all(|((_, _, gate_stage, _), on)| *gate_stage != stage || *on);
+        let all_enabled = |stage| {
+            GATES
+                .iter()
+                .zip(&self.on)
+                .all(|((_, _, gate_stage, _), on)| *gate_stage != stage || *on)
+        };
         // All beta gates are on by default, which must not be reported as `AllBeta=true`.
-        let stage_enabled =
-            |stage| all_enabled(stage) && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on);
+        let stage_enabled = |stage| {
+            all_enabled(stage)
+                && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on)
+        };
         let stages = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
-        let stages = stages.map(|(all, stage)| (all.to_owned(), stage.name(), stage_enabled(stage)));
-        let gates = GATES.iter().zip(&self.on).map(|((_, gate, stage, _), on)| ((*gate).to_owned(), stage.name(), *on));
+        let stages =
+            stages.map(|(all, stage)| (all.to_owned(), stage.name(), stage_enabled(stage)));
+        let gates = GATES
+            .iter()
+            .zip(&self.on)
+            .map(|((_, gate, stage, _), on)| ((*gate).to_owned(), stage.name(), *on));
         stages.into_iter().chain(gates.collect::<Vec<_>>())
     }
 
-    /// Merges a list of `Name=bool`. Explicit settings win over `AllAlpha` and `AllBeta`, in any order.
+    /// Merges a list of `Name=bool`. Explicit settings win over `AllAlpha` and `AllBeta`, in any
+    /// order.
     ///
     /// # Errors
-    /// Returns Go etcd's message for an unknown gate or an invalid value. No gate is changed in that case.
+    /// Returns Go etcd's message for an unknown gate or an invalid value. No gate is changed in
+    /// that case.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let mut settings = Vec::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {
@@ -122,7 +141,8 @@ impl FeatureGates {
             };
             let on = parse_bool(value).map_err(|_| {
                 format!(
-                    "invalid value of {name}={value}, err: strconv.ParseBool: parsing {}: invalid syntax",
+                    "invalid value of {name}={value}, err: strconv.ParseBool: parsing {}: invalid \
+                     syntax",
                     quote(value)
                 )
             })?;
@@ -146,7 +166,8 @@ impl FeatureGates {
                 (self.on[i], self.explicit[i]) = (on, true);
                 self.overrides.insert(known, on);
             }
-            let staged = matches!((name, stage), ("AllAlpha", Stage::Alpha) | ("AllBeta", Stage::Beta));
+            let staged =
+                matches!((name, stage), ("AllAlpha", Stage::Alpha) | ("AllBeta", Stage::Beta));
             if staged && !self.explicit[i] {
                 self.on[i] = on;
                 self.overrides.insert(known, on);
@@ -165,11 +186,9 @@ pub fn help_lines() -> Vec<String> {
         "AllAlpha=true|false (ALPHA - default=false)".to_owned(),
         "AllBeta=true|false (BETA - default=false)".into(),
     ];
-    lines.extend(
-        GATES
-            .iter()
-            .map(|(_, name, stage, default)| format!("{name}=true|false ({} - default={default})", stage.name())),
-    );
+    lines.extend(GATES.iter().map(|(_, name, stage, default)| {
+        format!("{name}=true|false ({} - default={default})", stage.name())
+    }));
     lines
 }
 
@@ -182,10 +201,15 @@ mod tests {
         let mut gates = FeatureGates::default();
         gates.set("LeaseCheckpoint=false,AllAlpha=true").unwrap();
         assert!(!gates.enabled(Gate::LeaseCheckpoint) && gates.enabled(Gate::PriorityRequest));
-        let overrides = "AllAlpha=true,CompactHashCheck=true,InitialCorruptCheck=true,LeaseCheckpoint=false,LeaseCheckpointPersist=true,PriorityRequest=true,SetMemberLocalAddr=true,StopGRPCServiceOnDefrag=true";
+        let overrides = "AllAlpha=true,CompactHashCheck=true,InitialCorruptCheck=true,\
+                         LeaseCheckpoint=false,LeaseCheckpointPersist=true,PriorityRequest=true,\
+                         SetMemberLocalAddr=true,StopGRPCServiceOnDefrag=true";
         assert_eq!(gates.to_string(), overrides);
         gates.set("AllBeta=false").unwrap();
-        assert!(!gates.enabled(Gate::FastLeaseKeepAlive) && gates.enabled(Gate::PriorityRequest), "settings merge");
+        assert!(
+            !gates.enabled(Gate::FastLeaseKeepAlive) && gates.enabled(Gate::PriorityRequest),
+            "settings merge"
+        );
         for (gate, _, _, default) in GATES {
             assert_eq!(FeatureGates::default().enabled(*gate), *default);
         }
@@ -196,7 +220,11 @@ mod tests {
         for (text, expected) in [
             ("X=true", "unrecognized feature gate: X"),
             ("AllAlpha", "missing bool value for AllAlpha"),
-            ("AllAlpha=z", "invalid value of AllAlpha=z, err: strconv.ParseBool: parsing \"z\": invalid syntax"),
+            (
+                "AllAlpha=z",
+                "invalid value of AllAlpha=z, err: strconv.ParseBool: parsing \"z\": invalid \
+                 syntax",
+            ),
         ] {
             assert_eq!(FeatureGates::default().set(text).unwrap_err(), expected);
         }

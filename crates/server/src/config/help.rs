@@ -17,8 +17,10 @@ pub const USAGE: &str = "Usage:
     Show the help information about etcd.
 
   etcd --config-file
-    Path to the server configuration file. Note that if a configuration file is provided, other command line flags and environment variables will be ignored.
-    Durations in the file are whole nanoseconds (600000000000) or, unlike in Go etcd, text such as \"10m\".
+    Path to the server configuration file. Note that if a configuration file is provided, other \
+                         command line flags and environment variables will be ignored.
+    Durations in the file are whole nanoseconds (600000000000) or, unlike in Go etcd, text such as \
+                         \"10m\".
 ";
 
 /// Returns the help text for all flags, with their defaults.

@@ -1,4 +1,5 @@
-//! Parses `--initial-cluster` and verifies that it lists this member with its advertised peer URLs (etcd `ServerConfig.VerifyBootstrap`).
+//! Parses `--initial-cluster` and verifies that it lists this member with its advertised peer URLs
+//! (etcd `ServerConfig.VerifyBootstrap`).
 
 use super::table::Config;
 use super::url::{Url, join_urls};
@@ -10,13 +11,15 @@ use std::time::{Duration, Instant};
 
 /// Total time allowed for resolving all host names.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between DNS lookups. Lookups are retried because a new record may not have propagated yet.
+/// Interval between DNS lookups. Lookups are retried because a new record may not have propagated
+/// yet.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maps member names to their sorted peer URLs (etcd `types.URLsMap`).
 pub type UrlsMap = BTreeMap<String, Vec<Url>>;
 
-/// Parses comma-separated `name=url` pairs. A name may repeat, and whitespace in names is preserved.
+/// Parses comma-separated `name=url` pairs. A name may repeat, and whitespace in names is
+/// preserved.
 ///
 /// # Errors
 /// Fails if a URL is invalid.
@@ -35,18 +38,21 @@ pub fn parse_urls_map(text: &str) -> Result<UrlsMap, String> {
 /// # Errors
 /// Returns Go etcd's message if a URL is invalid.
 pub fn initial_members(config: &Config) -> Result<UrlsMap, String> {
-    parse_urls_map(&config.initial_cluster).map_err(|e| format!("error setting up initial cluster: {e}"))
+    parse_urls_map(&config.initial_cluster)
+        .map_err(|e| format!("error setting up initial cluster: {e}"))
 }
 
 /// Formats members as sorted `name=url` pairs, the syntax of `--initial-cluster`.
 pub fn format_urls_map(members: &UrlsMap) -> String {
-    let pairs = members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
+    let pairs =
+        members.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     let mut pairs: Vec<String> = pairs.collect();
     pairs.sort();
     pairs.join(",")
 }
 
-/// Checks that this member can bootstrap a cluster of `members` (etcd `VerifyBootstrap`). May block on DNS lookups.
+/// Checks that this member can bootstrap a cluster of `members` (etcd `VerifyBootstrap`). May block
+/// on DNS lookups.
 ///
 /// # Errors
 /// Fails if this member is not listed with its advertised peer URLs, or if a URL is duplicated.
@@ -67,7 +73,12 @@ pub fn verify_join_existing(config: &Config, members: &UrlsMap) -> Result<(), St
 }
 
 fn own_urls<'a>(config: &Config, members: &'a UrlsMap) -> Result<&'a [Url], String> {
-    let missing = || format!("couldn't find local name {} in the initial cluster configuration", quote(&config.name));
+    let missing = || {
+        format!(
+            "couldn't find local name {} in the initial cluster configuration",
+            quote(&config.name)
+        )
+    };
     members.get(&config.name).map(Vec::as_slice).ok_or_else(missing)
 }
 
@@ -88,7 +99,8 @@ pub fn resolve_deadline() -> Instant {
     Instant::now() + RESOLVE_TIMEOUT
 }
 
-/// Checks that two sorted URL lists are equal, either literally or after resolving host names (etcd `netutil.URLStringsEqual`).
+/// Checks that two sorted URL lists are equal, either literally or after resolving host names (etcd
+/// `netutil.URLStringsEqual`).
 ///
 /// # Errors
 /// Returns Go etcd's message if the lists differ or a name cannot be resolved before `deadline`.
@@ -106,17 +118,24 @@ pub fn has_wal(config: &Config) -> bool {
 /// A function that resolves a URL's host to `ip:port`, formatted as in Go.
 type Resolve<'a> = dyn FnMut(&Url) -> Result<String, String> + 'a;
 
-fn check_advertised_urls(config: &Config, own: &[Url], resolve: &mut Resolve<'_>) -> Result<(), String> {
+fn check_advertised_urls(
+    config: &Config,
+    own: &[Url],
+    resolve: &mut Resolve<'_>,
+) -> Result<(), String> {
     let advertised = &config.initial_advertise_peer_urls;
     let Err(reason) = check_urls_equal_with(advertised, own, resolve) else { return Ok(()) };
     let name = &config.name;
-    // As in Go etcd, the last two error messages print the advertised URLs as the value of `--initial-cluster`.
+    // As in Go etcd, the last two error messages print the advertised URLs as the value of
+    // `--initial-cluster`.
     let difference = |of: &[Url], from: &[Url]| -> Vec<Url> {
-        let mut difference: Vec<Url> = of.iter().filter(|url| !from.contains(url)).cloned().collect();
+        let mut difference: Vec<Url> =
+            of.iter().filter(|url| !from.contains(url)).cloned().collect();
         difference.dedup();
         difference
     };
-    let format_pairs = |urls: &[Url]| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
+    let format_pairs =
+        |urls: &[Url]| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
     let missing = difference(own, advertised);
     if !missing.is_empty() {
         return Err(format!(
@@ -133,11 +152,19 @@ fn check_advertised_urls(config: &Config, own: &[Url], resolve: &mut Resolve<'_>
             format_pairs(advertised)
         ));
     }
-    Err(format!("failed to resolve {} to match --initial-cluster={} ({reason})", join_urls(advertised), format_pairs(advertised)))
+    Err(format!(
+        "failed to resolve {} to match --initial-cluster={} ({reason})",
+        join_urls(advertised),
+        format_pairs(advertised)
+    ))
 }
 
 /// Implements `check_urls_equal` with the given resolver.
-fn check_urls_equal_with(advertised: &[Url], own: &[Url], resolve: &mut Resolve<'_>) -> Result<(), String> {
+fn check_urls_equal_with(
+    advertised: &[Url],
+    own: &[Url],
+    resolve: &mut Resolve<'_>,
+) -> Result<(), String> {
     if advertised.len() != own.len() {
         let list = |urls: &[Url]| quote_all(&urls.iter().map(Url::to_string).collect::<Vec<_>>());
         return Err(format!("len({}) != len({})", list(advertised), list(own)));
@@ -147,13 +174,16 @@ fn check_urls_equal_with(advertised: &[Url], own: &[Url], resolve: &mut Resolve<
         return Ok(());
     }
     let mut resolved = |urls: &[Url]| -> Result<Vec<Url>, String> {
-        let mut urls = urls.iter().map(|url| resolved(url, resolve)).collect::<Result<Vec<_>, _>>()?;
+        let mut urls =
+            urls.iter().map(|url| resolved(url, resolve)).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
         Ok(urls)
     };
     let (advertised, own) = (resolved(advertised)?, resolved(own)?);
     match advertised.iter().zip(&own).find(|(a, b)| endpoint(a) != endpoint(b)) {
-        Some((a, b)) => Err(format!("resolved urls: {} != {}", quote(a.as_str()), quote(b.as_str()))),
+        Some((a, b)) => {
+            Err(format!("resolved urls: {} != {}", quote(a.as_str()), quote(b.as_str())))
+        }
         None => Ok(()),
     }
 }
@@ -176,8 +206,10 @@ fn resolved(url: &Url, resolve: &mut Resolve<'_>) -> Result<Url, String> {
     if url.socket_path().is_some() || url.host == "localhost" {
         return Ok(url.clone());
     }
-    let address = resolve(url).map_err(|e| format!("failed to resolve {} ({e})", quote(url.as_str())))?;
-    let resolved = format!("{}://{}{}", url.scheme_text(), gocompat::escape_host(&address), url.path);
+    let address =
+        resolve(url).map_err(|e| format!("failed to resolve {} ({e})", quote(url.as_str())))?;
+    let resolved =
+        format!("{}://{}{}", url.scheme_text(), gocompat::escape_host(&address), url.path);
     // The address comes from the system resolver, so the URL is expected to parse.
     Url::parse(&resolved)
 }
@@ -211,7 +243,8 @@ fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
     }
 }
 
-/// Performs one DNS lookup. The system resolver takes no timeout, so it runs on a thread that is abandoned after `timeout`.
+/// Performs one DNS lookup. The system resolver takes no timeout, so it runs on a thread that is
+/// abandoned after `timeout`.
 fn lookup(url: &Url, timeout: Duration) -> Result<SocketAddr, String> {
     if !url.has_port() {
         return Err(format!("address {}: invalid port", url.port_text().unwrap_or_default()));
@@ -219,7 +252,8 @@ fn lookup(url: &Url, timeout: Duration) -> Result<SocketAddr, String> {
     let (sender, receiver) = mpsc::channel();
     let (host, port) = (url.host.clone(), url.port);
     let task = move || {
-        let found = (gocompat::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
+        let found =
+            (gocompat::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
         // The receiver may have timed out.
         drop(sender.send(found));
     };
@@ -229,7 +263,9 @@ fn lookup(url: &Url, timeout: Duration) -> Result<SocketAddr, String> {
         Ok(Ok(Some(address))) => Ok(address),
         Ok(Ok(None)) => Err(format!("lookup {host}: no such host")),
         Ok(Err(e)) => Err(format!("lookup {host}: {e}")),
-        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => Err(format!("lookup {host}: i/o timeout")),
+        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
+            Err(format!("lookup {host}: i/o timeout"))
+        }
     }
 }
 

@@ -1,13 +1,14 @@
 //! Finds the setting that an unknown key of the configuration file was meant for.
 //!
-//! Go etcd ignores unknown keys. With `client-cert-auth: true` at the top level, where the flag's name suggests it, Go
-//! serves clients that have no certificate.
+//! Go etcd ignores unknown keys. With `client-cert-auth: true` at the top level, where the flag's
+//! name suggests it, Go serves clients that have no certificate.
 
 use super::removed::{REMOVED, Removed};
 use super::table::{FLAGS, Flag, Section};
 use std::sync::LazyLock;
 
-/// Maximum length in bytes of a key that is compared with the known keys. The longest known key has 56 bytes.
+/// Maximum length in bytes of a key that is compared with the known keys. The longest known key has
+/// 56 bytes.
 const KEY_BYTES_MAX: usize = 128;
 
 /// The interpretation of an unknown key in the configuration file.
@@ -25,13 +26,18 @@ pub enum KeyMatch {
 
 /// Every accepted spelling of every setting, normalized. If two settings share one, the first wins.
 static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
-    let own = FLAGS.iter().flat_map(|flag| [flag.key, flag.name].map(|spelling| (normalize(spelling), flag)));
-    let other = FLAGS.iter().flat_map(|flag| variants(flag).into_iter().map(move |path| (normalize(&path), flag)));
+    let own = FLAGS
+        .iter()
+        .flat_map(|flag| [flag.key, flag.name].map(|spelling| (normalize(spelling), flag)));
+    let other = FLAGS
+        .iter()
+        .flat_map(|flag| variants(flag).into_iter().map(move |path| (normalize(&path), flag)));
     let mut seen = std::collections::BTreeSet::from([String::new()]);
     own.chain(other).filter(|(spelling, _)| seen.insert(spelling.clone())).collect()
 });
 
-/// Interprets a key that Go etcd would ignore. `path` has the keys of the enclosing mappings in front, joined by dots.
+/// Interprets a key that Go etcd would ignore. `path` has the keys of the enclosing mappings in
+/// front, joined by dots.
 pub fn match_key(path: &str) -> KeyMatch {
     if path.len() > KEY_BYTES_MAX {
         return KeyMatch::Unknown(None);
@@ -43,17 +49,25 @@ pub fn match_key(path: &str) -> KeyMatch {
     if let Some(removed) = REMOVED.iter().find(|removed| normalize(removed.name) == normal) {
         return KeyMatch::Removed(removed);
     }
-    let (section, leaf) = path.rsplit_once('.').map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
+    let (section, leaf) = path
+        .rsplit_once('.')
+        .map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
     let by_leaf = find_exact(&normalize(leaf));
-    // A top-level setting that is indented too far. The client's TLS settings are excluded, because in the peer section
-    // they may be meant for either side.
-    if let Some(flag) = by_leaf.filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client")) {
+    // A top-level setting that is indented too far. The client's TLS settings are excluded, because
+    // in the peer section they may be meant for either side.
+    if let Some(flag) = by_leaf
+        .filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client"))
+    {
         return KeyMatch::Setting(flag);
     }
-    let mut ranked: Vec<_> = SPELLINGS.iter().map(|(spelling, flag)| (edit_distance(&normal, spelling), *flag)).collect();
+    let mut ranked: Vec<_> = SPELLINGS
+        .iter()
+        .map(|(spelling, flag)| (edit_distance(&normal, spelling), *flag))
+        .collect();
     ranked.sort_by_key(|(distance, _)| *distance);
     let (least, nearest) = ranked[0];
-    let is_unique = ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
+    let is_unique =
+        ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
     let length = normalize(leaf).len();
     // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
     if is_unique && least <= (length / 6).min(2) {
@@ -72,7 +86,8 @@ fn find_exact(normal: &str) -> Option<&'static Flag> {
     SPELLINGS.iter().find(|(spelling, _)| spelling == normal).map(|(_, flag)| *flag)
 }
 
-/// Drops case, punctuation and the prefix of a variable, so that `ETCD_DATA_DIR`, `--data-dir` and `dataDir` are equal.
+/// Drops case, punctuation and the prefix of a variable, so that `ETCD_DATA_DIR`, `--data-dir` and
+/// `dataDir` are equal.
 fn normalize(key: &str) -> String {
     let key = key.to_lowercase();
     key.strip_prefix("etcd_").unwrap_or(&key).replace(['-', '_', '.', ' '], "")
@@ -84,11 +99,14 @@ fn variants(flag: &Flag) -> Vec<String> {
     if flag.key.starts_with("discovery-config.") {
         let sections = ["discovery-config", "discovery-config.client"];
         let leaves = [leaf, flag.name].into_iter().filter(|leaf| !leaf.is_empty());
-        return leaves.flat_map(|leaf| sections.map(|section| format!("{section}.{leaf}"))).collect();
+        return leaves
+            .flat_map(|leaf| sections.map(|section| format!("{section}.{leaf}")))
+            .collect();
     }
     let Some(side) = side(flag) else { return Vec::new() };
     let leaves = match leaf {
-        // Go has no key for the revocation list, but reads it under its field name, `ClientTLSInfo.CRLFile`.
+        // Go has no key for the revocation list, but reads it under its field name,
+        // `ClientTLSInfo.CRLFile`.
         "" => vec!["crl-file", "client-crl-file"],
         "trusted-ca-file" => vec![leaf, "ca-file"],
         "allowed-cn" => vec![leaf, "cert-allowed-cn"],
@@ -100,12 +118,16 @@ fn variants(flag: &Flag) -> Vec<String> {
         paths.extend(leaves.iter().map(|leaf| (*leaf).to_owned()));
     }
     for leaf in leaves.into_iter().chain([flag.name]).filter(|leaf| !leaf.is_empty()) {
-        paths.extend([format!("{side}-transport-security.{leaf}"), format!("{side}-tls-info.{leaf}")]);
+        paths.extend([
+            format!("{side}-transport-security.{leaf}"),
+            format!("{side}-tls-info.{leaf}"),
+        ]);
     }
     paths
 }
 
-/// Returns the number of insertions, deletions, substitutions and swaps of neighbors that turn `a` into `b`.
+/// Returns the number of insertions, deletions, substitutions and swaps of neighbors that turn `a`
+/// into `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let (a, b) = (a.as_bytes(), b.as_bytes());
     let mut rows: [Vec<usize>; 3] = std::array::from_fn(|_| (0..=b.len()).collect());

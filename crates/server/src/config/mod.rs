@@ -1,19 +1,20 @@
-//! Server configuration. One table of flags ([`table`]) drives the command line, `ETCD_*` variables, the YAML file and `--help`.
+//! Server configuration. One table of flags ([`table`]) drives the command line, `ETCD_*`
+//! variables, the YAML file and `--help`.
 //!
 //! ```text
 //! cli (flags, variables) ─┐
-//! yaml (file) ────────────┴─► table::Config ─ defaults ─► validate ─► the driver
+//! yaml (file) ────────────┴─► table::Config ─ defaults ─► validate ─► the runtime
 //! ```
 //!
-//! No setting is dropped silently. `removed` maps the flags of older releases to their replacements, and `keys`
-//! interprets file keys that Go etcd would ignore.
+//! No setting is dropped silently. `removed` maps the flags of older releases to their
+//! replacements, and `keys` interprets file keys that Go etcd would ignore.
 
 mod cli;
 mod defaults;
 pub mod documents;
-mod initial_cluster;
 pub mod gates;
 mod help;
+mod initial_cluster;
 mod keys;
 mod removed;
 pub mod table;
@@ -24,12 +25,12 @@ mod yaml;
 mod yaml_lines;
 
 pub use self::tls::tls_version;
-pub use cli::{Invocation, LoadError, LoadedConfig, load, flag_to_env};
-pub use initial_cluster::{
-    UrlsMap, check_duplicate_urls, has_wal, initial_members, parse_urls_map, format_urls_map, resolve_deadline, check_urls_equal, verify_bootstrap,
-    verify_join_existing,
-};
+pub use cli::{Invocation, LoadError, LoadedConfig, flag_to_env, load};
 pub use help::{USAGE, flags_help};
+pub use initial_cluster::{
+    UrlsMap, check_duplicate_urls, check_urls_equal, format_urls_map, has_wal, initial_members,
+    parse_urls_map, resolve_deadline, verify_bootstrap, verify_join_existing,
+};
 pub use table::Config;
 pub use url::{Scheme, Url, join_urls};
 pub use validate::{log_settings, validate};
@@ -47,7 +48,8 @@ const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum read and write timeout of peer connections.
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const HOUR_NS: i64 = 3_600_000_000_000;
-/// Minimum interval between watch progress notifications. A shorter one would let idle watches saturate a CPU.
+/// Minimum interval between watch progress notifications. A shorter one would let idle watches
+/// saturate a CPU.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Config {
@@ -74,7 +76,10 @@ impl Config {
 
     /// Returns the maximum number of revisions deleted in each compaction batch.
     pub fn compaction_batch(&self) -> usize {
-        usize::try_from(self.compaction_batch_limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_COMPACTION_BATCH)
+        usize::try_from(self.compaction_batch_limit)
+            .ok()
+            .filter(|n| *n > 0)
+            .unwrap_or(DEFAULT_COMPACTION_BATCH)
     }
 
     /// Returns the sleep interval between compaction batches.
@@ -93,13 +98,15 @@ impl Config {
         }
     }
 
-    /// Returns the minimum lease TTL: 1.5 election timeouts, counted in whole heartbeats and rounded up to seconds.
+    /// Returns the minimum lease TTL: 1.5 election timeouts, counted in whole heartbeats and
+    /// rounded up to seconds.
     pub fn min_lease_ttl(&self) -> i64 {
         let ticks = 3 * (self.election_timeout / self.heartbeat_interval) / 2;
         i64::try_from((ticks * self.heartbeat_interval).div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// Returns the policy set by `--auto-compaction-mode` and `--auto-compaction-retention`, or `None` if auto compaction is disabled.
+    /// Returns the policy set by `--auto-compaction-mode` and `--auto-compaction-retention`, or
+    /// `None` if auto compaction is disabled.
     ///
     /// # Errors
     /// Returns Go etcd's message if the mode or the retention is invalid.
@@ -112,8 +119,10 @@ impl Config {
         let retention = match gocompat::parse_int(text, 10) {
             Ok(hours) if periodic && hours >= 0 => hours.saturating_mul(HOUR_NS),
             Ok(revisions) if revisions >= 0 => revisions,
-            // Revision mode accepts a duration too, and uses its nanoseconds as the number of revisions.
-            _ => gocompat::parse_duration(text).map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
+            // Revision mode accepts a duration too, and uses its nanoseconds as the number of
+            // revisions.
+            _ => gocompat::parse_duration(text)
+                .map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
         };
         if periodic {
             let period_ms = u64::try_from(retention / 1_000_000).unwrap_or(0);
@@ -132,7 +141,8 @@ impl Config {
         }
     }
 
-    /// Whether `--v2-deprecation` allows discarding v2 data. Go etcd 3.6 discards it with `write-only-skip-check`.
+    /// Whether `--v2-deprecation` allows discarding v2 data. Go etcd 3.6 discards it with
+    /// `write-only-skip-check`.
     pub fn drops_v2_data(&self) -> bool {
         matches!(self.v2_deprecation.as_str(), "write-only-drop-data" | "write-only-skip-check")
     }

@@ -1,8 +1,9 @@
 //! Flags that etcd 3.3 to 3.6 had and 3.7 removed.
 //!
-//! Deployment tools still pass them: kubeadm 1.33 uses `--experimental-initial-corrupt-check`, and kubespray sets
-//! `ETCD_EXPERIMENTAL_*`. One with an equivalent is applied, with a warning. One that asks for a feature that no longer
-//! exists is an error as a flag. As a variable or file key it only causes a warning, because Go etcd 3.7 starts with it.
+//! Deployment tools still pass them: kubeadm 1.33 uses `--experimental-initial-corrupt-check`, and
+//! kubespray sets `ETCD_EXPERIMENTAL_*`. One with an equivalent is applied, with a warning. One
+//! that asks for a feature that no longer exists is an error as a flag. As a variable or file key
+//! it only causes a warning, because Go etcd 3.7 starts with it.
 
 use super::gates::Gate;
 use super::table::{Config, Flag};
@@ -18,7 +19,8 @@ pub enum Successor {
     Gate(Gate),
     /// `--debug`, which stands for `--log-level=debug` unless a level is given.
     Debug,
-    /// The flag tuned a feature that no longer exists, so any value is harmless. Holds a hint on what to use instead.
+    /// The flag tuned a feature that no longer exists, so any value is harmless. Holds a hint on
+    /// what to use instead.
     Obsolete(&'static str),
     /// The flag enables a feature that no longer exists, unless its value is empty, `off` or false.
     Unsupported(&'static str),
@@ -47,15 +49,20 @@ const fn unsupported(name: &'static str, advice: &'static str) -> Removed {
     Removed { name, successor: Successor::Unsupported(advice) }
 }
 
-const V2_API: &str = "the v2 API was removed in etcd 3.6; use the v3 API, over gRPC or as JSON under /v3/";
-const V2_PROXY: &str = "the v2 proxy was removed in etcd 3.6; use 'etcd grpc-proxy start' or 'etcd gateway start'";
-const V2_DISCOVERY: &str =
-    "v2 discovery was removed in etcd 3.7; use --discovery-token with --discovery-endpoints, or --initial-cluster";
+const V2_API: &str =
+    "the v2 API was removed in etcd 3.6; use the v3 API, over gRPC or as JSON under /v3/";
+const V2_PROXY: &str =
+    "the v2 proxy was removed in etcd 3.6; use 'etcd grpc-proxy start' or 'etcd gateway start'";
+const V2_DISCOVERY: &str = "v2 discovery was removed in etcd 3.7; use --discovery-token with \
+                            --discovery-endpoints, or --initial-cluster";
 
 /// Every removed flag, from `etcdmain/config.go` and `embed/config.go` of the older releases.
 pub static REMOVED: &[Removed] = &[
     renamed("experimental-backend-bbolt-freelist-type", "backend-bbolt-freelist-type"),
-    renamed("experimental-bootstrap-defrag-threshold-megabytes", "bootstrap-defrag-threshold-megabytes"),
+    renamed(
+        "experimental-bootstrap-defrag-threshold-megabytes",
+        "bootstrap-defrag-threshold-megabytes",
+    ),
     renamed("experimental-compact-hash-check-time", "compact-hash-check-time"),
     renamed("experimental-compaction-batch-limit", "compaction-batch-limit"),
     renamed("experimental-compaction-sleep-interval", "compaction-sleep-interval"),
@@ -81,9 +88,15 @@ pub static REMOVED: &[Removed] = &[
     gate("experimental-stop-grpc-service-on-defrag", Gate::StopGRPCServiceOnDefrag),
     gate("experimental-txn-mode-write-with-shared-buffer", Gate::TxnModeWriteWithSharedBuffer),
     Removed { name: "debug", successor: Successor::Debug },
-    obsolete("discovery-proxy", "v2 discovery was removed in etcd 3.7; v3 discovery uses the variable HTTPS_PROXY"),
+    obsolete(
+        "discovery-proxy",
+        "v2 discovery was removed in etcd 3.7; v3 discovery uses the variable HTTPS_PROXY",
+    ),
     obsolete("log-package-levels", "use --log-level"),
-    obsolete("next-cluster-version-compatible", "use 'etcdctl downgrade' to go back to an older version"),
+    obsolete(
+        "next-cluster-version-compatible",
+        "use 'etcdctl downgrade' to go back to an older version",
+    ),
     obsolete("proxy-dial-timeout", V2_PROXY),
     obsolete("proxy-failure-wait", V2_PROXY),
     obsolete("proxy-read-timeout", V2_PROXY),
@@ -141,7 +154,9 @@ impl Removed {
     fn set(&self, config: &mut Config, value: &str) -> Result<(), String> {
         let is_on = || gocompat::parse_bool(value).map_err(|e| e.flag_text().to_owned());
         match self.successor {
-            Successor::Flag(name) => Flag::lookup(name).expect("a test checks every successor").set(config, value)?,
+            Successor::Flag(name) => {
+                Flag::lookup(name).expect("a test checks every successor").set(config, value)?
+            }
             Successor::Gate(gate) => config.feature_gates.set(&format!("{gate:?}={}", is_on()?))?,
             Successor::Debug if is_on()? => config.log_level = "debug".into(),
             Successor::Debug | Successor::Obsolete(_) | Successor::Unsupported(_) => {}
@@ -150,17 +165,21 @@ impl Removed {
     }
 }
 
-/// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it and starts, so we do too.
+/// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it
+/// and starts, so we do too.
 pub fn not_applied(error: String) -> LogRecord {
-    LogRecord::new(Level::Warn, "ignoring a setting that Go etcd also ignores").with_str("error", &error)
+    LogRecord::new(Level::Warn, "ignoring a setting that Go etcd also ignores")
+        .with_str("error", &error)
 }
 
-/// Records which spelling gave each setting its value, so that two spellings that disagree can be reported.
+/// Records which spelling gave each setting its value, so that two spellings that disagree can be
+/// reported.
 #[derive(Debug, Default)]
 pub struct Sources(BTreeMap<&'static str, String>);
 
 impl Sources {
-    /// Records that `spelling`, such as `--name` or `ETCD_NAME`, has set the setting with this [`Flag::id`].
+    /// Records that `spelling`, such as `--name` or `ETCD_NAME`, has set the setting with this
+    /// [`Flag::id`].
     pub fn record(&mut self, id: &'static str, spelling: String) {
         self.0.insert(id, spelling);
     }
@@ -183,7 +202,8 @@ impl Sources {
     ) -> Result<(), String> {
         match self.0.get(id) {
             Some(other) if changed != *config => Err(format!(
-                "{spelling} and {other} are the same setting but have different values; remove one of them"
+                "{spelling} and {other} are the same setting but have different values; remove \
+                 one of them"
             )),
             _ => {
                 self.0.entry(id).or_insert_with(|| spelling.to_owned());
@@ -193,8 +213,8 @@ impl Sources {
         }
     }
 
-    /// Applies a removed flag that was given as `spelling`, and returns the warning to log. Call this after the current
-    /// flags have been applied.
+    /// Applies a removed flag that was given as `spelling`, and returns the warning to log. Call
+    /// this after the current flags have been applied.
     ///
     /// # Errors
     /// The value is invalid, or differs from the one that the current spelling has.
@@ -207,7 +227,9 @@ impl Sources {
     ) -> Result<LogRecord, String> {
         let mut changed = config.clone();
         let set = removed.set(&mut changed, value);
-        set.map_err(|reason| format!("invalid value {} for {spelling}: {reason}", gocompat::quote(value)))?;
+        set.map_err(|reason| {
+            format!("invalid value {} for {spelling}: {reason}", gocompat::quote(value))
+        })?;
         let mut message = "setting was removed from etcd; applying its replacement";
         match removed.successor {
             Successor::Flag(name) => self.merge(config, changed, name, spelling)?,
@@ -220,6 +242,8 @@ impl Sources {
             Successor::Debug if !self.contains("log-level") => *config = changed,
             _ => message = "setting was removed from etcd and is ignored",
         }
-        Ok(LogRecord::new(Level::Warn, message).with_str("setting", spelling).with_str("hint", &removed.advice()))
+        Ok(LogRecord::new(Level::Warn, message)
+            .with_str("setting", spelling)
+            .with_str("hint", &removed.advice()))
     }
 }

@@ -1,6 +1,9 @@
-//! The table of all server settings. The fields of [`Config`], the flags, the `ETCD_*` variables, the configuration file keys, the defaults and `--help` are all derived from it.
+//! The table of all server settings. The fields of [`Config`], the flags, the `ETCD_*` variables,
+//! the configuration file keys, the defaults and `--help` are all derived from it.
 //!
-//! Each row is `field: Kind, "flag", "default", "key.in.file", "help";`. An empty flag name marks a setting that exists only in the file. An empty key marks a setting that Go etcd does not read from the file.
+//! Each row is `field: Kind, "flag", "default", "key.in.file", "help";`. An empty flag name marks a
+//! setting that exists only in the file. An empty key marks a setting that Go etcd does not read
+//! from the file.
 
 use super::gates::FeatureGates;
 use super::url::Url;
@@ -54,7 +57,8 @@ pub enum Slot {
     List(Field<Vec<String>>),
     /// A comma-separated list, sorted and deduplicated.
     Set(Field<Vec<String>>),
-    /// Comma-separated URLs, sorted and deduplicated. As in Go etcd, an empty string leaves the value unchanged.
+    /// Comma-separated URLs, sorted and deduplicated. As in Go etcd, an empty string leaves the
+    /// value unchanged.
     Urls(Field<Vec<Url>>),
     /// Allowed CORS origins: `*` or a list of URLs.
     Origins(Field<Vec<String>>),
@@ -300,7 +304,8 @@ impl Flag {
         if self.name.is_empty() { self.key } else { self.name }
     }
 
-    /// Returns the setting's key in the configuration file, or its flag's name if Go etcd has no key for it.
+    /// Returns the setting's key in the configuration file, or its flag's name if Go etcd has no
+    /// key for it.
     pub fn file_key(&self) -> &'static str {
         if self.key.is_empty() { self.name } else { self.key }
     }
@@ -333,14 +338,19 @@ impl Flag {
         match self.slot {
             Slot::Text(field) => *field(config) = text.to_owned(),
             Slot::Bool(field) => *field(config) = gocompat::parse_bool(text).map_err(number)?,
-            Slot::Uint(field) => *field(config) = gocompat::parse_uint(text, 0, 64).map_err(number)?,
+            Slot::Uint(field) => {
+                *field(config) = gocompat::parse_uint(text, 0, 64).map_err(number)?
+            }
             Slot::Int(field) => *field(config) = gocompat::parse_int(text, 0).map_err(number)?,
             Slot::Uint32(field) => *field(config) = parse_uint32(text)?,
             Slot::Duration(field) => {
-                *field(config) = gocompat::clamp(gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?);
+                *field(config) = gocompat::clamp(
+                    gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?,
+                );
             }
             Slot::Nanoseconds(field) => {
-                *field(config) = gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?;
+                *field(config) =
+                    gocompat::parse_duration(text).map_err(|_| "parse error".to_owned())?;
             }
             Slot::List(field) => *field(config) = list(text),
             Slot::Set(field) => *field(config) = set(text),
@@ -350,8 +360,10 @@ impl Flag {
             Slot::State(field) => *field(config) = choice(text, &["new", "existing"])?,
             Slot::Fallback(field) => *field(config) = choice(text, &["exit", "proxy"])?,
             Slot::V2(field) => {
-                let phases = ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
-                *field(config) = choice(text, &phases).map_err(|e| format!("{e} {}", quote(text)))?;
+                let phases =
+                    ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"];
+                *field(config) =
+                    choice(text, &phases).map_err(|e| format!("{e} {}", quote(text)))?;
             }
             Slot::Gates(field) => field(config).set(text)?,
         }

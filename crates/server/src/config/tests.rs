@@ -41,9 +41,14 @@ fn usage_error(line: &str) -> String {
 
 #[test]
 fn flags_follow_go_syntax() {
-    let config =
-        load_and_validate("--name=a -data-dir b --pre-vote=false --strict-reconfig-check --name c --max-txn-ops 0x10").unwrap();
-    assert_eq!((config.name.as_str(), config.data_dir.as_str(), config.max_txn_ops), ("c", "b", 16));
+    let config = load_and_validate(
+        "--name=a -data-dir b --pre-vote=false --strict-reconfig-check --name c --max-txn-ops 0x10",
+    )
+    .unwrap();
+    assert_eq!(
+        (config.name.as_str(), config.data_dir.as_str(), config.max_txn_ops),
+        ("c", "b", 16)
+    );
     assert!(!config.pre_vote && config.strict_reconfig_check);
     assert!(matches!(load(&split_args("--version"), &[]), Invocation::Version));
     assert_eq!(load_and_validate("--version foo").unwrap_err(), "\"foo\" is not a valid flag");
@@ -60,17 +65,29 @@ fn invalid_flags_return_go_errors() {
             "--max-txn-ops=99999999999999999999",
             "invalid value \"99999999999999999999\" for flag -max-txn-ops: value out of range",
         ),
-        ("--grpc-keepalive-timeout=5", "invalid value \"5\" for flag -grpc-keepalive-timeout: parse error"),
+        (
+            "--grpc-keepalive-timeout=5",
+            "invalid value \"5\" for flag -grpc-keepalive-timeout: parse error",
+        ),
         ("--pre-vote=maybe", "invalid boolean value \"maybe\" for -pre-vote: parse error"),
         ("--name", "flag needs an argument: -name"),
         ("---name", "bad flag syntax: ---name"),
-        ("--initial-cluster-state=old", "invalid value \"old\" for flag -initial-cluster-state: invalid value"),
+        (
+            "--initial-cluster-state=old",
+            "invalid value \"old\" for flag -initial-cluster-state: invalid value",
+        ),
         (
             "--listen-client-urls=ftp://a:1",
             "invalid value \"ftp://a:1\" for flag -listen-client-urls: URL scheme must be http, https, unix, or unixs: ftp://a:1",
         ),
-        ("--feature-gates=X=true", "invalid value \"X=true\" for flag -feature-gates: unrecognized feature gate: X"),
-        ("--cors=", "invalid value \"\" for flag -cors: URL scheme must be http, https, unix, or unixs: "),
+        (
+            "--feature-gates=X=true",
+            "invalid value \"X=true\" for flag -feature-gates: unrecognized feature gate: X",
+        ),
+        (
+            "--cors=",
+            "invalid value \"\" for flag -cors: URL scheme must be http, https, unix, or unixs: ",
+        ),
         (
             "--v2-deprecation=not-yet",
             "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"\nthe v2 store was removed in etcd 3.6; leave this flag out",
@@ -84,11 +101,15 @@ fn invalid_flags_return_go_errors() {
 fn flag_conflicts_with_its_env_var() {
     let l = loaded("--name=a", &[("ETCD_NAME", "b")]);
     assert_eq!(l.failure, Some(LoadError::Conflict { variable: "ETCD_NAME".into() }));
-    let l = loaded("--name=a", &[("ETCD_DATA_DIR", "d"), ("ETCD_WAL_DIR", ""), ("ETCD_NONSENSE", "1")]);
+    let l =
+        loaded("--name=a", &[("ETCD_DATA_DIR", "d"), ("ETCD_WAL_DIR", ""), ("ETCD_NONSENSE", "1")]);
     assert_eq!((l.failure, l.config.data_dir.as_str(), l.config.wal_dir.as_str()), (None, "d", ""));
     assert!(l.logs.iter().any(|n: &LogRecord| n.message == "unrecognized environment variable"));
     let l = loaded("", &[("ETCD_MAX_TXN_OPS", "x")]);
-    assert_eq!(l.failure, Some(LoadError::Verify("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error".into())));
+    assert_eq!(
+        l.failure,
+        Some(LoadError::Verify("invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error".into()))
+    );
 }
 
 #[test]
@@ -96,14 +117,20 @@ fn config_file_overrides_flags_and_env() {
     let dir = std::env::temp_dir().join(format!("oxetcd-config-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let path = dir.join("etcd.yaml");
-    let text = "Name: from-file\nmax-txn-ops: 7\nlog-outputs: [stderr]\nwatch-progress-notify-interval: 5000000000\nunknown: 1\n";
+    let text = "Name: from-file\nmax-txn-ops: 7\nlog-outputs: \
+                [stderr]\nwatch-progress-notify-interval: 5000000000\nunknown: 1\n";
     std::fs::write(&path, text).unwrap();
-    let l = loaded(&format!("--name=a --config-file={}", path.display()), &[("ETCD_MAX_TXN_OPS", "9")]);
+    let l =
+        loaded(&format!("--name=a --config-file={}", path.display()), &[("ETCD_MAX_TXN_OPS", "9")]);
     assert_eq!((l.failure, l.config.name.as_str(), l.config.max_txn_ops), (None, "from-file", 7));
     assert_eq!(l.config.progress_interval(), Duration::from_secs(5));
     std::fs::write(&path, "grpc-keepalive-timeout: soon\n").unwrap();
     let l = loaded(&format!("--config-file={}", path.display()), &[]);
-    assert!(matches!(&l.failure, Some(LoadError::Verify(t)) if t.contains("cannot unmarshal string")), "{:?}", l.failure);
+    assert!(
+        matches!(&l.failure, Some(LoadError::Verify(t)) if t.contains("cannot unmarshal string")),
+        "{:?}",
+        l.failure
+    );
     std::fs::remove_dir_all(dir).unwrap();
 }
 
@@ -112,7 +139,10 @@ fn invalid_configs_are_rejected() {
     let listen_flag = "--listen-client-urls=http://127.0.0.1:1";
     for (line, text) in [
         ("extra", "\"extra\" is not a valid flag"),
-        (listen_flag, "--advertise-client-urls is required when --listen-client-urls is set explicitly"),
+        (
+            listen_flag,
+            "--advertise-client-urls is required when --listen-client-urls is set explicitly",
+        ),
         ("--logger=x", "unknown logger option \"x\""),
         ("--log-format=x", "unknown log format: x, supported values json, console"),
         ("--log-outputs=default,stdout", "multi logoutput for \"default\" is not supported yet"),
@@ -122,7 +152,10 @@ fn invalid_configs_are_rejected() {
             "--heartbeat-interval=300",
             "--election-timeout[1000ms] should be at least as 5 times as --heartbeat-interval[300ms]",
         ),
-        ("--election-timeout=50001", "--election-timeout[50001ms] is too long, and should be set less than 50000ms"),
+        (
+            "--election-timeout=50001",
+            "--election-timeout[50001ms] is too long, and should be set less than 50000ms",
+        ),
         ("--auto-compaction-mode=x", "unknown auto-compaction-mode \"x\""),
         (
             "--auto-compaction-retention=1x",
@@ -136,7 +169,10 @@ fn invalid_configs_are_rejected() {
             "--auto-compaction-retention=1_0",
             "error parsing CompactionRetention: time: unknown unit \"_\" in duration \"1_0\"",
         ),
-        ("--auto-compaction-retention=-1", "error parsing CompactionRetention: time: missing unit in duration \"-1\""),
+        (
+            "--auto-compaction-retention=-1",
+            "error parsing CompactionRetention: time: missing unit in duration \"-1\"",
+        ),
         (
             "--auto-compaction-mode=revision --auto-compaction-retention=-5",
             "error parsing CompactionRetention: time: missing unit in duration \"-5\"",
@@ -158,8 +194,14 @@ fn invalid_configs_are_rejected() {
             "--advertise-client-urls=http://:1",
             "--advertise-client-urls \"http://:1\" must be in the format \"host:port\", \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" (unexpected empty host (http://:1))",
         ),
-        ("--tls-min-version=foo", "unexpected TLS version \"foo\" (must be one of: TLS1.2, TLS1.3)"),
-        ("--tls-max-version=TLS1.1", "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)"),
+        (
+            "--tls-min-version=foo",
+            "unexpected TLS version \"foo\" (must be one of: TLS1.2, TLS1.3)",
+        ),
+        (
+            "--tls-max-version=TLS1.1",
+            "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)",
+        ),
         (
             "--tls-min-version=TLS1.3 --tls-max-version=TLS1.2",
             "min version (TLS1.3) is greater than max version (TLS1.2)",
@@ -172,7 +214,10 @@ fn invalid_configs_are_rejected() {
         ("--max-learners=-1", "membership: too many learner members in cluster"),
         ("--auth-token=foo", "auth: invalid auth options"),
         ("--auth-token=simple,x", "auth: invalid auth options"),
-        ("--enable-log-rotation", "--log-outputs requires a single file path when --log-rotate-config-json is defined"),
+        (
+            "--enable-log-rotation",
+            "--log-outputs requires a single file path when --log-rotate-config-json is defined",
+        ),
         (
             "--enable-log-rotation --log-outputs=a,b",
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
@@ -206,9 +251,18 @@ fn invalid_configs_are_rejected() {
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"",
         ),
         ("--discovery-token=t", "both --discovery-token and --discovery-endpoints must be set"),
-        ("--discovery-endpoints=a:1,", "both --discovery-token and --discovery-endpoints must be set"),
-        ("--discovery-token=t --discovery-endpoints=a:1,", "--discovery-endpoints must not contain empty endpoints"),
-        ("--listen-peer-urls=http://example.com:1", "expected IP in URL for binding (http://example.com:1)"),
+        (
+            "--discovery-endpoints=a:1,",
+            "both --discovery-token and --discovery-endpoints must be set",
+        ),
+        (
+            "--discovery-token=t --discovery-endpoints=a:1,",
+            "--discovery-endpoints must not contain empty endpoints",
+        ),
+        (
+            "--listen-peer-urls=http://example.com:1",
+            "expected IP in URL for binding (http://example.com:1)",
+        ),
     ] {
         assert_eq!(load_and_validate(line).unwrap_err(), text, "{line}");
     }
@@ -234,24 +288,35 @@ fn the_local_member_must_be_in_its_initial_cluster() {
     );
     assert_eq!(check("--initial-cluster=default=http://localhost:2380,"), one("default"));
     for (line, text) in [
-        ("--initial-cluster=", "couldn't find local name \"default\" in the initial cluster configuration"),
+        (
+            "--initial-cluster=",
+            "couldn't find local name \"default\" in the initial cluster configuration",
+        ),
         (
             "--initial-cluster=default",
             "error setting up initial cluster: URL scheme must be http, https, unix, or unixs: ",
         ),
         (
             "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380",
-            "initial cluster b=http://localhost:2380,default=http://localhost:2380 has duplicate url",
+            "initial cluster b=http://localhost:2380,default=http://localhost:2380 has duplicate \
+             url",
         ),
     ] {
         assert_eq!(check(line).unwrap_err(), text, "{line}");
     }
-    let padded = Config { initial_cluster: " default = http://localhost:2380".into(), ..Config::default() };
+    let padded =
+        Config { initial_cluster: " default = http://localhost:2380".into(), ..Config::default() };
     let text = "couldn't find local name \"default\" in the initial cluster configuration";
     assert_eq!(bootstrap(&padded).unwrap_err(), text, "whitespace in names is preserved");
-    let several = check("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1").unwrap();
+    let several =
+        check("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1")
+            .unwrap();
     assert_eq!(several, "x=http://localhost:2380,y=http://b:1,y=http://b:2");
-    assert!(check("--name=x --initial-cluster=x").unwrap_err().starts_with("error setting up initial cluster"));
+    assert!(
+        check("--name=x --initial-cluster=x")
+            .unwrap_err()
+            .starts_with("error setting up initial cluster")
+    );
 }
 
 #[test]
@@ -260,8 +325,12 @@ fn defaults_match_go_etcd() {
     assert_eq!(config.min_lease_ttl(), 2);
     assert_eq!((config.quota_bytes(), config.compaction_batch()), (2 << 30, 1000));
     assert_eq!(config.auto_compaction(), Ok(None));
-    let config = load_and_validate("--auto-compaction-retention=1 --quota-backend-bytes=-1").unwrap();
-    assert_eq!(config.auto_compaction(), Ok(Some(member::Policy::Periodic { period_ms: 3_600_000 })));
+    let config =
+        load_and_validate("--auto-compaction-retention=1 --quota-backend-bytes=-1").unwrap();
+    assert_eq!(
+        config.auto_compaction(),
+        Ok(Some(member::Policy::Periodic { period_ms: 3_600_000 }))
+    );
     assert_eq!(config.quota_bytes(), -1);
 }
 
@@ -286,8 +355,14 @@ fn accepts_edge_cases_that_go_etcd_accepts() {
 
 #[test]
 fn max_request_bytes_is_capped() {
-    assert_eq!(load_and_validate("--max-request-bytes=335544320").unwrap().max_request_bytes, 320 << 20);
-    assert_eq!(load_and_validate("--max-request-bytes=2147483647").unwrap().max_request_bytes, 511 << 20);
+    assert_eq!(
+        load_and_validate("--max-request-bytes=335544320").unwrap().max_request_bytes,
+        320 << 20
+    );
+    assert_eq!(
+        load_and_validate("--max-request-bytes=2147483647").unwrap().max_request_bytes,
+        511 << 20
+    );
 }
 
 #[test]
@@ -302,7 +377,10 @@ fn retention_is_decimal_or_a_duration_in_both_modes() {
         ("--auto-compaction-retention=-1h", None),
         ("--auto-compaction-mode=revision --auto-compaction-retention=", None),
         ("--auto-compaction-mode=revision --auto-compaction-retention=1000", revision(1000)),
-        ("--auto-compaction-mode=revision --auto-compaction-retention=1h", revision(3_600_000_000_000)),
+        (
+            "--auto-compaction-mode=revision --auto-compaction-retention=1h",
+            revision(3_600_000_000_000),
+        ),
     ] {
         assert_eq!(load_and_validate(line).unwrap().auto_compaction(), Ok(policy), "{line}");
     }
@@ -313,11 +391,25 @@ fn log_settings_follow_flags_and_defaults() {
     let settings = |line: &str| log_settings(&loaded(line, &[]).config);
     assert_eq!(settings(""), Ok(Settings::default()));
     assert_eq!(settings("--log-level= --log-format="), Ok(Settings::default()));
-    assert_eq!(log_settings(&Config { log_outputs: Vec::new(), ..Config::default() }), Ok(Settings::default()));
-    assert_eq!(settings("--log-outputs=").unwrap().outputs, [""], "an empty output is kept as a file name");
-    assert_eq!(settings("--log-level=loud"), Err(LoadError::Usage("unrecognized level: \"loud\"".into())));
-    let console =
-        Settings { outputs: vec!["a".into(), "b".into()], rotation: None, level: Level::DPanic, console: true };
+    assert_eq!(
+        log_settings(&Config { log_outputs: Vec::new(), ..Config::default() }),
+        Ok(Settings::default())
+    );
+    assert_eq!(
+        settings("--log-outputs=").unwrap().outputs,
+        [""],
+        "an empty output is kept as a file name"
+    );
+    assert_eq!(
+        settings("--log-level=loud"),
+        Err(LoadError::Usage("unrecognized level: \"loud\"".into()))
+    );
+    let console = Settings {
+        outputs: vec!["a".into(), "b".into()],
+        rotation: None,
+        level: Level::DPanic,
+        console: true,
+    };
     assert_eq!(settings("--log-outputs=b,a --log-level=DPANIC --log-format=console"), Ok(console));
 }
 
@@ -338,15 +430,16 @@ fn yaml_parsing_matches_go() {
         assert_eq!(read_name(text), Err(LoadError::Verify(expected)), "{text:?}");
     }
     let config = read(
-        "auto-compaction-retention: ''\nlog-level: ''\nlog-format: ''\nlog-outputs: []\nauth-token: ''\ncors: ''\n\
-         host-whitelist: ''\ncompact-hash-check-time: 5\n",
+        "auto-compaction-retention: ''\nlog-level: ''\nlog-format: ''\nlog-outputs: \
+         []\nauth-token: ''\ncors: ''\nhost-whitelist: ''\ncompact-hash-check-time: 5\n",
     )
     .unwrap();
     assert_eq!(config.compact_hash_check_time, 5);
     assert_eq!(log_settings(&config), Ok(Settings::default()));
     assert_eq!(validate(&config, &mut Vec::new()), Ok(()));
     assert_eq!(config.cors, ["*"]);
-    let cors = "unexpected error setting up cors: URL scheme must be http, https, unix, or unixs: foo";
+    let cors =
+        "unexpected error setting up cors: URL scheme must be http, https, unix, or unixs: foo";
     assert_eq!(read_name("cors: foo"), Err(LoadError::Print(cors.into())));
     let negative = read("compact-hash-check-time: -1000000000\n").unwrap();
     let text = "--compact-hash-check-time must be >0 (set to -1s)";
@@ -383,7 +476,8 @@ fn non_default_value(flag: &table::Flag) -> (&'static str, String) {
     }
 }
 
-/// A flag, its environment variable and its file key must produce the same configuration, apart from derived defaults.
+/// A flag, its environment variable and its file key must produce the same configuration, apart
+/// from derived defaults.
 #[test]
 fn flag_env_var_and_file_key_are_equivalent() {
     let path = std::env::temp_dir().join(format!("oxetcd-every-{}.yaml", std::process::id()));
@@ -391,7 +485,8 @@ fn flag_env_var_and_file_key_are_equivalent() {
         let (value, in_file) = non_default_value(flag);
         let mut expected = Config::default();
         flag.set(&mut expected, value).unwrap();
-        // Ignore derived values: the initial cluster depends on discovery and the member name, and setting the client listen URLs clears the advertised ones.
+        // Ignore derived values: the initial cluster depends on discovery and the member name, and
+        // setting the client listen URLs clears the advertised ones.
         let field = |config: &Config| {
             let mut config = config.clone();
             config.initial_cluster = expected.initial_cluster.clone();
@@ -405,20 +500,34 @@ fn flag_env_var_and_file_key_are_equivalent() {
         }
         if !flag.name.is_empty() {
             let by_flag = loaded(&format!("--{}={value}", flag.name), &[]);
-            assert_eq!((by_flag.failure, field(&by_flag.config)), (None, field(&expected)), "--{}", flag.name);
+            assert_eq!(
+                (by_flag.failure, field(&by_flag.config)),
+                (None, field(&expected)),
+                "--{}",
+                flag.name
+            );
             let variable = flag_to_env(flag.name);
             let by_variable = loaded("", &[(&variable, value)]);
-            assert_eq!((by_variable.failure, field(&by_variable.config)), (None, field(&expected)), "{variable}");
+            assert_eq!(
+                (by_variable.failure, field(&by_variable.config)),
+                (None, field(&expected)),
+                "{variable}"
+            );
         }
         if !flag.key.is_empty() {
             let keys: Vec<&str> = flag.key.split('.').collect();
-            let nested = keys.iter().rev().fold(in_file, |inner, key| match inner.starts_with('{') {
-                _ if *key == keys[0] => format!("{key}: {inner}"),
-                _ => format!("{{{key}: {inner}}}"),
-            });
+            let nested =
+                keys.iter().rev().fold(in_file, |inner, key| match inner.starts_with('{') {
+                    _ if *key == keys[0] => format!("{key}: {inner}"),
+                    _ => format!("{{{key}: {inner}}}"),
+                });
             std::fs::write(&path, &nested).unwrap();
             let by_file = loaded(&format!("--config-file={}", path.display()), &[]);
-            assert_eq!((by_file.failure, field(&by_file.config)), (None, field(&expected)), "{nested}");
+            assert_eq!(
+                (by_file.failure, field(&by_file.config)),
+                (None, field(&expected)),
+                "{nested}"
+            );
         }
     }
     std::fs::remove_file(path).unwrap();
@@ -436,14 +545,22 @@ fn deprecated_and_obsolete_flags_log_warnings() {
     assert_eq!(logs_for("", &[("ETCD_MAX_SNAPSHOTS", "3")])[1..], warns(snapshots)[..]);
     let path = std::env::temp_dir().join(format!("oxetcd-deprecated-{}.yaml", std::process::id()));
     std::fs::write(&path, "max-snapshots: 5\n").unwrap();
-    assert_eq!(logs_for(&format!("--config-file={}", path.display()), &[])[1..], warns(snapshots)[..]);
+    assert_eq!(
+        logs_for(&format!("--config-file={}", path.display()), &[])[1..],
+        warns(snapshots)[..]
+    );
     std::fs::remove_file(path).unwrap();
-    let v2 = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.";
+    let v2 = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value \
+              is enforced, ignoring user input.";
     assert_eq!(logs_for("--v2-deprecation=gone", &[]), warns(v2));
     let dropping = logs_for("--v2-deprecation=write-only-drop-data", &[]);
     assert!(dropping[0].1 == v2 && dropping[1].1.contains("discarded"), "{dropping:?}");
     for ignored in table::IGNORED {
-        assert_eq!(logs_for(&format!("--{ignored}"), &[]), warns("flag is no longer supported"), "{ignored}");
+        assert_eq!(
+            logs_for(&format!("--{ignored}"), &[]),
+            warns("flag is no longer supported"),
+            "{ignored}"
+        );
     }
     let raised = "raft-read-timeout increased to minimum value: 5s";
     assert_eq!(logs_for("--raft-read-timeout=1s", &[]), [(Level::Info, raised.to_owned())]);
@@ -462,7 +579,8 @@ fn from_yaml(name: &str, text: &str) -> LoadedConfig {
 /// Returns the values of the fields of each warning.
 fn warnings(loaded: &LoadedConfig) -> Vec<String> {
     let fields = |record: &LogRecord| {
-        let mut values: Vec<_> = record.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let mut values: Vec<_> =
+            record.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
         values.sort();
         values.join(" ").replace('"', "")
     };
@@ -477,9 +595,13 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
                 let (value, in_file) = non_default_value(table::Flag::lookup(name).unwrap());
                 (format!("--{name}={value}"), value, in_file)
             }
-            Successor::Gate(gate) => (format!("--feature-gates={gate:?}=true"), "true", "true".into()),
+            Successor::Gate(gate) => {
+                (format!("--feature-gates={gate:?}=true"), "true", "true".into())
+            }
             Successor::Debug => ("--log-level=debug".into(), "true", "true".into()),
-            Successor::Obsolete(_) | Successor::Unsupported(_) => (String::new(), "false", "''".into()),
+            Successor::Obsolete(_) | Successor::Unsupported(_) => {
+                (String::new(), "false", "''".into())
+            }
         };
         let (name, expected) = (removed.name, loaded(&current, &[]).config);
         for old in [
@@ -492,17 +614,27 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
             assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.logs);
         }
     }
-    let line = "--experimental-initial-corrupt-check --experimental-watch-progress-notify-interval 5s --proxy off";
+    let line = "--experimental-initial-corrupt-check \
+                --experimental-watch-progress-notify-interval 5s --proxy off";
     let kubeadm = load_and_validate(line).unwrap();
-    assert!(kubeadm.enabled(Gate::InitialCorruptCheck) && kubeadm.progress_interval() == Duration::from_secs(5));
+    assert!(
+        kubeadm.enabled(Gate::InitialCorruptCheck)
+            && kubeadm.progress_interval() == Duration::from_secs(5)
+    );
     // 3.5 and 3.6 spell this key differently from its flag.
-    assert_eq!(from_yaml("removed", "experimental-snapshot-catch-up-entries: 7").config.snapshot_catchup_entries, 7);
+    assert_eq!(
+        from_yaml("removed", "experimental-snapshot-catch-up-entries: 7")
+            .config
+            .snapshot_catchup_entries,
+        7
+    );
 }
 
 #[test]
 fn old_and_new_spellings_must_agree() {
     let conflict = |loaded: LoadedConfig, both: &str| {
-        let text = format!("{both} are the same setting but have different values; remove one of them");
+        let text =
+            format!("{both} are the same setting but have different values; remove one of them");
         assert_eq!(loaded.failure, Some(LoadError::Verify(text)));
     };
     conflict(
@@ -510,17 +642,29 @@ fn old_and_new_spellings_must_agree() {
         "--experimental-compaction-batch-limit and --compaction-batch-limit",
     );
     conflict(
-        loaded("--feature-gates=InitialCorruptCheck=false --experimental-initial-corrupt-check", &[]),
+        loaded(
+            "--feature-gates=InitialCorruptCheck=false --experimental-initial-corrupt-check",
+            &[],
+        ),
         "--experimental-initial-corrupt-check and the feature gate InitialCorruptCheck",
     );
     conflict(
-        from_yaml("conflict", "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}"),
+        from_yaml(
+            "conflict",
+            "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}",
+        ),
         "client-cert-auth and client-transport-security.client-cert-auth",
     );
-    let stage = load_and_validate("--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true").unwrap();
+    let stage = load_and_validate(
+        "--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true",
+    )
+    .unwrap();
     assert!(!stage.enabled(Gate::InitialCorruptCheck) && stage.enabled(Gate::CompactHashCheck));
     assert_eq!(load_and_validate("--debug --log-level=warn").unwrap().log_level, "warn");
-    assert_eq!(from_yaml("conflict", "log-output: default\nlog-outputs: [stdout]").config.log_outputs, ["stdout"]);
+    assert_eq!(
+        from_yaml("conflict", "log-output: default\nlog-outputs: [stdout]").config.log_outputs,
+        ["stdout"]
+    );
 }
 
 #[test]
@@ -529,29 +673,49 @@ fn stale_settings_do_not_block_startup_or_override_current_ones() {
         (loaded("", &[("ETCD_DEBUG", "no")]), ""),
         (loaded("--log-outputs=stderr", &[("ETCD_LOG_OUTPUT", "default")]), "--log-outputs=stderr"),
         (from_yaml("leftover", "max-wals: 6\nmax_wals: 7"), "--max-wals=6"),
-        (from_yaml("leftover", "max-learners: 2\nexperimental-max-learners: 3"), "--max-learners=2"),
-        (from_yaml("leftover", "client-transport-security: {client-cert-auth: false, ca-file: a}"), ""),
+        (
+            from_yaml("leftover", "max-learners: 2\nexperimental-max-learners: 3"),
+            "--max-learners=2",
+        ),
+        (
+            from_yaml(
+                "leftover",
+                "client-transport-security: {client-cert-auth: false, ca-file: a}",
+            ),
+            "",
+        ),
     ] {
-        assert_eq!((&with_leftover.failure, &with_leftover.config), (&None, &loaded(flags, &[]).config));
+        assert_eq!(
+            (&with_leftover.failure, &with_leftover.config),
+            (&None, &loaded(flags, &[]).config)
+        );
         assert_eq!(warnings(&with_leftover).len(), 1, "{:?}", with_leftover.logs);
     }
 }
 
 #[test]
 fn removed_features_name_their_replacement() {
-    assert!(usage_error("--enable-v2").ends_with("use the v3 API, over gRPC or as JSON under /v3/"));
+    assert!(
+        usage_error("--enable-v2").ends_with("use the v3 API, over gRPC or as JSON under /v3/")
+    );
     assert!(usage_error("--proxy=on").contains("etcd grpc-proxy start"));
     assert!(usage_error("--discovery https://a/b").contains("--discovery-endpoints"));
-    assert!(usage_error("--experimental-corrupt-check-time=x").starts_with("invalid value \"x\" for flag -experimental-"));
+    assert!(
+        usage_error("--experimental-corrupt-check-time=x")
+            .starts_with("invalid value \"x\" for flag -experimental-")
+    );
     // These only warn, because Go etcd 3.7 starts when they are set.
-    for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")] {
+    for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")]
+    {
         assert!(old.failure.is_none() && warnings(&old)[0].contains("use the v3 API"), "{old:?}");
     }
 }
 
 #[test]
 fn every_flag_name_is_accepted_as_a_top_level_key() {
-    let is_never_guessed = |flag: &table::Flag| flag.section == table::Section::Unsafe || flag.name == "v2-deprecation";
+    let is_never_guessed = |flag: &table::Flag| {
+        flag.section == table::Section::Unsafe || flag.name == "v2-deprecation"
+    };
     for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty()) {
         let (value, in_file) = non_default_value(flag);
         for key in [flag.name.to_owned(), flag_to_env(flag.name)] {
@@ -573,13 +737,37 @@ fn misplaced_and_misspelled_keys_are_applied_with_a_warning() {
         ("client-cert-auht: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
         ("clientTransportSecurity: {certFile: a}", "--cert-file=a", format!("{client}.cert-file")),
         ("client-transport-securty: {key-file: a}", "--key-file=a", format!("{client}.key-file")),
-        ("client-transport-security: {ca-file: a}", "--trusted-ca-file=a", format!("{client}.trusted-ca-file")),
-        ("peer-transport-security: {peer-key-file: a}", "--peer-key-file=a", format!("{peer}.key-file")),
-        ("peer-transport-security: {cert-allowed-cn: a}", "--peer-cert-allowed-cn=a", format!("{peer}.allowed-cn")),
-        ("peer-transport-security: {client-crl-file: a}", "--peer-crl-file=a", "peer-crl-file".into()),
-        ("peer-transport-security: {tls-min-version: TLS1.3}", "--tls-min-version=TLS1.3", "tls-min-version".into()),
+        (
+            "client-transport-security: {ca-file: a}",
+            "--trusted-ca-file=a",
+            format!("{client}.trusted-ca-file"),
+        ),
+        (
+            "peer-transport-security: {peer-key-file: a}",
+            "--peer-key-file=a",
+            format!("{peer}.key-file"),
+        ),
+        (
+            "peer-transport-security: {cert-allowed-cn: a}",
+            "--peer-cert-allowed-cn=a",
+            format!("{peer}.allowed-cn"),
+        ),
+        (
+            "peer-transport-security: {client-crl-file: a}",
+            "--peer-crl-file=a",
+            "peer-crl-file".into(),
+        ),
+        (
+            "peer-transport-security: {tls-min-version: TLS1.3}",
+            "--tls-min-version=TLS1.3",
+            "tls-min-version".into(),
+        ),
         ("ClientTLSInfo: {CRLFile: a}", "--client-crl-file=a", "client-crl-file".into()),
-        ("discovery-config: {cacert: a}", "--discovery-cacert=a", "discovery-config.client.secure.cacert".into()),
+        (
+            "discovery-config: {cacert: a}",
+            "--discovery-cacert=a",
+            "discovery-config.client.secure.cacert".into(),
+        ),
         ("quota-backend-byte: 7", "--quota-backend-bytes=7", "quota-backend-bytes".into()),
     ] {
         let file = from_yaml("misplaced", text);
@@ -596,7 +784,10 @@ fn unclear_keys_are_ignored_with_a_warning() {
     for (text, warning) in [
         ("zzz: secret", "key=zzz"),
         ("game: a", "did-you-mean=name key=game"),
-        ("tls: {cert-file: a}", "did-you-mean=client-transport-security.cert-file key=tls.cert-file"),
+        (
+            "tls: {cert-file: a}",
+            "did-you-mean=client-transport-security.cert-file key=tls.cert-file",
+        ),
         ("socket-options: {zzz: 1}", "key=socket-options.zzz"),
         ("advertise-peer-urls: a", "did-you-mean=advertise-client-urls key=advertise-peer-urls"),
         ("force_new_cluster: true", "did-you-mean=force-new-cluster key=force_new_cluster"),
@@ -612,9 +803,15 @@ fn unclear_keys_are_ignored_with_a_warning() {
 #[test]
 fn security_settings_that_cannot_be_applied_prevent_the_start() {
     for text in ["client-cert-auth: maybe", "peer-transport-security:\nclient-cert-auth: true"] {
-        assert!(matches!(from_yaml("security", text).failure, Some(LoadError::Verify(_))), "{text}");
+        assert!(
+            matches!(from_yaml("security", text).failure, Some(LoadError::Verify(_))),
+            "{text}"
+        );
     }
-    let with_file = loaded("--config-file=/dev/null --client-cert-auth", &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")]);
+    let with_file = loaded(
+        "--config-file=/dev/null --client-cert-auth",
+        &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")],
+    );
     assert_eq!(warnings(&with_file), ["ignored=[--client-cert-auth,ETCD_TRUSTED_CA_FILE]"]);
 }
 
@@ -638,7 +835,10 @@ fn file_values_may_be_written_as_on_the_command_line() {
         ("auto-compaction-retention: 8", "--auto-compaction-retention=8"),
         ("cipher-suites: a, b", "--cipher-suites=a,b"),
         ("log-outputs: stdout", "--log-outputs=stdout"),
-        ("listen-metrics-urls: ['http://a:1', 'http://b:1']", "--listen-metrics-urls=http://a:1,http://b:1"),
+        (
+            "listen-metrics-urls: ['http://a:1', 'http://b:1']",
+            "--listen-metrics-urls=http://a:1,http://b:1",
+        ),
         ("feature-gates: {PriorityRequest: true}", "--feature-gates=PriorityRequest=true"),
     ] {
         let file = from_yaml("values", text);

@@ -37,7 +37,8 @@ const SUITES: &[&str] = &[
 /// Validates `--tls-min-version` and `--tls-max-version`.
 ///
 /// # Errors
-/// Fails if a version is unknown, the minimum exceeds the maximum, or cipher suites are set while only TLS 1.3 is enabled.
+/// Fails if a version is unknown, the minimum exceeds the maximum, or cipher suites are set while
+/// only TLS 1.3 is enabled.
 pub fn check_versions(config: &Config) -> Result<(), String> {
     let (min_name, max_name) = (&config.tls_min_version, &config.tls_max_version);
     let (min, max) = (version(min_name)?, version(max_name)?);
@@ -79,6 +80,8 @@ fn version(text: &str) -> Result<u8, String> {
         "" => Ok(0),
         "TLS1.2" => Ok(TLS12),
         "TLS1.3" => Ok(TLS13),
-        other => Err(format!("unexpected TLS version {} (must be one of: TLS1.2, TLS1.3)", quote(other))),
+        other => {
+            Err(format!("unexpected TLS version {} (must be one of: TLS1.2, TLS1.3)", quote(other)))
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Configuration validation, with the same order of checks and the same messages as Go etcd (`server/embed/config.go`).
+//! Configuration validation, with the same order of checks and the same messages as Go etcd
+//! (`server/embed/config.go`).
 
 use super::cli::LoadError;
 use super::gates::Gate;
@@ -34,14 +35,16 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
     check_discovery(config)?;
     check_raft_timing(config)?;
     if config.advertise_client_urls.is_empty() {
-        return Err("--advertise-client-urls is required when --listen-client-urls is set explicitly".into());
+        return Err("--advertise-client-urls is required when --listen-client-urls is set \
+                    explicitly"
+            .into());
     }
     config.is_periodic_compaction()?;
     check_tracing(config)?;
     if config.enabled(Gate::LeaseCheckpointPersist) && !config.enabled(Gate::LeaseCheckpoint) {
-        return Err(
-            "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".into()
-        );
+        return Err("enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
+                    LeaseCheckpoint"
+            .into());
     }
     if config.compact_hash_check_time <= 0 {
         let given = format_nanoseconds(config.compact_hash_check_time);
@@ -60,10 +63,12 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
     Ok(())
 }
 
-/// Returns the logger settings. They are validated first, so that other configuration errors go to the configured log.
+/// Returns the logger settings. They are validated first, so that other configuration errors go to
+/// the configured log.
 ///
 /// # Errors
-/// Returns the first invalid logging setting. An invalid level exits with code 2, because Go etcd panics on it.
+/// Returns the first invalid logging setting. An invalid level exits with code 2, because Go etcd
+/// panics on it.
 pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
     let reject = |text: String| Err(LoadError::Verify(text));
     match config.logger.as_str() {
@@ -75,11 +80,15 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
     if outputs.len() > 1 && outputs.iter().any(|o| o == DEFAULT_OUTPUT) {
         return reject("multi logoutput for \"default\" is not supported yet".into());
     }
-    let rotation = if config.enable_log_rotation { Some(rotation(config).map_err(LoadError::Verify)?) } else { None };
+    let rotation = if config.enable_log_rotation {
+        Some(rotation(config).map_err(LoadError::Verify)?)
+    } else {
+        None
+    };
     if outputs.len() > 1 && outputs.iter().any(|o| o == JOURNAL) {
         return reject(format!(
-            "running with {JOURNAL} but other '--log-outputs' values ({}) are configured with 'default'; override \
-             'default' value with something else",
+            "running with {JOURNAL} but other '--log-outputs' values ({}) are configured with \
+             'default'; override 'default' value with something else",
             quote_all(outputs)
         ));
     }
@@ -89,7 +98,9 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
     let console = match config.log_format.as_str() {
         "json" | "" => false,
         "console" => true,
-        other => return reject(format!("unknown log format: {other}, supported values json, console")),
+        other => {
+            return reject(format!("unknown log format: {other}, supported values json, console"));
+        }
     };
     let outputs = if outputs.is_empty() { vec![DEFAULT_OUTPUT.into()] } else { outputs.clone() };
     Ok(Settings { outputs, rotation, level, console })
@@ -98,17 +109,24 @@ pub fn log_settings(config: &Config) -> Result<Settings, LoadError> {
 /// Parses the log rotation settings, after checking that the outputs name a single file.
 fn rotation(config: &Config) -> Result<Rotation, String> {
     let standard = |output: &&String| ["default", "stderr", "stdout"].contains(&output.as_str());
-    let outputs = if config.log_outputs.is_empty() { &vec![DEFAULT_OUTPUT.to_owned()] } else { &config.log_outputs };
+    let outputs = if config.log_outputs.is_empty() {
+        &vec![DEFAULT_OUTPUT.to_owned()]
+    } else {
+        &config.log_outputs
+    };
     let files = outputs.iter().filter(|output| !standard(output)).count();
     if files > 1 || (files == 0 && outputs.len() == 1) {
-        return Err("--log-outputs requires a single file path when --log-rotate-config-json is defined".into());
+        return Err("--log-outputs requires a single file path when --log-rotate-config-json is \
+                    defined"
+            .into());
     }
     Rotation::parse(&config.log_rotation_config_json)
 }
 
 /// Validates the sampling rate if distributed tracing is enabled.
 fn check_tracing(config: &Config) -> Result<(), String> {
-    let invalid = |reason: &str| Err(format!("distributed tracing configurition is not valid: ({reason})"));
+    let invalid =
+        |reason: &str| Err(format!("distributed tracing configurition is not valid: ({reason})"));
     match config.distributed_tracing_sampling_rate {
         _ if !config.enable_distributed_tracing => Ok(()),
         rate if rate < 0 => invalid("tracing sampling rate must be positive"),
@@ -125,17 +143,19 @@ fn check_listen_url(url: &Url) -> Result<(), String> {
 }
 
 fn check_advertised_urls(config: &Config) -> Result<(), String> {
-    let has_empty_host = |url: &&Url| matches!(url.scheme, Scheme::Http | Scheme::Https) && url.host.is_empty();
+    let has_empty_host =
+        |url: &&Url| matches!(url.scheme, Scheme::Http | Scheme::Https) && url.host.is_empty();
     if let Some(url) = config.initial_advertise_peer_urls.iter().find(has_empty_host) {
         return Err(format!(
-            "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host ({url}))",
+            "--initial-advertise-peer-urls {} must be \"host:port\" (unexpected empty host \
+             ({url}))",
             quote(join_urls(&config.initial_advertise_peer_urls))
         ));
     }
     if let Some(url) = config.advertise_client_urls.iter().find(has_empty_host) {
         return Err(format!(
-            "--advertise-client-urls {} must be in the format \"host:port\", \"unix:/path/to/socket\" or \
-             \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
+            "--advertise-client-urls {} must be in the format \"host:port\", \
+             \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" (unexpected empty host ({url}))",
             quote(join_urls(&config.advertise_client_urls))
         ));
     }
@@ -144,14 +164,15 @@ fn check_advertised_urls(config: &Config) -> Result<(), String> {
 
 /// Checks that at most one bootstrap method is configured, and that its settings are complete.
 fn check_discovery(config: &Config) -> Result<(), String> {
-    let methods =
-        [!config.initial_cluster.is_empty(), !config.discovery_srv.is_empty(), !config.discovery_endpoints.is_empty()];
+    let methods = [
+        !config.initial_cluster.is_empty(),
+        !config.discovery_srv.is_empty(),
+        !config.discovery_endpoints.is_empty(),
+    ];
     if methods.into_iter().filter(|given| *given).count() > 1 {
-        return Err(
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \
-             \"discovery-srv\""
-                .into(),
-        );
+        return Err("multiple discovery or bootstrap flags are set. Choose one of \
+                    \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\""
+            .into());
     }
     if config.discovery_token.is_empty() != config.discovery_endpoints.is_empty() {
         return Err("both --discovery-token and --discovery-endpoints must be set".into());
@@ -165,10 +186,13 @@ fn check_discovery(config: &Config) -> Result<(), String> {
 fn check_ports(config: &Config) -> Result<(), String> {
     let mut urls = config.listen_peer_urls.iter().chain(&config.listen_client_urls);
     let invalid = urls.find(|u| u.socket_path().is_none() && !u.has_port());
-    invalid.map_or(Ok(()), |u| Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default())))
+    invalid.map_or(Ok(()), |u| {
+        Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default()))
+    })
 }
 
-/// Validates the syntax of `--auth-token`: `type[,option=value...]`. An empty value disables tokens.
+/// Validates the syntax of `--auth-token`: `type[,option=value...]`. An empty value disables
+/// tokens.
 fn check_auth_token(text: &str) -> Result<(), String> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
@@ -194,12 +218,14 @@ fn check_raft_timing(config: &Config) -> Result<(), String> {
     }
     if heartbeat.saturating_mul(5) > election {
         return Err(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+            "--election-timeout[{election}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat}ms]"
         ));
     }
     if election > MAX_ELECTION_MS {
         return Err(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"
+            "--election-timeout[{election}ms] is too long, and should be set less than \
+             {MAX_ELECTION_MS}ms"
         ));
     }
     Ok(())
@@ -208,11 +234,14 @@ fn check_raft_timing(config: &Config) -> Result<(), String> {
 fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
     let mut warn = |text: &str| logs.push(LogRecord::new(Level::Warn, text));
     if config.listen_client_http_urls.is_empty() {
-        warn("Running http and grpc server on single port. This is not recommended for production.");
+        warn(
+            "Running http and grpc server on single port. This is not recommended for production.",
+        );
     }
     if config.enabled(Gate::LeaseCheckpoint) && !config.enabled(Gate::LeaseCheckpointPersist) {
         warn(
-            "Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist",
+            "Detected that checkpointing is enabled without persistence. Consider enabling \
+             feature gate LeaseCheckpointPersist",
         );
     }
     if config.unsafe_no_fsync {
@@ -225,15 +254,19 @@ fn add_warnings(config: &Config, logs: &mut Vec<LogRecord>) {
         warn("exceeded recommended request limit of 10 MiB");
     }
     if config.progress_interval() < Duration::from_secs(1) {
-        warn(&format!("--watch-progress-notify-interval={} is short", format_duration(config.progress_interval())));
+        warn(&format!(
+            "--watch-progress-notify-interval={} is short",
+            format_duration(config.progress_interval())
+        ));
     }
     if config.data_dir.is_empty() {
         let record = LogRecord::new(Level::Warn, "'data-dir' was empty; using default");
         logs.push(record.with_str("data-dir", &config.data_path().display().to_string()));
     }
     if config.name == super::table::DEFAULT_NAME {
-        let text = "it isn't recommended to use default name, please set a value for --name. Note that etcd might run \
-                    into issue when multiple members have the same default name";
+        let text = "it isn't recommended to use default name, please set a value for --name. Note \
+                    that etcd might run into issue when multiple members have the same default \
+                    name";
         logs.push(LogRecord::new(Level::Warn, text).with_str("name", &config.name));
     }
 }

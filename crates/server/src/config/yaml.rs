@@ -1,8 +1,9 @@
 //! The configuration file, in YAML or JSON.
 //!
-//! A first pass reads it as Go's `sigs.k8s.io/yaml` does: keys match in any case, and the last of repeated keys wins.
-//! It also accepts values of the wrong type that are valid for the flag, such as `10m` for a duration. A second pass
-//! handles the keys that Go ignores: each is applied if its meaning is clear (see `keys`), and each causes a warning.
+//! A first pass reads it as Go's `sigs.k8s.io/yaml` does: keys match in any case, and the last of
+//! repeated keys wins. It also accepts values of the wrong type that are valid for the flag, such
+//! as `10m` for a duration. A second pass handles the keys that Go ignores: each is applied if its
+//! meaning is clear (see `keys`), and each causes a warning.
 
 use super::cli::LoadError;
 use super::has_wal;
@@ -22,11 +23,16 @@ pub fn read(text: &str, config: &mut Config) -> Result<(), LoadError> {
     read_with_sources(text, config, &mut Vec::new()).map(drop)
 }
 
-/// Applies the file's settings like [`read`], appends warnings to `logs`, and returns which settings the file contains.
+/// Applies the file's settings like [`read`], appends warnings to `logs`, and returns which
+/// settings the file contains.
 ///
 /// # Errors
 /// Returns the first error in the file.
-pub fn read_with_sources(text: &str, config: &mut Config, logs: &mut Vec<LogRecord>) -> Result<Sources, LoadError> {
+pub fn read_with_sources(
+    text: &str,
+    config: &mut Config,
+    logs: &mut Vec<LogRecord>,
+) -> Result<Sources, LoadError> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
@@ -35,7 +41,9 @@ pub fn read_with_sources(text: &str, config: &mut Config, logs: &mut Vec<LogReco
     let text = yaml_lines::first_document(text);
     if let Some((line, reason)) = yaml_lines::find_tab_indent(text) {
         let location = if line == 0 { String::new() } else { format!(" line {}:", line + 1) };
-        return Err(LoadError::Verify(format!("error converting YAML to JSON: yaml:{location} {reason}")));
+        return Err(LoadError::Verify(format!(
+            "error converting YAML to JSON: yaml:{location} {reason}"
+        )));
     }
     let document: Value = if text.trim().is_empty() {
         Value::Null
@@ -48,12 +56,18 @@ pub fn read_with_sources(text: &str, config: &mut Config, logs: &mut Vec<LogReco
     match document {
         Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
-            let mut reader = Reader { config, logs, sources: Sources::default(), unknown: Vec::new() };
+            let mut reader =
+                Reader { config, logs, sources: Sources::default(), unknown: Vec::new() };
             reader.known_keys(&settings, "")?;
-            reader.unknown_keys(settings.get("peer-transport-security").is_some_and(Value::is_null))?;
+            reader.unknown_keys(
+                settings.get("peer-transport-security").is_some_and(Value::is_null),
+            )?;
             Ok(reader.sources)
         }
-        other => Err(decode_error(&format!("cannot unmarshal {} into Go value of type embed.configYAML", kind(&other)))),
+        other => Err(decode_error(&format!(
+            "cannot unmarshal {} into Go value of type embed.configYAML",
+            kind(&other)
+        ))),
     }
 }
 
@@ -71,7 +85,11 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Applies the keys that Go knows, and collects the others.
-    fn known_keys(&mut self, settings: &'a Map<String, Value>, prefix: &str) -> Result<(), LoadError> {
+    fn known_keys(
+        &mut self,
+        settings: &'a Map<String, Value>,
+        prefix: &str,
+    ) -> Result<(), LoadError> {
         for (key, value) in settings {
             let written = format!("{prefix}{key}");
             let path = written.to_lowercase();
@@ -87,10 +105,15 @@ impl<'a> Reader<'a> {
                         self.sources.record(flag.id(), flag.key.to_owned());
                     }
                 }
-                (None, Value::Object(settings)) if is_section => self.known_keys(settings, &child_prefix)?,
-                (None, other) if is_section => return Err(mismatch(&path, &kind(other), group_type(&path))),
+                (None, Value::Object(settings)) if is_section => {
+                    self.known_keys(settings, &child_prefix)?
+                }
+                (None, other) if is_section => {
+                    return Err(mismatch(&path, &kind(other), group_type(&path)));
+                }
                 (None, Value::Object(settings))
-                    if !settings.is_empty() && !matches!(keys::match_key(&written), KeyMatch::Setting(_)) =>
+                    if !settings.is_empty()
+                        && !matches!(keys::match_key(&written), KeyMatch::Setting(_)) =>
                 {
                     self.known_keys(settings, &format!("{written}."))?;
                 }
@@ -104,9 +127,11 @@ impl<'a> Reader<'a> {
     fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), LoadError> {
         // Go has ignored these keys until now, so applying one could abandon the member's data.
         let has_data = has_wal(self.config);
-        let moves_data = |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
-        let is_risky =
-            |flag: &Flag| flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag);
+        let moves_data =
+            |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
+        let is_risky = |flag: &Flag| {
+            flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag)
+        };
         for (path, value) in std::mem::take(&mut self.unknown) {
             let record = match keys::match_key(&path) {
                 KeyMatch::Removed(removed) => {
@@ -115,24 +140,39 @@ impl<'a> Reader<'a> {
                         Successor::Flag(name) => Flag::lookup(name),
                         _ => None,
                     };
-                    if successor.is_some_and(|flag| self.is_placeholder(flag, value)) || value.is_null() {
+                    if successor.is_some_and(|flag| self.is_placeholder(flag, value))
+                        || value.is_null()
+                    {
                         ignored(&path, successor)
                     } else {
                         if value.is_number() && successor.is_some_and(Flag::is_duration) {
-                            text = format!("{}ns", signed(value).map_or(text, |number| number.to_string()));
+                            text = format!(
+                                "{}ns",
+                                signed(value).map_or(text, |number| number.to_string())
+                            );
                         }
-                        self.sources.apply_removed(self.config, removed, &path, &text).unwrap_or_else(not_applied)
+                        self.sources
+                            .apply_removed(self.config, removed, &path, &text)
+                            .unwrap_or_else(not_applied)
                     }
                 }
-                KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => ignored(&path, Some(flag)),
-                KeyMatch::Setting(flag) | KeyMatch::Typo(flag) if is_risky(flag) || self.is_placeholder(flag, value) => {
+                KeyMatch::Typo(flag) if self.sources.contains(flag.id()) => {
+                    ignored(&path, Some(flag))
+                }
+                KeyMatch::Setting(flag) | KeyMatch::Typo(flag)
+                    if is_risky(flag) || self.is_placeholder(flag, value) =>
+                {
                     ignored(&path, Some(flag))
                 }
                 KeyMatch::Setting(flag) | KeyMatch::Typo(flag) => {
-                    if peer_section_is_empty && keys::side(flag) == Some("client") && !path.contains('.') {
+                    if peer_section_is_empty
+                        && keys::side(flag) == Some("client")
+                        && !path.contains('.')
+                    {
                         return Err(LoadError::Verify(format!(
-                            "{path} is at the top level and peer-transport-security is empty; indent the key under \
-                             client-transport-security or peer-transport-security"
+                            "{path} is at the top level and peer-transport-security is empty; \
+                             indent the key under client-transport-security or \
+                             peer-transport-security"
                         )));
                     }
                     self.misplaced(&path, flag, value)?
@@ -144,26 +184,39 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that is given elsewhere.
+    /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that
+    /// is given elsewhere.
     fn is_placeholder(&self, flag: &Flag, value: &Value) -> bool {
         let mut config = Config::default();
-        let is_default = lenient_setting(flag, value, &mut config).is_ok() && config == Config::default();
+        let is_default =
+            lenient_setting(flag, value, &mut config).is_ok() && config == Config::default();
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
     /// Applies a key that stands for `flag`, and returns the warning to log.
-    fn misplaced(&mut self, path: &str, flag: &'static Flag, value: &Value) -> Result<LogRecord, LoadError> {
+    fn misplaced(
+        &mut self,
+        path: &str,
+        flag: &'static Flag,
+        value: &Value,
+    ) -> Result<LogRecord, LoadError> {
         let mut changed = self.config.clone();
         let is_security = matches!(flag.section, Section::Security | Section::Auth);
         if lenient_setting(flag, value, &mut changed).is_err() {
             return match is_security {
-                true => Err(LoadError::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key()))),
+                true => Err(LoadError::Verify(format!(
+                    "invalid value for {path}, which stands for {}",
+                    flag.file_key()
+                ))),
                 false => Ok(ignored(path, Some(flag))),
             };
         }
-        // A trusted CA makes client certificates mandatory, which would override an explicit `client-cert-auth: false`.
+        // A trusted CA makes client certificates mandatory, which would override an explicit
+        // `client-cert-auth: false`.
         let is_declined = match flag.name {
-            "trusted-ca-file" => self.sources.contains("client-cert-auth") && !self.config.client_cert_auth,
+            "trusted-ca-file" => {
+                self.sources.contains("client-cert-auth") && !self.config.client_cert_auth
+            }
             "peer-trusted-ca-file" => {
                 self.sources.contains("peer-client-cert-auth") && !self.config.peer_client_cert_auth
             }
@@ -173,47 +226,68 @@ impl<'a> Reader<'a> {
             return Ok(ignored(path, Some(flag)));
         }
         if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
-            return if is_security { Err(LoadError::Verify(conflict)) } else { Ok(not_applied(conflict)) };
+            return if is_security {
+                Err(LoadError::Verify(conflict))
+            } else {
+                Ok(not_applied(conflict))
+            };
         }
-        let record = LogRecord::new(Level::Warn, "applying a configuration file key that Go etcd would ignore");
+        let record = LogRecord::new(
+            Level::Warn,
+            "applying a configuration file key that Go etcd would ignore",
+        );
         Ok(record.with_str("key", path).with_str("applied-as", flag.file_key()))
     }
 }
 
 /// Returns the warning for a key without effect. The value is left out because it may be a secret.
 fn ignored(path: &str, similar: Option<&Flag>) -> LogRecord {
-    let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key").with_str("key", path);
+    let record = LogRecord::new(Level::Warn, "ignoring unknown configuration file key")
+        .with_str("key", path);
     match similar {
         Some(flag) => record.with_str("did-you-mean", flag.file_key()),
         None => record,
     }
 }
 
-/// Sets `flag` from a value of the type that Go requires, or else from one that is valid on the command line. Returns a
-/// warning in the second case.
-fn lenient_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<Option<LogRecord>, LoadError> {
+/// Sets `flag` from a value of the type that Go requires, or else from one that is valid on the
+/// command line. Returns a warning in the second case.
+fn lenient_setting(
+    flag: &Flag,
+    value: &Value,
+    config: &mut Config,
+) -> Result<Option<LogRecord>, LoadError> {
     let Err(failure) = setting(flag, value, config) else { return Ok(None) };
-    // YAML has already changed an unquoted `010`, `1.10` or `no`, so such a value cannot serve as a name or a password.
+    // YAML has already changed an unquoted `010`, `1.10` or `no`, so such a value cannot serve as a
+    // name or a password.
     let is_lossy = matches!(flag.slot, Slot::Text(_) | Slot::List(_) | Slot::Set(_))
         && (value.is_boolean() || (value.is_number() && flag.name != "auto-compaction-retention"));
     let is_map = value.is_object() && !matches!(flag.slot, Slot::Gates(_));
     match flag_text(value).filter(|_| !is_lossy && !is_map).map(|text| flag.set(config, &text)) {
         Some(Ok(())) => {
-            let record = LogRecord::new(Level::Warn, "accepting a configuration file value that Go etcd would reject");
-            Ok(Some(record.with_str("key", flag.file_key()).with_str("expected-type", go_type(flag))))
+            let record = LogRecord::new(
+                Level::Warn,
+                "accepting a configuration file value that Go etcd would reject",
+            );
+            Ok(Some(
+                record.with_str("key", flag.file_key()).with_str("expected-type", go_type(flag)),
+            ))
         }
         _ => Err(failure),
     }
 }
 
-/// Returns a value as it would be written on the command line: `[a, b]` is `a,b` and `{a: true}` is `a=true`.
+/// Returns a value as it would be written on the command line: `[a, b]` is `a,b` and `{a: true}` is
+/// `a=true`.
 fn flag_text(value: &Value) -> Option<String> {
     let items: Option<Vec<String>> = match value {
         Value::Null => None,
         Value::Bool(_) | Value::Number(_) => Some(vec![value.to_string()]),
         Value::String(text) => Some(text.split(',').map(|item| item.trim().to_owned()).collect()),
         Value::Array(items) => items.iter().map(|item| item.as_str().map(str::to_owned)).collect(),
-        Value::Object(pairs) => pairs.iter().map(|(key, value)| Some(format!("{key}={}", value.as_bool()?))).collect(),
+        Value::Object(pairs) => {
+            pairs.iter().map(|(key, value)| Some(format!("{key}={}", value.as_bool()?))).collect()
+        }
     };
     items.map(|items| items.join(","))
 }
@@ -221,15 +295,25 @@ fn flag_text(value: &Value) -> Option<String> {
 fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadError> {
     let key = flag.key;
     match flag.slot {
-        Slot::Bool(field) => *field(config) = value.as_bool().ok_or_else(|| type_error(flag, value))?,
-        Slot::Uint(field) => *field(config) = unsigned(value).ok_or_else(|| type_error(flag, value))?,
+        Slot::Bool(field) => {
+            *field(config) = value.as_bool().ok_or_else(|| type_error(flag, value))?
+        }
+        Slot::Uint(field) => {
+            *field(config) = unsigned(value).ok_or_else(|| type_error(flag, value))?
+        }
         Slot::Uint32(field) => {
             let number = unsigned(value).and_then(|n| u32::try_from(n).ok());
             *field(config) = number.ok_or_else(|| type_error(flag, value))?;
         }
-        Slot::Int(field) => *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?,
-        Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?,
-        Slot::Duration(field) => *field(config) = gocompat::clamp(signed(value).ok_or_else(|| type_error(flag, value))?),
+        Slot::Int(field) => {
+            *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?
+        }
+        Slot::Nanoseconds(field) => {
+            *field(config) = signed(value).ok_or_else(|| type_error(flag, value))?
+        }
+        Slot::Duration(field) => {
+            *field(config) = gocompat::clamp(signed(value).ok_or_else(|| type_error(flag, value))?)
+        }
         // `validate` reports an invalid cluster state. The v2 deprecation phase is not validated.
         Slot::Text(field) | Slot::State(field) | Slot::Fallback(field) | Slot::V2(field) => {
             *field(config) = text(flag, value)?.to_owned();
@@ -249,8 +333,9 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadEr
             }
             // etcd names the wrong key here; scripts match on the text.
             let shown = if key == "advertise-client-urls" { "advertise-peer-urls" } else { key };
-            flag.set(config, text)
-                .map_err(|reason| LoadError::Print(format!("unexpected error setting up {shown}: {reason}")))?;
+            flag.set(config, text).map_err(|reason| {
+                LoadError::Print(format!("unexpected error setting up {shown}: {reason}"))
+            })?;
         }
     }
     Ok(())
@@ -264,7 +349,11 @@ fn list(flag: &Flag, value: &Value) -> Result<Vec<String>, LoadError> {
     let items = value.as_array().ok_or_else(|| type_error(flag, value))?;
     items
         .iter()
-        .map(|item| item.as_str().map(str::to_owned).ok_or_else(|| mismatch(flag.key, &kind(item), "string")))
+        .map(|item| {
+            item.as_str()
+                .map(str::to_owned)
+                .ok_or_else(|| mismatch(flag.key, &kind(item), "string"))
+        })
         .collect()
 }
 
@@ -284,8 +373,10 @@ fn integral_float(value: &Value) -> Option<i128> {
 
 fn type_error(flag: &Flag, value: &Value) -> LoadError {
     let go = go_type(flag);
-    let numeric =
-        matches!(flag.slot, Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) | Slot::Duration(_) | Slot::Nanoseconds(_));
+    let numeric = matches!(
+        flag.slot,
+        Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) | Slot::Duration(_) | Slot::Nanoseconds(_)
+    );
     match value {
         Value::Number(n) if numeric => mismatch(flag.key, &format!("number {n}"), go),
         other => mismatch(flag.key, &kind(other), go),
@@ -293,7 +384,10 @@ fn type_error(flag: &Flag, value: &Value) -> LoadError {
 }
 
 fn mismatch(path: &str, found: &str, expected: &str) -> LoadError {
-    decode_error(&format!("cannot unmarshal {found} into Go struct field {}{path} of type {expected}", go_struct_prefix(path)))
+    decode_error(&format!(
+        "cannot unmarshal {found} into Go struct field {}{path} of type {expected}",
+        go_struct_prefix(path)
+    ))
 }
 
 /// Returns the name that Go's JSON decoder uses for the type of `value`.
@@ -316,7 +410,8 @@ fn go_struct_prefix(path: &str) -> &'static str {
         return if path == top { "configYAML.configJSON." } else { "securityConfig.configJSON." };
     }
     if let Some(flag) = FLAGS.iter().find(|f| f.key == path)
-        && (matches!(flag.slot, Slot::Urls(_) | Slot::Origins(_) | Slot::Gates(_)) || path == "host-whitelist")
+        && (matches!(flag.slot, Slot::Urls(_) | Slot::Origins(_) | Slot::Gates(_))
+            || path == "host-whitelist")
     {
         return "configYAML.configJSON.";
     }

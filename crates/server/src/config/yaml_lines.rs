@@ -1,4 +1,5 @@
-//! Emulates two behaviors of Go's YAML scanner that `serde_saphyr` lacks: it stops after the first document, and it rejects tabs used as indentation.
+//! Emulates two behaviors of Go's YAML scanner that `serde_saphyr` lacks: it stops after the first
+//! document, and it rejects tabs used as indentation.
 
 /// Returns the first YAML document in `text`. The rest is ignored and need not be valid YAML.
 pub fn first_document(text: &str) -> &str {
@@ -18,10 +19,13 @@ fn is_marker(line: &str, marker: &str) -> bool {
     line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
 }
 
-/// Finds the first line that is indented with a tab, outside quotes, brackets and block scalars. Returns its zero-based index and Go's error message.
+/// Finds the first line that is indented with a tab, outside quotes, brackets and block scalars.
+/// Returns its zero-based index and Go's error message.
 pub fn find_tab_indent(text: &str) -> Option<(usize, &'static str)> {
     let mut scanner = Scanner::default();
-    text.lines().enumerate().find_map(|(n, line)| scanner.next_line(line).map(|message| (n, message)))
+    text.lines()
+        .enumerate()
+        .find_map(|(n, line)| scanner.next_line(line).map(|message| (n, message)))
 }
 
 /// The YAML scanner state at the start of a line.
@@ -32,7 +36,8 @@ struct Scanner {
     brackets: usize,
     /// Inside a block scalar, the indentation of the line that opened it.
     block: Option<usize>,
-    /// After a plain scalar, which may continue on the next line, the indentation of the scalar's line.
+    /// After a plain scalar, which may continue on the next line, the indentation of the scalar's
+    /// line.
     plain: Option<usize>,
 }
 
@@ -88,7 +93,9 @@ impl Scanner {
                 '[' | '{' if token_starts || self.brackets > 0 => {
                     (self.brackets, token_starts) = (self.brackets + 1, true)
                 }
-                ']' | '}' if self.brackets > 0 => (self.brackets, token_starts) = (self.brackets - 1, false),
+                ']' | '}' if self.brackets > 0 => {
+                    (self.brackets, token_starts) = (self.brackets - 1, false)
+                }
                 ',' if self.brackets > 0 => token_starts = true,
                 '|' | '>' if token_starts && self.brackets == 0 => {
                     self.block = Some(indent);
@@ -96,7 +103,9 @@ impl Scanner {
                 }
                 ':' if ends_word || self.brackets > 0 => (self.plain, token_starts) = (None, true),
                 '-' | '?' if token_starts && ends_word => {}
-                _ if token_starts && self.brackets == 0 => (self.plain, token_starts) = (Some(indent), false),
+                _ if token_starts && self.brackets == 0 => {
+                    (self.plain, token_starts) = (Some(indent), false)
+                }
                 _ => {}
             }
             previous = c;

@@ -1,4 +1,5 @@
-//! Logging to the systemd journal (`--log-outputs=systemd/journal`) over its native protocol. Each line is one datagram, with the log level as its priority.
+//! Logging to the systemd journal (`--log-outputs=systemd/journal`) over its native protocol. Each
+//! line is one datagram, with the log level as its priority.
 
 use super::Level;
 use std::io;
@@ -25,7 +26,11 @@ impl Journal {
             Ok(Journal(journal))
         };
         let format_error = |e: io::Error| {
-            format!("can't find journal (dial unixgram {}: connect: {})", socket.display(), gocompat::format_os_error(&e))
+            format!(
+                "can't find journal (dial unixgram {}: connect: {})",
+                socket.display(),
+                gocompat::format_os_error(&e)
+            )
         };
         open().map_err(format_error)
     }

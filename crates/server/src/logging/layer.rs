@@ -14,7 +14,9 @@ pub struct ZapLayer;
 impl<S: Subscriber> Layer<S> for ZapLayer {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
         // Drop the internal events of networking libraries, which are not useful to operators.
-        let ours = !["h2", "hyper", "tonic", "tower", "mio"].iter().any(|p| metadata.target().starts_with(p));
+        let ours = !["h2", "hyper", "tonic", "tower", "mio"]
+            .iter()
+            .any(|p| metadata.target().starts_with(p));
         metadata.is_event() && ours && super::enabled(level(*metadata.level()))
     }
 
@@ -45,7 +47,8 @@ struct Line {
 }
 
 impl Line {
-    /// Adds a field. etcd separates the words of a field name with hyphens, which a Rust identifier cannot contain.
+    /// Adds a field. etcd separates the words of a field name with hyphens, which a Rust identifier
+    /// cannot contain.
     fn put(&mut self, field: &Field, value: Value) {
         self.fields.insert(field.name().replace('_', "-"), value);
     }
@@ -59,12 +62,19 @@ impl Visit for Line {
             return;
         }
         // `tracing` has no list type, so parse the `Debug` output to log a JSON array as zap does.
-        let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok()).flatten();
+        let list = text
+            .starts_with('[')
+            .then(|| serde_json::from_str::<Vec<String>>(&text).ok())
+            .flatten();
         self.put(field, list.map_or_else(|| text.into(), Value::from));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "message" { value.clone_into(&mut self.message) } else { self.put(field, value.into()) }
+        if field.name() == "message" {
+            value.clone_into(&mut self.message)
+        } else {
+            self.put(field, value.into())
+        }
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {

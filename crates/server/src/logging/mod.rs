@@ -1,6 +1,7 @@
 //! zap-compatible logging: one JSON object or tab-separated record per line, with sampling.
 //!
-//! Records come from `tracing` events, or from `LogRecord` when the fields are known only at run time.
+//! Records come from `tracing` events, or from `LogRecord` when the fields are known only at run
+//! time.
 
 mod journal;
 mod layer;
@@ -22,7 +23,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Number of records with the same level and message that are logged each second before sampling starts.
+/// Number of records with the same level and message that are logged each second before sampling
+/// starts.
 const SAMPLE_FIRST: u64 = 100;
 /// Once sampling has started, one in this many records is logged.
 const SAMPLE_EVERY: u64 = 100;
@@ -58,7 +60,8 @@ impl Level {
         }
     }
 
-    /// Parses `--log-level`. Accepts zap's names case-insensitively, `warning`, and an empty string for `info`.
+    /// Parses `--log-level`. Accepts zap's names case-insensitively, `warning`, and an empty string
+    /// for `info`.
     pub fn parse(text: &str) -> Option<Level> {
         Some(match text.to_lowercase().as_str() {
             "debug" => Level::Debug,
@@ -130,7 +133,8 @@ struct Outputs {
 /// Logger configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Output targets: `default`, `stderr`, `stdout` or file paths. [`JOURNAL`] cannot be combined with others.
+    /// Output targets: `default`, `stderr`, `stdout` or file paths. [`JOURNAL`] cannot be combined
+    /// with others.
     pub outputs: Vec<String>,
     /// Rotation settings for the log file, if rotation is enabled.
     pub rotation: Option<Rotation>,
@@ -140,9 +144,15 @@ pub struct Settings {
 }
 
 impl Default for Settings {
-    /// Returns the default settings, which are also the fallback when the configured ones are invalid.
+    /// Returns the default settings, which are also the fallback when the configured ones are
+    /// invalid.
     fn default() -> Settings {
-        Settings { outputs: vec!["default".into()], rotation: None, level: Level::Info, console: false }
+        Settings {
+            outputs: vec!["default".into()],
+            rotation: None,
+            level: Level::Info,
+            console: false,
+        }
     }
 }
 
@@ -168,7 +178,8 @@ enum Sink {
 }
 
 impl Sink {
-    /// Writes a line, ignoring errors because there is nowhere to report them. As in Go etcd, a line that the journal rejects goes to stderr.
+    /// Writes a line, ignoring errors because there is nowhere to report them. As in Go etcd, a
+    /// line that the journal rejects goes to stderr.
     fn write(&mut self, level: Level, caller: &str, line: &str) {
         match self {
             Sink::Bytes(sink) => drop(sink.write_all(line.as_bytes()).and_then(|()| sink.flush())),
@@ -209,7 +220,8 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
     if let Some(rotation) = rotation {
         return Ok(Box::new(RotatingFile::open(path.as_ref(), rotation.clone()).map_err(failed)?));
     }
-    // As in zap, only the umask restricts the mode, so that a log shipper running as another user can read the file.
+    // As in zap, only the umask restricts the mode, so that a log shipper running as another user
+    // can read the file.
     let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path);
     Ok(Box::new(file.map_err(failed)?))
 }
@@ -218,7 +230,9 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
 fn output_path(output: &str) -> Result<&str, String> {
     match output.split_once("://") {
         Some(("file", rest)) => Ok(rest.strip_prefix("localhost").unwrap_or(rest)),
-        Some((scheme, _)) if !output.starts_with('/') => Err(format!("no sink found for scheme {}", quote(scheme))),
+        Some((scheme, _)) if !output.starts_with('/') => {
+            Err(format!("no sink found for scheme {}", quote(scheme)))
+        }
         _ => Ok(output),
     }
 }
@@ -235,9 +249,14 @@ pub fn enabled(level: Level) -> bool {
 }
 
 impl Logger {
-    /// Locks the outputs. Panic and fatal records use a timeout, because the panicking thread may already hold the lock and the process must still exit.
+    /// Locks the outputs. Panic and fatal records use a timeout, because the panicking thread may
+    /// already hold the lock and the process must still exit.
     fn outputs(&self, level: Level) -> Option<MutexGuard<'_, Outputs>> {
-        if level >= Level::Panic { self.outputs.try_lock_for(FATAL_LOCK_TIMEOUT) } else { Some(self.outputs.lock()) }
+        if level >= Level::Panic {
+            self.outputs.try_lock_for(FATAL_LOCK_TIMEOUT)
+        } else {
+            Some(self.outputs.lock())
+        }
     }
 
     fn write(&self, level: Level, caller: &str, message: &str, fields: Map<String, Value>) {
@@ -281,8 +300,15 @@ fn json(level: Level, ts: &str, caller: &str, message: &str, fields: Map<String,
     line
 }
 
-fn console(level: Level, ts: &str, caller: &str, message: &str, fields: Map<String, Value>) -> String {
-    let fields = if fields.is_empty() { String::new() } else { format!("\t{}", Value::Object(fields)) };
+fn console(
+    level: Level,
+    ts: &str,
+    caller: &str,
+    message: &str,
+    fields: Map<String, Value>,
+) -> String {
+    let fields =
+        if fields.is_empty() { String::new() } else { format!("\t{}", Value::Object(fields)) };
     format!("{ts}\t{}\t{caller}\t{message}{fields}\n", level.name())
 }
 
@@ -311,7 +337,8 @@ mod tests {
         fields.insert("n".into(), 3.into());
         let line = json(Level::Warn, "T", "driver/start.rs:7", "a \"text\"", fields);
         assert!(line.starts_with(
-            "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"driver/start.rs:7\",\"msg\":\"a \\\"text\\\"\","
+            "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"driver/start.rs:7\",\"msg\":\"a \
+             \\\"text\\\"\","
         ));
         assert_eq!(line.matches('\n').count(), 1);
         let parsed: Value = serde_json::from_str(&line).unwrap();
@@ -346,7 +373,8 @@ mod tests {
             (&["nodir/x"], "open sink \"nodir/x\": open nodir/x: no such file or directory"),
             (
                 &["nodir/x", "stdout", "nodir/y"],
-                "open sink \"nodir/x\": open nodir/x: no such file or directory; open sink \"nodir/y\": open nodir/y: no such file or directory",
+                "open sink \"nodir/x\": open nodir/x: no such file or directory; open sink \
+                 \"nodir/y\": open nodir/y: no such file or directory",
             ),
             (&["x://y"], "open sink \"x://y\": no sink found for scheme \"x\""),
             (&["/"], "open sink \"/\": open /: is a directory"),

@@ -1,4 +1,6 @@
-//! Size-based log rotation (`--enable-log-rotation`), with the settings and file names of Go's lumberjack: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`. A background thread compresses and deletes old files, so logging never waits for that.
+//! Size-based log rotation (`--enable-log-rotation`), with the settings and file names of Go's
+//! lumberjack: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`. A background thread
+//! compresses and deletes old files, so logging never waits for that.
 
 use crate::config::json_kind;
 use flate2::Compression;
@@ -39,17 +41,19 @@ impl Rotation {
     /// Parses the JSON settings. Keys are case-insensitive, and unknown keys are ignored.
     ///
     /// # Errors
-    /// Fails on malformed JSON or a value of the wrong type. The message matches Go etcd's, except for the details of syntax errors.
+    /// Fails on malformed JSON or a value of the wrong type. The message matches Go etcd's, except
+    /// for the details of syntax errors.
     pub fn parse(text: &str) -> Result<Rotation, String> {
-        let json: Value =
-            serde_json::from_str(text).map_err(|e| format!("improperly formatted log rotation config: {e}"))?;
+        let json: Value = serde_json::from_str(text)
+            .map_err(|e| format!("improperly formatted log rotation config: {e}"))?;
         let settings = match json {
             Value::Object(settings) => settings,
             Value::Null => Map::new(),
             other => {
                 let kind = json_kind(&other);
                 return Err(format!(
-                    "invalid log rotation config: json: cannot unmarshal {kind} into Go value of type embed.logRotationConfig"
+                    "invalid log rotation config: json: cannot unmarshal {kind} into Go value of \
+                     type embed.logRotationConfig"
                 ));
             }
         };
@@ -57,7 +61,8 @@ impl Rotation {
         let flag = |key| flag(&settings, key);
         let megabytes = number("maxsize")?;
         Ok(Rotation {
-            max_bytes: if megabytes == 0 { DEFAULT_MEGABYTES } else { megabytes }.saturating_mul(MEGABYTE),
+            max_bytes: if megabytes == 0 { DEFAULT_MEGABYTES } else { megabytes }
+                .saturating_mul(MEGABYTE),
             max_days: number("maxage")?,
             max_backups: usize::try_from(number("maxbackups")?).unwrap_or(usize::MAX),
             local_time: flag("localtime")?,
@@ -67,12 +72,16 @@ impl Rotation {
 }
 
 fn value<'a>(settings: &'a Map<String, Value>, key: &str) -> Option<&'a Value> {
-    settings.iter().rfind(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null()).map(|(_, value)| value)
+    settings
+        .iter()
+        .rfind(|(name, value)| name.eq_ignore_ascii_case(key) && !value.is_null())
+        .map(|(_, value)| value)
 }
 
 fn mismatch(key: &str, found: &str, expected: &str) -> String {
     format!(
-        "invalid log rotation config: json: cannot unmarshal {found} into Go struct field logRotationConfig.Logger.{key} of type {expected}"
+        "invalid log rotation config: json: cannot unmarshal {found} into Go struct field \
+         logRotationConfig.Logger.{key} of type {expected}"
     )
 }
 
@@ -113,7 +122,9 @@ impl RotatingFile {
         let bytes = file.metadata()?.len();
         let (cleanup, requests) = channel();
         let cleaner = BackupCleaner { path: path.to_owned(), rotation: rotation.clone() };
-        std::thread::Builder::new().name("log-rotation".into()).spawn(move || cleaner.run(&requests))?;
+        std::thread::Builder::new()
+            .name("log-rotation".into())
+            .spawn(move || cleaner.run(&requests))?;
         let rotating = RotatingFile { path: path.to_owned(), rotation, file, bytes, cleanup };
         // Clean up rotated files left by an earlier process.
         rotating.request_cleanup();
@@ -136,7 +147,8 @@ impl RotatingFile {
 }
 
 impl Write for RotatingFile {
-    /// Writes a line, rotating first if it would exceed the size limit, so that no line is split across files. If rotation fails, the line is not written.
+    /// Writes a line, rotating first if it would exceed the size limit, so that no line is split
+    /// across files. If rotation fails, the line is not written.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.rotation.max_bytes {
             self.rotate()?;
@@ -158,11 +170,13 @@ fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
 /// Returns the parts of a rotated file's name before and after the timestamp.
 fn affixes(path: &Path) -> (String, String) {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
-    let extension = path.extension().map(|e| format!(".{}", e.to_string_lossy())).unwrap_or_default();
+    let extension =
+        path.extension().map(|e| format!(".{}", e.to_string_lossy())).unwrap_or_default();
     (format!("{stem}-"), extension)
 }
 
-/// Returns an unused name for a rotated file. The timestamp is advanced if two rotations happen within a millisecond.
+/// Returns an unused name for a rotated file. The timestamp is advanced if two rotations happen
+/// within a millisecond.
 fn backup_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
     let (prefix, suffix) = affixes(path);
     let zone = if rotation.local_time { now.time_zone().clone() } else { TimeZone::UTC };
@@ -198,15 +212,22 @@ impl BackupCleaner {
             // One cleanup pass covers all queued requests.
             while requests.try_recv().is_ok() {}
             if let Err(e) = self.clean(Timestamp::now()) {
-                // Report to stderr, because logging this error could trigger another rotation. Ignore write errors, because a closed stderr must not stop the member.
-                drop(writeln!(io::stderr(), "etcd: failed to clean up rotated log files of {}: {}", self.path.display(), format_os_error(&e)));
+                // Report to stderr, because logging this error could trigger another rotation.
+                // Ignore write errors, because a closed stderr must not stop the member.
+                drop(writeln!(
+                    io::stderr(),
+                    "etcd: failed to clean up rotated log files of {}: {}",
+                    self.path.display(),
+                    format_os_error(&e)
+                ));
             }
         }
     }
 
     fn backups(&self) -> io::Result<Vec<Backup>> {
         let (prefix, suffix) = affixes(&self.path);
-        let dir = self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir =
+            self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut backups = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -216,7 +237,9 @@ impl BackupCleaner {
                 None => (name, false),
             };
             let time = bare.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(&suffix));
-            if let Some(at) = time.and_then(|time| civil::DateTime::strptime(BACKUP_TIME_FORMAT, time).ok()) {
+            if let Some(at) =
+                time.and_then(|time| civil::DateTime::strptime(BACKUP_TIME_FORMAT, time).ok())
+            {
                 backups.push(Backup { at, path: entry.path(), compressed });
             }
         }
@@ -230,7 +253,8 @@ impl BackupCleaner {
         let mut times = BTreeSet::new();
         for backup in self.backups()? {
             times.insert(backup.at);
-            let exceeds_limit = self.rotation.max_backups > 0 && times.len() > self.rotation.max_backups;
+            let exceeds_limit =
+                self.rotation.max_backups > 0 && times.len() > self.rotation.max_backups;
             if exceeds_limit || self.is_old(&backup, now) {
                 fs::remove_file(&backup.path)?;
             } else {
@@ -238,7 +262,9 @@ impl BackupCleaner {
             }
         }
         if self.rotation.compress {
-            kept.iter().filter(|backup| !backup.compressed).try_for_each(|backup| compress(&backup.path))?;
+            kept.iter()
+                .filter(|backup| !backup.compressed)
+                .try_for_each(|backup| compress(&backup.path))?;
         }
         Ok(())
     }
@@ -254,7 +280,8 @@ impl BackupCleaner {
     }
 }
 
-/// Compresses a file and then deletes the original. After a crash the original remains, and the next pass overwrites the partial copy.
+/// Compresses a file and then deletes the original. After a crash the original remains, and the
+/// next pass overwrites the partial copy.
 fn compress(path: &Path) -> io::Result<()> {
     let to = PathBuf::from(format!("{}{COMPRESSED}", path.display()));
     let mut from = File::open(path)?;
@@ -275,7 +302,8 @@ mod tests {
 
     impl TempDir {
         fn new(name: &str) -> TempDir {
-            let path = std::env::temp_dir().join(format!("oxetcd-rotate-{name}-{}", std::process::id()));
+            let path =
+                std::env::temp_dir().join(format!("oxetcd-rotate-{name}-{}", std::process::id()));
             drop(fs::remove_dir_all(&path));
             fs::create_dir_all(&path).unwrap();
             TempDir(path)
@@ -283,7 +311,8 @@ mod tests {
 
         fn names(&self) -> Vec<String> {
             let entries = fs::read_dir(&self.0).unwrap();
-            let mut names: Vec<String> = entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+            let mut names: Vec<String> =
+                entries.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
             names.sort();
             names
         }
@@ -301,40 +330,61 @@ mod tests {
 
     #[test]
     fn settings_match_lumberjack() {
-        let default = "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}";
-        let expected =
-            Rotation { max_bytes: 100 << 20, max_days: 0, max_backups: 0, local_time: false, compress: false };
+        let default = "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \
+                       \"compress\": false}";
+        let expected = Rotation {
+            max_bytes: 100 << 20,
+            max_days: 0,
+            max_backups: 0,
+            local_time: false,
+            compress: false,
+        };
         assert_eq!(rotation(default), expected);
         assert_eq!(rotation("{}"), expected);
         let given = rotation(
-            "{\"MaxSize\": 1, \"maxage\": 2, \"maxbackups\": 3, \"localtime\": true, \"compress\": true, \"x\": 1}",
+            "{\"MaxSize\": 1, \"maxage\": 2, \"maxbackups\": 3, \"localtime\": true, \
+             \"compress\": true, \"x\": 1}",
         );
-        let expected = Rotation { max_bytes: 1 << 20, max_days: 2, max_backups: 3, local_time: true, compress: true };
+        let expected = Rotation {
+            max_bytes: 1 << 20,
+            max_days: 2,
+            max_backups: 3,
+            local_time: true,
+            compress: true,
+        };
         assert_eq!(given, expected);
         for (text, message) in [
             (
                 "{\"maxsize\": \"x\"}",
-                "invalid log rotation config: json: cannot unmarshal string into Go struct field logRotationConfig.Logger.maxsize of type int",
+                "invalid log rotation config: json: cannot unmarshal string into Go struct field \
+                 logRotationConfig.Logger.maxsize of type int",
             ),
             (
                 "{\"maxsize\": 1.5}",
-                "invalid log rotation config: json: cannot unmarshal number 1.5 into Go struct field logRotationConfig.Logger.maxsize of type int",
+                "invalid log rotation config: json: cannot unmarshal number 1.5 into Go struct \
+                 field logRotationConfig.Logger.maxsize of type int",
             ),
             (
                 "[]",
-                "invalid log rotation config: json: cannot unmarshal array into Go value of type embed.logRotationConfig",
+                "invalid log rotation config: json: cannot unmarshal array into Go value of type \
+                 embed.logRotationConfig",
             ),
         ] {
             assert_eq!(Rotation::parse(text).unwrap_err(), message);
         }
-        assert!(Rotation::parse("{").unwrap_err().starts_with("improperly formatted log rotation config: "));
+        assert!(
+            Rotation::parse("{")
+                .unwrap_err()
+                .starts_with("improperly formatted log rotation config: ")
+        );
     }
 
     #[test]
     fn rotation_does_not_split_or_lose_lines() {
         let dir = TempDir::new("full");
         let path = dir.0.join("etcd.log");
-        let mut log = RotatingFile::open(&path, Rotation { max_bytes: 25, ..rotation("{}") }).unwrap();
+        let mut log =
+            RotatingFile::open(&path, Rotation { max_bytes: 25, ..rotation("{}") }).unwrap();
         for n in 0..10 {
             log.write_all(format!("line {n:04}\n").as_bytes()).unwrap();
         }
@@ -352,7 +402,11 @@ mod tests {
         let dir = TempDir::new("keep");
         let path = dir.0.join("etcd.log");
         for day in 1..=5 {
-            fs::write(dir.0.join(format!("etcd-2026-01-0{day}T00-00-00.000.log")), format!("day {day}")).unwrap();
+            fs::write(
+                dir.0.join(format!("etcd-2026-01-0{day}T00-00-00.000.log")),
+                format!("day {day}"),
+            )
+            .unwrap();
         }
         for other in ["etcd-notes.log", "other-2026-01-01T00-00-00.000.log", "etcd.log"] {
             fs::write(dir.0.join(other), "x").unwrap();
@@ -361,9 +415,14 @@ mod tests {
         let now: Timestamp = "2026-01-06T00:00:00Z".parse().unwrap();
         cleaner(rotation("{\"maxbackups\": 3, \"compress\": true}")).clean(now).unwrap();
         let old = |day: u8, end: &str| format!("etcd-2026-01-0{day}T00-00-00.000.log{end}");
-        let others = ["etcd-notes.log".to_owned(), "etcd.log".into(), "other-2026-01-01T00-00-00.000.log".into()];
+        let others = [
+            "etcd-notes.log".to_owned(),
+            "etcd.log".into(),
+            "other-2026-01-01T00-00-00.000.log".into(),
+        ];
         let expect = |days: &[u8]| {
-            let mut names: Vec<String> = days.iter().map(|day| old(*day, ".gz")).chain(others.clone()).collect();
+            let mut names: Vec<String> =
+                days.iter().map(|day| old(*day, ".gz")).chain(others.clone()).collect();
             names.sort();
             assert_eq!(dir.names(), names);
         };

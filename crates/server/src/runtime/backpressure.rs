@@ -1,10 +1,20 @@
 //! Backpressure: briefly delays writes when backend flushes or apply cannot keep up.
 //!
-//! The WAL accepts data several times faster than the backend, so sustained large writes would fill memory until clients are rejected. Instead, while a flush runs, new writes are limited to half its size. Each flush is then smaller than the last, and the write rate converges to the backend's throughput. Reads, deletes, keepalives and other requests are not delayed. In a cluster, proposals that are not yet applied add to this amount.
+//! The WAL accepts data several times faster than the backend, so sustained large writes would fill
+//! memory until clients are rejected. Instead, while a flush runs, new writes are limited to half
+//! its size. Each flush is then smaller than the last, and the write rate converges to the
+//! backend's throughput. Reads, deletes, keepalives and other requests are not delayed. In a
+//! cluster, proposals that are not yet applied add to this amount.
 //!
-//! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed etcd's limit on unapplied entries and fail the next requests, so they are released at the rate of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of being rejected.
+//! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
+//! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
+//! of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of
+//! being rejected.
 //!
-//! The leader does not know how fast its followers' backends are. A follower that reaches its memory limit for unflushed changes drops appends, which raft allows. The cluster continues without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop instead (`raft.go`, `applyc`).
+//! The leader does not know how fast its followers' backends are. A follower that reaches its
+//! memory limit for unflushed changes drops appends, which raft allows. The cluster continues
+//! without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop
+//! instead (`raft.go`, `applyc`).
 
 use super::start::MAX_UNWRITTEN_BYTES;
 use api::raft::{Message, MessageType};
@@ -13,13 +23,17 @@ use member::member::APPLY_GAP_MAX;
 use std::collections::VecDeque;
 use store::validate;
 
-/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical Kubernetes puts.
+/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
+/// Kubernetes puts.
 const MIN_BYTE_BUDGET: usize = 32 << 20;
-/// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to leave headroom for requests that are never delayed.
+/// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to
+/// leave headroom for requests that are never delayed.
 const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
-/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the member's memory limit admits or rejects them.
+/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
+/// member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
-/// Maximum time that a write waits for the backend. Including the wait for apply, it waits at most twice as long. It then proceeds, so that the member's hard limits report a stall to the client.
+/// Maximum time that a write waits for the backend. Including the wait for apply, it waits at most
+/// twice as long. It then proceeds, so that the member's hard limits report a stall to the client.
 const MAX_DELAY_MS: u64 = 1_000;
 
 /// A FIFO queue of delayed writes, and the budgets that decide when they proceed.
@@ -31,26 +45,37 @@ pub struct Backpressure<C> {
     byte_budget: usize,
     /// Number of writes that may proceed now.
     entry_budget: u64,
-    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be dropped.
+    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be
+    /// dropped.
     full: bool,
 }
 
 impl<C> Backpressure<C> {
     pub fn new() -> Backpressure<C> {
-        Backpressure { waiting: VecDeque::new(), waiting_bytes: 0, byte_budget: MIN_BYTE_BUDGET, entry_budget: UNAPPLIED_MAX, full: false }
+        Backpressure {
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            byte_budget: MIN_BYTE_BUDGET,
+            entry_budget: UNAPPLIED_MAX,
+            full: false,
+        }
     }
 
-    /// Updates the byte budget. `frozen` is the size of the running flush, and `new` is the size of the changes since it began. During a defragmentation, whose duration does not depend on writes, only the memory limit applies.
+    /// Updates the byte budget. `frozen` is the size of the running flush, and `new` is the size of
+    /// the changes since it began. During a defragmentation, whose duration does not depend on
+    /// writes, only the memory limit applies.
     pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
         self.byte_budget = match frozen == 0 || defragmenting {
             true => usize::MAX,
             false => (frozen / 2).max(MIN_BYTE_BUDGET).saturating_sub(new),
         };
-        // Drop appends only at the hard limit, because a follower that falls behind the leader's short log needs a full database snapshot.
+        // Drop appends only at the hard limit, because a follower that falls behind the leader's
+        // short log needs a full database snapshot.
         self.full = new + frozen > MAX_UNWRITTEN_BYTES;
     }
 
-    /// Sets the number of committed but unapplied entries. Writes admitted before the next update are added to it.
+    /// Sets the number of committed but unapplied entries. Writes admitted before the next update
+    /// are added to it.
     pub fn update_apply_backlog(&mut self, unapplied: u64) {
         self.entry_budget = UNAPPLIED_MAX.saturating_sub(unapplied);
     }
@@ -62,7 +87,8 @@ impl<C> Backpressure<C> {
 
     /// Returns `call` if it may proceed now, and otherwise queues it.
     pub fn admit(&mut self, now_ms: u64, bytes: usize, call: C) -> Option<C> {
-        let must_wait = bytes > 0 && (self.byte_budget == 0 || self.entry_budget == 0 || !self.waiting.is_empty());
+        let must_wait = bytes > 0
+            && (self.byte_budget == 0 || self.entry_budget == 0 || !self.waiting.is_empty());
         if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
             self.waiting_bytes += bytes;
             self.waiting.push_back((now_ms, bytes, call));
@@ -105,7 +131,8 @@ impl<C> Backpressure<C> {
     }
 }
 
-/// Returns the bytes that a request adds to the backend; 0 for reads, deletes and requests of negligible size.
+/// Returns the bytes that a request adds to the backend; 0 for reads, deletes and requests of
+/// negligible size.
 pub fn weight(request: &Request) -> usize {
     let cost = match request {
         Request::Put(put) => validate::put_cost(put),
@@ -127,13 +154,24 @@ mod tests {
         let mut backpressure = Backpressure::new();
         backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
         assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
-        assert_eq!(backpressure.admit(0, 8, 'b'), Some('b'), "a write that partly fits the budget should be admitted");
+        assert_eq!(
+            backpressure.admit(0, 8, 'b'),
+            Some('b'),
+            "a write that partly fits the budget should be admitted"
+        );
         assert_eq!(backpressure.admit(0, 8, 'c'), None);
-        assert_eq!(backpressure.admit(0, 0, 'd'), Some('d'), "requests that add no data must not wait");
+        assert_eq!(
+            backpressure.admit(0, 0, 'd'),
+            Some('d'),
+            "requests that add no data must not wait"
+        );
         assert_eq!(backpressure.pop_ready(1), None);
         backpressure.update_flush_backlog(0, FULL, false);
         assert_eq!(backpressure.admit(1, 8, 'e'), None, "new writes must not overtake queued ones");
-        assert_eq!((backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)), (Some('c'), Some('e'), None));
+        assert_eq!(
+            (backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)),
+            (Some('c'), Some('e'), None)
+        );
     }
 
     #[test]
@@ -144,7 +182,11 @@ mod tests {
             assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
         }
         backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
-        assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'), "a small flush should still allow the minimum budget");
+        assert_eq!(
+            backpressure.admit(0, 8, 'a'),
+            Some('a'),
+            "a small flush should still allow the minimum budget"
+        );
         assert_eq!(backpressure.admit(0, 8, 'b'), None);
     }
 
@@ -154,14 +196,20 @@ mod tests {
         let (entries, bare) = (append(vec![Entry::default()]), append(Vec::new()));
         let heartbeat = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
         let mut backpressure = Backpressure::<()>::new();
-        for (new, accepted) in [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)] {
+        for (new, accepted) in
+            [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)]
+        {
             backpressure.update_flush_backlog(new, FULL, false);
             assert_eq!(backpressure.accepts(&entries), accepted, "{new}");
-            assert!(backpressure.accepts(&bare) && backpressure.accepts(&heartbeat), "messages without entries must be accepted");
+            assert!(
+                backpressure.accepts(&bare) && backpressure.accepts(&heartbeat),
+                "messages without entries must be accepted"
+            );
         }
     }
 
-    /// Models a WAL that is four times as fast as the backend, and clients that keep 4 MiB of writes in flight.
+    /// Models a WAL that is four times as fast as the backend, and clients that keep 4 MiB of
+    /// writes in flight.
     #[test]
     fn flush_backlog_stays_bounded() {
         const STEP: usize = 1 << 20;
@@ -202,16 +250,29 @@ mod tests {
         assert!(!backpressure.has_ready(1));
         backpressure.update_flush_backlog(0, 0, false);
         let mut released = Vec::new();
-        for (unapplied, expected) in [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)] {
+        for (unapplied, expected) in
+            [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)]
+        {
             backpressure.update_apply_backlog(unapplied);
             assert_eq!(backpressure.has_ready(1), expected > 0);
-            assert_eq!(backpressure.admit(0, 0, u64::MAX), Some(u64::MAX), "a read must not wait or consume budget");
+            assert_eq!(
+                backpressure.admit(0, 0, u64::MAX),
+                Some(u64::MAX),
+                "a read must not wait or consume budget"
+            );
             let before = released.len();
             released.extend(std::iter::from_fn(|| backpressure.pop_ready(1)));
-            assert_eq!((released.len() - before) as u64, expected, "with {unapplied} unapplied entries");
+            assert_eq!(
+                (released.len() - before) as u64,
+                expected,
+                "with {unapplied} unapplied entries"
+            );
         }
         assert!(released.is_sorted());
-        assert!(!backpressure.has_ready(MAX_DELAY_MS), "the apply limit should still hold after the backend delay expires");
+        assert!(
+            !backpressure.has_ready(MAX_DELAY_MS),
+            "the apply limit should still hold after the backend delay expires"
+        );
         assert!(backpressure.has_ready(2 * MAX_DELAY_MS));
     }
 
@@ -232,7 +293,10 @@ mod tests {
         assert_eq!(backpressure.admit(5, 8, 'a'), None);
         assert_eq!(backpressure.admit(6, 8, 'b'), None);
         assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
-        assert_eq!((backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)), (Some('a'), None));
+        assert_eq!(
+            (backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)),
+            (Some('a'), None)
+        );
         assert_eq!(backpressure.drain().collect::<Vec<_>>(), ['b']);
     }
 }

@@ -1,21 +1,22 @@
-//! The core thread, which runs the `Member` state machine and applies entries. All replicated decisions are made here. Requests that arrive during one WAL sync share the next one.
+//! The core thread, which runs the `Member` state machine and applies entries. All replicated
+//! decisions are made here. Requests that arrive during one WAL sync share the next one.
 
 use super::backpressure::{self, Backpressure};
-use super::throttle::{Throttle, ActivityObserver};
 use super::first_election::FirstElection;
 use super::forward::Forwarder;
-use super::wal_thread::WalHandle;
-use super::stats::MetricsRecorder;
 use super::peers::{Input, Peers};
-use super::reply_batcher::ReplyBatcher;
 use super::readers::{Job, Readers};
-use super::{Clock, Inbox, Shared, Responder, queue};
+use super::reply_batcher::ReplyBatcher;
+use super::stats::MetricsRecorder;
+use super::throttle::{ActivityObserver, Throttle};
+use super::wal_thread::WalHandle;
+use super::{Clock, Inbox, Responder, Shared, queue};
 use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
 use grpc::metrics;
 use member::member::{JobKind, Verify};
-use member::{Fatal, WalSynced, Member, Output, Request, Principal};
+use member::{Fatal, Member, Output, Principal, Request, WalSynced};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,13 +24,17 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit, but few enough to keep ticks on time.
+/// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
+/// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Bytes of new changes above which a running flush is no longer throttled, because throttling would only stall writes later. A typical flush is 4 MiB.
+/// Bytes of new changes above which a running flush is no longer throttled, because throttling
+/// would only stall writes later. A typical flush is 4 MiB.
 const FLUSH_LAG_BYTES: usize = 16 << 20;
-/// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks flushes, and writes are rejected at 512 MiB.
+/// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks
+/// flushes, and writes are rejected at 512 MiB.
 const DEFRAG_LAG_BYTES: usize = 128 << 20;
-/// Factor by which a low-priority compaction pass is charged against the background CPU share. With the full share on one busy CPU, put p99 latency was 20% above the baseline.
+/// Factor by which a low-priority compaction pass is charged against the background CPU share. With
+/// the full share on one busy CPU, put p99 latency was 20% above the baseline.
 const LOW_PRIORITY_WEIGHT: u32 = 2;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
@@ -49,7 +54,8 @@ pub enum Message {
     Versions(BTreeMap<u64, Option<String>>),
     /// Wakes the core thread because its separate peer queue has input.
     Peers,
-    /// Raise the CORRUPT alarm for this member ID, which is 0 if the corrupt member cannot be identified.
+    /// Raise the CORRUPT alarm for this member ID, which is 0 if the corrupt member cannot be
+    /// identified.
     Corrupt(u64),
     CapturePrev(bool),
     Stop,
@@ -73,12 +79,14 @@ pub struct Core {
     pub recorder: MetricsRecorder,
     /// Tracks request activity in order to throttle key index compaction.
     pub activity: ActivityObserver,
-    /// How long to sleep after a compaction step, so that network threads can use the CPU. A new message ends the sleep.
+    /// How long to sleep after a compaction step, so that network threads can use the CPU. A new
+    /// message ends the sleep.
     pub compaction_sleep: Duration,
     /// Writes that are delayed until the backend or apply catches up.
     pub backpressure: Backpressure<(Responder, Principal, Request)>,
     pub first_election: FirstElection,
-    /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that load balancers avoid this member.
+    /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
+    /// load balancers avoid this member.
     pub stop_grpc_on_defrag: bool,
     /// How long a leader waits for its leadership transfer at shutdown.
     pub transfer_timeout_ms: u64,
@@ -87,9 +95,11 @@ pub struct Core {
 }
 
 impl Core {
-    /// Runs the event loop until `Message::Stop`, after first dispatching the `outputs` produced during startup. A fatal error exits the process, because no response may be sent after it.
+    /// Runs the event loop until `Message::Stop`, after first dispatching the `outputs` produced
+    /// during startup. A fatal error exits the process, because no response may be sent after it.
     pub fn run(mut self, mut outputs: Vec<Output<Responder>>) {
-        // Publish metrics before announcing readiness, because reads can be served before the first loop iteration.
+        // Publish metrics before announcing readiness, because reads can be served before the first
+        // loop iteration.
         self.recorder.publish_status(&self.member, &self.shared);
         self.deliver(&mut outputs);
         loop {
@@ -99,14 +109,18 @@ impl Core {
                 Err(e) => die(&e),
             }
         }
-        if let Err(e) = self.transfer_leadership(&mut outputs).and_then(|()| self.wait_for_flush(&mut outputs)) {
+        if let Err(e) =
+            self.transfer_leadership(&mut outputs).and_then(|()| self.wait_for_flush(&mut outputs))
+        {
             die(&e);
         }
         self.peers.stop();
         // Drop the inbox, so that further requests fail immediately.
         let Core { member, wal, shared, readers, inbox, verify, .. } = self;
         drop(inbox);
-        if let Err(e) = wal.into_writer().and_then(|wal| member.stop_and_verify(wal, verify, &mut outputs)) {
+        if let Err(e) =
+            wal.into_writer().and_then(|wal| member.stop_and_verify(wal, verify, &mut outputs))
+        {
             die(&e);
         }
         for output in outputs {
@@ -121,26 +135,37 @@ impl Core {
         shared.leader.send_replace(false);
     }
 
-    /// Transfers leadership at shutdown to the longest-connected voter (etcd `TransferLeadership`), and forwards the proposals that arrive meanwhile. Gives up after an election timeout, leaving the peers to hold an election.
+    /// Transfers leadership at shutdown to the longest-connected voter (etcd `TransferLeadership`),
+    /// and forwards the proposals that arrive meanwhile. Gives up after an election timeout,
+    /// leaving the peers to hold an election.
     fn transfer_leadership(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
         let (local_id, _) = self.member.identity();
         let now = self.clock.now_ms();
         let since = self.peers.active_since_ms(now);
-        let voters = self.member.applied().members().into_iter().filter(|m| !m.is_learner && m.id != local_id);
+        let voters = self
+            .member
+            .applied()
+            .members()
+            .into_iter()
+            .filter(|m| !m.is_learner && m.id != local_id);
         let connected = voters.filter_map(|m| Some((since.get(&m.id)?, m.id)));
-        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == local_id) else {
+        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == local_id)
+        else {
             super::events::skipped_leadership_transfer(&self.member);
             return Ok(());
         };
         let request = Request::MoveLeader(pb::MoveLeaderRequest { target_id });
         self.member.call(now, Responder::callback(|_| ()), request);
         self.step_and_deliver(outputs)?;
-        while [local_id, 0].contains(&self.member.leader()) && self.clock.now_ms() < now + self.transfer_timeout_ms {
+        while [local_id, 0].contains(&self.member.leader())
+            && self.clock.now_ms() < now + self.transfer_timeout_ms
+        {
             self.step(outputs)?;
         }
-        // Proposals that followers sent during the transfer are now queued for the new leader, and more may be in transit.
-        // Stopping the transport would drop them, and their clients would wait for the request timeout. A tenth of the
-        // election timeout is one heartbeat interval by default, which etcd requires to cover a round trip.
+        // Proposals that followers sent during the transfer are now queued for the new leader, and
+        // more may be in transit. Stopping the transport would drop them, and their clients would
+        // wait for the request timeout. A tenth of the election timeout is one heartbeat interval
+        // by default, which etcd requires to cover a round trip.
         let until = self.clock.now_ms() + self.transfer_timeout_ms / 10;
         while self.clock.now_ms() < until {
             self.step(outputs)?;
@@ -156,7 +181,8 @@ impl Core {
         Ok(())
     }
 
-    /// Waits for the running flush job at shutdown. Requests that arrive meanwhile fail with "server stopped".
+    /// Waits for the running flush job at shutdown. Requests that arrive meanwhile fail with
+    /// "server stopped".
     fn wait_for_flush(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
         for (responder, ..) in self.backpressure.drain() {
             responder.respond(Err(api::Error::Stopped));
@@ -166,10 +192,13 @@ impl Core {
         while self.member.is_flushing() {
             self.send_and_persist()?;
             self.member.take_outputs(outputs);
-            let jobs: Vec<_> = outputs.extract_if(.., |output| matches!(output, Output::Flush(_))).collect();
+            let jobs: Vec<_> =
+                outputs.extract_if(.., |output| matches!(output, Output::Flush(_))).collect();
             self.deliver(&mut { jobs });
             match self.inbox.recv() {
-                Ok(Message::FlushDone(done)) => self.member.on_flush_done(self.clock.now_ms(), *done)?,
+                Ok(Message::FlushDone(done)) => {
+                    self.member.on_flush_done(self.clock.now_ms(), *done)?
+                }
                 Ok(Message::WalSynced(done)) => self.member.on_wal_synced(*done),
                 Ok(Message::Call { responder, .. }) => {
                     responder.respond(Err(api::Error::Stopped));
@@ -187,7 +216,8 @@ impl Core {
         self.send_and_persist()
     }
 
-    /// Sends peer messages, then submits WAL tasks. This order lets a leader replicate in parallel with its own WAL sync.
+    /// Sends peer messages, then submits WAL tasks. This order lets a leader replicate in parallel
+    /// with its own WAL sync.
     fn send_and_persist(&mut self) -> Result<(), Fatal> {
         self.peers.send(self.member.take_messages());
         if let Some(done) = self.wal.submit(self.member.take_wal_tasks())? {
@@ -203,7 +233,8 @@ impl Core {
         if let Some(wal) = self.wal.inline() {
             self.member.step_with(wal)?;
             self.recorder.end_step(&self.member, started.elapsed(), true, self.shared.slow_apply);
-            // A joining member must respond to the leader even before it has applied the entries that add its peers.
+            // A joining member must respond to the leader even before it has applied the entries
+            // that add its peers.
             self.peers.send(self.member.take_messages());
             return Ok(());
         }
@@ -232,7 +263,8 @@ impl Core {
         }
     }
 
-    /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short delay lets its last messages reach the peers.
+    /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short
+    /// delay lets its last messages reach the peers.
     fn on_removed(&self) {
         if self.shared.removed.swap(true, Ordering::AcqRel) {
             return;
@@ -241,7 +273,10 @@ impl Core {
         warn!("data-dir used by this member must be removed");
         let stop = || {
             std::thread::sleep(REMOVED_WAIT);
-            if let Err(e) = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM) {
+            if let Err(e) = rustix::process::kill_process(
+                rustix::process::getpid(),
+                rustix::process::Signal::TERM,
+            ) {
                 die(&Fatal::new(format!("failed to send SIGTERM to stop the removed member: {e}")));
             }
         };
@@ -250,7 +285,8 @@ impl Core {
         }
     }
 
-    /// Updates the transport after a membership change, and moves the WAL to its own thread when the first peer is added.
+    /// Updates the transport after a membership change, and moves the WAL to its own thread when
+    /// the first peer is added.
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
@@ -267,11 +303,17 @@ impl Core {
         self.update_flush_backlog();
         self.backpressure.update_apply_backlog(self.member.apply_gap());
         let before = self.clock.now_ms();
-        let wait = match self.peers.has_input() || self.member.has_backlog() || self.backpressure.has_ready(before) {
+        let wait = match self.peers.has_input()
+            || self.member.has_backlog()
+            || self.backpressure.has_ready(before)
+        {
             true => Duration::ZERO,
-            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(sleep),
+            false => {
+                Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(sleep)
+            }
         };
-        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must not appear to be serving.
+        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must
+        // not appear to be serving.
         self.shared.can_read_locally.store(self.member.can_skip_read_index(), Ordering::SeqCst);
         let first = self.inbox.recv_timeout(wait);
         self.shared.can_read_locally.store(false, Ordering::SeqCst);
@@ -286,13 +328,16 @@ impl Core {
         let now = self.clock.now_ms();
         let inputs: Vec<Input> = self.peers.drain().take(BATCH_MAX).collect();
         inputs.into_iter().for_each(|input| self.handle_peer_input(input));
-        // Refresh the apply backlog, because a peer message or a WAL sync can commit many entries at once.
+        // Refresh the apply backlog, because a peer message or a WAL sync can commit many entries
+        // at once.
         self.backpressure.update_apply_backlog(self.member.apply_gap());
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
                 Message::Call { responder, principal, request } => {
                     let weight = backpressure::weight(&request);
-                    if let Some((responder, principal, request)) = self.backpressure.admit(now, weight, (responder, principal, request)) {
+                    if let Some((responder, principal, request)) =
+                        self.backpressure.admit(now, weight, (responder, principal, request))
+                    {
                         self.member.call_as(now, responder, &principal, request);
                     }
                 }
@@ -321,11 +366,13 @@ impl Core {
         if let Some(started) = compaction_start {
             let took = started.elapsed();
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
-            self.compaction_sleep = self.activity.core_sleep_time(took, started + took, &self.shared.activity);
+            self.compaction_sleep =
+                self.activity.core_sleep_time(took, started + took, &self.shared.activity);
         }
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();
-        // Send the responses that do not depend on the upcoming WAL sync, such as keepalives and rejections.
+        // Send the responses that do not depend on the upcoming WAL sync, such as keepalives and
+        // rejections.
         self.member.take_outputs(outputs);
         self.deliver(outputs);
         self.step_and_deliver(outputs)?;
@@ -344,7 +391,11 @@ impl Core {
         let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
         let defragmenting = self.member.is_defragmenting();
         self.backpressure.update_flush_backlog(new, frozen, defragmenting);
-        let is_behind = if defragmenting { new > DEFRAG_LAG_BYTES } else { frozen > 0 && new > FLUSH_LAG_BYTES };
+        let is_behind = if defragmenting {
+            new > DEFRAG_LAG_BYTES
+        } else {
+            frozen > 0 && new > FLUSH_LAG_BYTES
+        };
         self.shared.flush_lagging.store(is_behind, Ordering::Relaxed);
     }
 
@@ -368,10 +419,12 @@ impl Core {
         }
     }
 
-    /// Dispatches the member's outputs. Responses go before watch events, because fanning events out to many watchers occupies the CPU and the network.
+    /// Dispatches the member's outputs. Responses go before watch events, because fanning events
+    /// out to many watchers occupies the CPU and the network.
     fn deliver(&mut self, outputs: &mut Vec<Output<Responder>>) {
         let (mut published, mut changed) = (Vec::new(), false);
-        // Apply token changes first, in their original order, so that a token is known before the published state shows its entry as applied.
+        // Apply token changes first, in their original order, so that a token is known before the
+        // published state shows its entry as applied.
         for output in outputs.extract_if(.., |output| matches!(output, Output::Tokens(_))) {
             if let Output::Tokens(change) = output {
                 self.shared.auth.apply_token_change(change);
@@ -381,8 +434,11 @@ impl Core {
             match output {
                 Output::Reply { responder, result } => self.replies.respond(responder, result),
                 Output::Read { responder, principal, request } => {
-                    let principal = self.shared.auth.reauthenticate(principal, self.member.applied());
-                    if let Some((responder, principal, request)) = self.replies.read(responder, principal, request) {
+                    let principal =
+                        self.shared.auth.reauthenticate(principal, self.member.applied());
+                    if let Some((responder, principal, request)) =
+                        self.replies.read(responder, principal, request)
+                    {
                         self.readers.run(Job::Read { responder, principal, request });
                     }
                 }
@@ -391,9 +447,14 @@ impl Core {
                 Output::Snapshot { responder: Responder::Snapshot(out) } => {
                     let applied = self.member.applied();
                     let version = applied.storage_version().unwrap_or_default().to_owned();
-                    drop(out.send(Ok((self.shared.db_snapshots.open(|| applied.db_snapshot()), version))));
+                    drop(out.send(Ok((
+                        self.shared.db_snapshots.open(|| applied.db_snapshot()),
+                        version,
+                    ))));
                 }
-                Output::Snapshot { responder } => responder.respond(Err(api::Error::Other("not a snapshot stream".into()))),
+                Output::Snapshot { responder } => {
+                    responder.respond(Err(api::Error::Other("not a snapshot stream".into())))
+                }
                 Output::Published { applied, changes } => {
                     self.shared.publish(applied.clone());
                     published.push((applied, changes));
@@ -411,7 +472,9 @@ impl Core {
                 Output::Note(text) => info!("{text}"),
                 Output::RaftLog(line) => super::events::raft(&line),
                 Output::MembersChanged => changed = true,
-                Output::SendSnapshot { message, applied } => self.peers.send_snapshot(message, &applied),
+                Output::SendSnapshot { message, applied } => {
+                    self.peers.send_snapshot(message, &applied)
+                }
                 Output::Replaced { applied } => {
                     self.shared.publish(applied);
                     self.hub.mark_gap();
@@ -422,7 +485,9 @@ impl Core {
                 Output::Forward { responder: responder @ Responder::Callback(_), .. } => {
                     responder.respond(Err(api::Error::NotLeader));
                 }
-                Output::Forward { responder, principal, request } => self.forwarder.forward(responder, principal, request),
+                Output::Forward { responder, principal, request } => {
+                    self.forwarder.forward(responder, principal, request)
+                }
             }
         }
         self.replies.flush();
@@ -467,7 +532,8 @@ pub fn run_flusher(
                     JobKind::Defragment => metrics::DEFRAG.observe(took),
                     JobKind::Flush if commit => {
                         metrics::BACKEND_COMMIT.observe(took);
-                        metrics::COMMIT_SPILL.observe((took - (metrics::COMMIT_WRITE.sum() - syncs)).max(0.0));
+                        metrics::COMMIT_SPILL
+                            .observe((took - (metrics::COMMIT_WRITE.sum() - syncs)).max(0.0));
                     }
                     JobKind::Flush | JobKind::Install => {}
                 }
@@ -480,8 +546,13 @@ pub fn run_flusher(
     }
 }
 
-/// Logs a disk failure or corruption and exits the process, without responding to clients or retrying.
+/// Logs a disk failure or corruption and exits the process, without responding to clients or
+/// retrying.
 pub fn die(e: &Fatal) -> ! {
-    super::events::with_backend_path(LogRecord::new(Level::Fatal, "stopping member after a fatal error").with_str("error", &e.to_string())).log();
+    super::events::with_backend_path(
+        LogRecord::new(Level::Fatal, "stopping member after a fatal error")
+            .with_str("error", &e.to_string()),
+    )
+    .log();
     std::process::exit(1);
 }

@@ -1,17 +1,21 @@
-//! Corruption checks: compares this member's key-value hash with its peers' at startup and, on the leader, periodically.
+//! Corruption checks: compares this member's key-value hash with its peers' at startup and, on the
+//! leader, periodically.
 //!
-//! `member::corruption` decides what counts as a mismatch; this module fetches the hashes and logs the results. Two hashes
-//! are comparable only if both members have the same compact revision. A check reports success only for the peers that it
-//! compared, and names the others. Periodic checks run on their own thread because hashing reads the whole database.
+//! `member::corruption` decides what counts as a mismatch; this module fetches the hashes and logs
+//! the results. Two hashes are comparable only if both members have the same compact revision. A
+//! check reports success only for the peers that it compared, and names the others. Periodic checks
+//! run on their own thread because hashing reads the whole database.
 
 use super::core::Message;
 use super::throttle::Throttle;
-use super::{Inbox, Shared, Responder, background};
+use super::{Inbox, Responder, Shared, background};
 use crate::config::{Config, gates::Gate};
 use api::pb::etcdserverpb as pb;
-use grpc::peer::{self, PeerClient, Connector, PeerError, Url};
-use member::corruption::{PeerHash, HashComparison, compare_compaction, mismatched_peers, find_corrupt_member};
-use member::{Fatal, Request, Principal};
+use grpc::peer::{self, Connector, PeerClient, PeerError, Url};
+use member::corruption::{
+    HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
+};
+use member::{Fatal, Principal, Request};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +44,11 @@ impl Checker {
     ///
     /// # Errors
     /// The tokio runtime could not be created.
-    pub fn new((member_id, cluster_id): (u64, u64), connector: Arc<dyn Connector>, timeout: Duration) -> Result<Checker, Fatal> {
+    pub fn new(
+        (member_id, cluster_id): (u64, u64),
+        connector: Arc<dyn Connector>,
+        timeout: Duration,
+    ) -> Result<Checker, Fatal> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -51,20 +59,33 @@ impl Checker {
 
     /// Compares this member's data with its peers' before it starts serving.
     ///
-    /// Peers that cannot be compared do not prevent the start, because a whole cluster must be able to restart.
+    /// Peers that cannot be compared do not prevent the start, because a whole cluster must be able
+    /// to restart.
     ///
     /// # Errors
     /// The hash of a comparable peer differs, or the backend cannot be read.
     pub fn check_before_start(&self, applied: &Applied) -> Result<(), Fatal> {
         let local_member_id = hex(self.member_id);
-        info!(local_member_id, timeout = gocompat::format_duration(self.timeout), "starting initial corruption check");
+        info!(
+            local_member_id,
+            timeout = gocompat::format_duration(self.timeout),
+            "starting initial corruption check"
+        );
         let local = hash(applied, &|_| ())?;
         let responses = self.runtime.block_on(self.fetch_all(applied, local.revision));
-        let peer_hashes: BTreeMap<u64, PeerHash> = responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
+        let peer_hashes: BTreeMap<u64, PeerHash> =
+            responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
         let members = applied.members();
         for (id, peer) in peer_hashes.iter().filter(|(_, peer)| peer.hash != local.hash) {
-            let field = if peer.compact_revision == local.compact_revision { "hash" } else { "compact revision" };
-            let urls = members.iter().find(|member| member.id == *id).map(|member| member.peer_ur_ls.clone());
+            let field = if peer.compact_revision == local.compact_revision {
+                "hash"
+            } else {
+                "compact revision"
+            };
+            let urls = members
+                .iter()
+                .find(|member| member.id == *id)
+                .map(|member| member.peer_ur_ls.clone());
             warn!(
                 local_member_id,
                 local_member_revision = local.revision,
@@ -82,7 +103,9 @@ impl Checker {
         if !mismatched.is_empty() {
             let ids: Vec<String> = mismatched.into_iter().map(hex).collect();
             return Err(Fatal::new(format!(
-                "{} found data inconsistency with peers (at revision {}, with {}): determine which member is corrupt, then remove it, clear its data directory and add it again",
+                "{} found data inconsistency with peers (at revision {}, with {}): determine \
+                 which member is corrupt, then remove it, clear its data directory and add it \
+                 again",
                 hex(self.member_id),
                 local.revision,
                 ids.join(", ")
@@ -90,25 +113,41 @@ impl Checker {
         }
         let (compared_peer_ids, skipped_peer_ids) = split_comparable(local, &responses);
         if responses.is_empty() {
-            info!(local_member_id, "skipped initial corruption check; this member has no peers to compare with");
+            info!(
+                local_member_id,
+                "skipped initial corruption check; this member has no peers to compare with"
+            );
         } else if compared_peer_ids.is_empty() {
             warn!(
                 local_member_id,
                 ?skipped_peer_ids,
-                "initial corruption check was inconclusive; no peer returned a comparable hash, starting unverified"
+                "initial corruption check was inconclusive; no peer returned a comparable hash, \
+                 starting unverified"
             );
         } else {
             if !skipped_peer_ids.is_empty() {
-                warn!(local_member_id, ?skipped_peer_ids, "initial corruption check was not able to check all peers");
+                warn!(
+                    local_member_id,
+                    ?skipped_peer_ids,
+                    "initial corruption check was not able to check all peers"
+                );
             }
-            info!(local_member_id, ?compared_peer_ids, "initial corruption checking passed; no corruption");
+            info!(
+                local_member_id,
+                ?compared_peer_ids,
+                "initial corruption checking passed; no corruption"
+            );
         }
         Ok(())
     }
 
     async fn fetch_all(&self, applied: &Applied, revision: i64) -> PeerHashes {
         let mut responses = PeerHashes::new();
-        for member in applied.members().into_iter().filter(|m| m.id != self.member_id && !m.peer_ur_ls.is_empty()) {
+        for member in applied
+            .members()
+            .into_iter()
+            .filter(|m| m.id != self.member_id && !m.peer_ur_ls.is_empty())
+        {
             responses.insert(member.id, self.fetch(&member.peer_ur_ls, revision).await);
         }
         responses
@@ -128,11 +167,18 @@ impl Checker {
     }
 }
 
-/// Returns the IDs of the peers whose hash is comparable with `own`, and the IDs of the other peers.
+/// Returns the IDs of the peers whose hash is comparable with `own`, and the IDs of the other
+/// peers.
 fn split_comparable(local: KvHash, responses: &PeerHashes) -> (Vec<String>, Vec<String>) {
     let ids = |comparable: bool| {
-        let is_comparable = |peer: &Option<PeerHash>| peer.is_some_and(|p| p.compact_revision == local.compact_revision);
-        responses.iter().filter(|(_, peer)| is_comparable(peer) == comparable).map(|(id, _)| hex(*id)).collect()
+        let is_comparable = |peer: &Option<PeerHash>| {
+            peer.is_some_and(|p| p.compact_revision == local.compact_revision)
+        };
+        responses
+            .iter()
+            .filter(|(_, peer)| is_comparable(peer) == comparable)
+            .map(|(id, _)| hex(*id))
+            .collect()
     };
     (ids(true), ids(false))
 }
@@ -140,7 +186,9 @@ fn split_comparable(local: KvHash, responses: &PeerHashes) -> (Vec<String>, Vec<
 fn log_fetch_failure(member_id: u64, url: &Url, revision: i64, e: &PeerError) {
     let message = match e {
         PeerError::Rejected(api::Error::FutureRev) => "cannot fetch hash from slow remote peer",
-        PeerError::Rejected(api::Error::Compacted) => "cannot fetch hash from remote peer; local member is behind",
+        PeerError::Rejected(api::Error::Compacted) => {
+            "cannot fetch hash from remote peer; local member is behind"
+        }
         PeerError::Rejected(api::Error::ClusterIDMismatch) => "cluster ID mismatch",
         _ => "failed hash kv request",
     };
@@ -149,7 +197,9 @@ fn log_fetch_failure(member_id: u64, url: &Url, revision: i64, e: &PeerError) {
 
 /// Computes the local KV hash at the current revision.
 fn hash(applied: &Applied, yield_hook: &dyn Fn(usize)) -> Result<KvHash, Fatal> {
-    applied.hash_kv(0, yield_hook).map_err(|e| Fatal::new(format!("cannot hash the member's data: {e}")))
+    applied
+        .hash_kv(0, yield_hook)
+        .map_err(|e| Fatal::new(format!("cannot hash the member's data: {e}")))
 }
 
 fn hex(id: u64) -> String {
@@ -170,10 +220,16 @@ struct Monitor {
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(config: &Config, checker: Checker, shared: &Arc<Shared>, core: &Inbox) -> Result<(), Fatal> {
+pub fn start(
+    config: &Config,
+    checker: Checker,
+    shared: &Arc<Shared>,
+    core: &Inbox,
+) -> Result<(), Fatal> {
     let data = Some(config.corrupt_check_time).filter(|interval| !interval.is_zero());
     let interval = u64::try_from(config.compact_hash_check_time).unwrap_or(0);
-    let compactions = Some(Duration::from_nanos(interval)).filter(|_| config.enabled(Gate::CompactHashCheck));
+    let compactions =
+        Some(Duration::from_nanos(interval)).filter(|_| config.enabled(Gate::CompactHashCheck));
     if data.is_none() && compactions.is_none() {
         return Ok(());
     }
@@ -190,13 +246,17 @@ pub fn start(config: &Config, checker: Checker, shared: &Arc<Shared>, core: &Inb
         Monitor { checker, shared, core, throttle, checked: 0 }.run(data, compactions);
     };
     // The thread is detached and runs until the process exits.
-    background("corruption".into(), run).map(drop).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
+    background("corruption".into(), run)
+        .map(drop)
+        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
 }
 
 impl Monitor {
-    /// Runs the full hash check every `data` and the compaction hash check every `compactions`. `None` disables a check.
+    /// Runs the full hash check every `data` and the compaction hash check every `compactions`.
+    /// `None` disables a check.
     fn run(mut self, data: Option<Duration>, compactions: Option<Duration>) {
-        let from_now = |interval: Option<Duration>| interval.map(|interval| Instant::now() + interval);
+        let from_now =
+            |interval: Option<Duration>| interval.map(|interval| Instant::now() + interval);
         let (mut data_at, mut compactions_at) = (from_now(data), from_now(compactions));
         while let Some(next) = data_at.into_iter().chain(compactions_at).min() {
             self.checker.runtime.block_on(async { sleep_until(next).await });
@@ -227,12 +287,16 @@ impl Monitor {
     fn check_data(&mut self) -> Result<(), Fatal> {
         let applied = self.shared.applied.load_full();
         let before = self.hash(&applied)?;
-        let responses = self.checker.runtime.block_on(self.checker.fetch_all(&applied, before.revision));
+        let responses =
+            self.checker.runtime.block_on(self.checker.fetch_all(&applied, before.revision));
         self.read_barrier()?;
         let applied = self.shared.applied.load_full();
         let after = (self.hash(&applied)?, applied.revision());
-        let peer_hashes: BTreeMap<u64, PeerHash> = responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
-        if let Some((id, reason)) = find_corrupt_member(self.checker.member_id, before, after, &peer_hashes) {
+        let peer_hashes: BTreeMap<u64, PeerHash> =
+            responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
+        if let Some((id, reason)) =
+            find_corrupt_member(self.checker.member_id, before, after, &peer_hashes)
+        {
             let peer = peer_hashes.get(&id);
             warn!(
                 leader_revision = after.1,
@@ -244,10 +308,12 @@ impl Monitor {
                 follower_peer_id = peer.map(|_| hex(id)),
                 "{reason}"
             );
-            // Go always blames the follower. If a quorum agrees, blame the members outside it, which may be the leader:
-            // operators wipe the member that the alarm names.
+            // Go always blames the follower. If a quorum agrees, blame the members outside it,
+            // which may be the leader: operators wipe the member that the alarm names.
             match compare_compaction(self.checker.member_id, before, &responses) {
-                HashComparison::Corrupt(minority) if minority != [0] => minority.into_iter().for_each(|id| self.alarm(id)),
+                HashComparison::Corrupt(minority) if minority != [0] => {
+                    minority.into_iter().for_each(|id| self.alarm(id))
+                }
                 _ => self.alarm(id),
             }
         }
@@ -259,13 +325,16 @@ impl Monitor {
         Ok(())
     }
 
-    /// Performs a linearizable read, so that this member has applied everything committed before the call.
+    /// Performs a linearizable read, so that this member has applied everything committed before
+    /// the call.
     fn read_barrier(&self) -> Result<(), Fatal> {
         let (out, done) = oneshot::channel();
         let responder = Responder::callback(move |outcome| drop(out.send(outcome.map(drop))));
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
         let failed = |e: String| Fatal::new(format!("linearizable read failed: {e}"));
-        self.core.send(Message::Call { responder, principal: Principal::Member, request }).map_err(|e| failed(e.to_string()))?;
+        self.core
+            .send(Message::Call { responder, principal: Principal::Member, request })
+            .map_err(|e| failed(e.to_string()))?;
         let outcome = self.checker.runtime.block_on(done).map_err(|e| failed(e.to_string()))?;
         outcome.map_err(|e| failed(e.to_string()))
     }
@@ -273,8 +342,12 @@ impl Monitor {
     /// Compares the hashes of the newest finished compaction that all members have.
     fn check_compactions(&mut self) -> Result<(), Fatal> {
         let applied = self.shared.applied.load_full();
-        let mut hashes: Vec<KvHash> =
-            applied.compaction_hashes().iter().copied().filter(|hash| hash.revision > self.checked).collect();
+        let mut hashes: Vec<KvHash> = applied
+            .compaction_hashes()
+            .iter()
+            .copied()
+            .filter(|hash| hash.revision > self.checked)
+            .collect();
         hashes.sort_unstable_by_key(|hash| std::cmp::Reverse(hash.revision));
         let leader_id = hex(self.checker.member_id);
         info!(
@@ -284,7 +357,8 @@ impl Monitor {
         );
         let mut number_of_hashes_checked = 0_u64;
         for hash in hashes {
-            let responses = self.checker.runtime.block_on(self.checker.fetch_all(&applied, hash.revision));
+            let responses =
+                self.checker.runtime.block_on(self.checker.fetch_all(&applied, hash.revision));
             let number_of_peers_checked = split_comparable(hash, &responses).0.len();
             number_of_hashes_checked += 1;
             match compare_compaction(self.checker.member_id, hash, &responses) {
@@ -309,8 +383,8 @@ impl Monitor {
                 }
                 HashComparison::Corrupt(members) => {
                     let quorum_exist = members != [0];
-                    let unidentified =
-                        " but cannot identify the corrupted members, so intentionally set the memberID as 0";
+                    let unidentified = " but cannot identify the corrupted members, so \
+                                        intentionally set the memberID as 0";
                     error!(
                         leader_id,
                         leader_revision = hash.revision,
@@ -330,7 +404,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are ignored.
+    /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are
+    /// ignored.
     fn alarm(&self, member: u64) {
         drop(self.core.send(Message::Corrupt(member)));
     }

@@ -1,10 +1,13 @@
 //! Database snapshots that are being sent to clients (`snapshot save`) and to peers.
 //!
-//! An open snapshot pins the backend pages that later commits free, so the database file grows while the receiver is slow.
-//! After each commit the spooler thread bounds that cost, whether or not the receiver is reading:
+//! An open snapshot pins the backend pages that later commits free, so the database file grows
+//! while the receiver is slow. After each commit the spooler thread bounds that cost, whether or
+//! not the receiver is reading:
 //!
-//! * A snapshot that pins too much is spooled: its unread part is copied to an unlinked file and its pages are released.
-//! * If there is no space for that, snapshots whose receivers have stalled are aborted. One that is being read never is.
+//! * A snapshot that pins too much is spooled: its unread part is copied to an unlinked file and
+//!   its pages are released.
+//! * If there is no space for that, snapshots whose receivers have stalled are aborted. One that is
+//!   being read never is.
 //! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
 
 use super::Shared;
@@ -18,11 +21,14 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 use store::DbSnapshot;
 
-/// A database snapshot that pins fewer backend bytes than this is not copied to a spool file, unless the quota is nearly reached.
+/// A database snapshot that pins fewer backend bytes than this is not copied to a spool file,
+/// unless the quota is nearly reached.
 const PINNED_MIN: u64 = 64 << 20;
-/// Database snapshots may pin 1/N of the space left under the quota. The rest absorbs writes while they are spooled.
+/// Database snapshots may pin 1/N of the space left under the quota. The rest absorbs writes while
+/// they are spooled.
 const HEADROOM_DIVISOR: u64 = 4;
-/// A receiver counts as stalled after this long without a read, which matters only when spool space runs out.
+/// A receiver counts as stalled after this long without a read, which matters only when spool space
+/// runs out.
 const STALLED: Duration = Duration::from_millis(500);
 /// A snapshot is aborted after this long without a read, because it holds disk space.
 const IDLE_MAX: Duration = Duration::from_secs(300);
@@ -45,8 +51,8 @@ pub struct DbSnapshots {
 struct State {
     /// The source of reads; `None` once aborted.
     source: Option<Arc<DbSnapshot>>,
-    /// A second handle on the same pages, so that the spooler can copy them without blocking reads. `None` once spooling
-    /// has been attempted.
+    /// A second handle on the same pages, so that the spooler can copy them without blocking reads.
+    /// `None` once spooling has been attempted.
     spare: Option<DbSnapshot>,
     /// Size of the spool file in bytes; 0 without one.
     spooled: u64,
@@ -85,7 +91,9 @@ pub enum ReadError {
 impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReadError::Aborted => f.write_str("oxetcd: snapshot aborted because the receiver stopped reading"),
+            ReadError::Aborted => {
+                f.write_str("oxetcd: snapshot aborted because the receiver stopped reading")
+            }
             ReadError::Disk(e) => e.fmt(f),
         }
     }
@@ -101,7 +109,10 @@ pub fn run_spooler(shared: &Shared) {
         let quota = u64::try_from(shared.quota).unwrap_or(u64::MAX);
         let in_use = shared.status.lock().db_in_use.unsigned_abs();
         // Twice the quota, so that a snapshot of a full database fits beside another.
-        let limits = Limits { pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR, spool: quota.saturating_mul(2) };
+        let limits = Limits {
+            pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR,
+            spool: quota.saturating_mul(2),
+        };
         snapshots.enforce(limits, Instant::now());
     }
 }
@@ -117,8 +128,14 @@ impl DbSnapshots {
     pub fn open(&self, source: impl Fn() -> DbSnapshot) -> OutgoingSnapshot {
         let (source, spare) = (Arc::new(source()), Some(source()));
         let size = source.len();
-        let state =
-            State { source: Some(source), spare, spooled: 0, offset: 0, last_read: Instant::now(), finished: false };
+        let state = State {
+            source: Some(source),
+            spare,
+            spooled: 0,
+            offset: 0,
+            last_read: Instant::now(),
+            finished: false,
+        };
         let state = Arc::new(Mutex::new(state));
         self.open.lock().push(state.clone());
         wake(&self.wake);
@@ -152,21 +169,25 @@ impl DbSnapshots {
             if pinned <= limits.pinned.min(rest.max(PINNED_MIN)) {
                 continue;
             }
-            let fits = || open.iter().map(|state| state.lock().spooled).sum::<u64>() + rest <= limits.spool;
+            let fits = || {
+                open.iter().map(|state| state.lock().spooled).sum::<u64>() + rest <= limits.spool
+            };
             let is_stalled = idle(state) >= STALLED;
             for other in open[position + 1..].iter().rev() {
                 if !is_stalled && !fits() && idle(other) >= STALLED && other.lock().spooled > 0 {
                     abort(other, "another snapshot needs its spool space");
                 }
             }
-            if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned {
+            if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned
+            {
                 abort(state, "it pins too much of the backend quota and cannot be spooled");
             }
         }
         self.open.lock().retain(|state| state.lock().source.is_some());
     }
 
-    /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns whether it succeeded.
+    /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns
+    /// whether it succeeded.
     fn spool(&self, state: &Mutex<State>, offset: u64, rest: u64) -> bool {
         let disk = RealDisk::shared();
         // Use at most half of the free disk space, leaving the rest for the WAL and the backend.
@@ -174,7 +195,8 @@ impl DbSnapshots {
             return false;
         }
         let Some(mut source) = state.lock().spare.take() else { return false };
-        let path = self.dir.join(format!("tmp.image.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
+        let path =
+            self.dir.join(format!("tmp.image.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
         // Not throttled, because the database file grows until the copy is complete.
         if let Err(error) = source.spill_to(&*disk, &path, offset, &|_| ()) {
             tracing::warn!(path = %path.display(), %error, "failed to spool database snapshot");
@@ -268,7 +290,8 @@ mod tests {
     }
 
     fn setup() -> (Db, DbSnapshots) {
-        let disk: disk::SharedDisk = Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
+        let disk: disk::SharedDisk =
+            Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
         let db = Db::open(disk, Path::new("/db"), Options::default()).unwrap();
         rewrite(&db);
         (db, DbSnapshots::new(std::env::temp_dir()))
@@ -318,7 +341,11 @@ mod tests {
         active.iter().for_each(|snapshot| snapshot.state.lock().last_read = now);
         rewrite(&db);
         snapshots.enforce(Limits { spool: active[0].size(), ..limits }, now);
-        assert!(stalled.iter().all(|snapshot| matches!(snapshot.read(0, &mut [0]), Err(ReadError::Aborted))));
+        assert!(
+            stalled
+                .iter()
+                .all(|snapshot| matches!(snapshot.read(0, &mut [0]), Err(ReadError::Aborted)))
+        );
         assert_eq!(active.each_ref().map(is_spooled), [Some(true), Some(false)]);
     }
 

@@ -18,12 +18,14 @@ struct MeasuredDisk {
     syncs: bool,
 }
 
-/// Returns the real disk with metrics. If `syncs` is false (`--unsafe-no-fsync`), syncs are neither performed nor counted.
+/// Returns the real disk with metrics. If `syncs` is false (`--unsafe-no-fsync`), syncs are neither
+/// performed nor counted.
 ///
 /// # Errors
 /// The thread that frees deleted files could not be spawned.
 pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
-    let reclaimer = Reclaimer::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    let reclaimer =
+        Reclaimer::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
     Ok(Arc::new(MeasuredDisk { disk, reclaimer, syncs }))
 }
@@ -63,12 +65,17 @@ impl FileKind {
     }
 }
 
-/// A WAL sync that takes longer than this logs a warning, because all writes wait for it (etcd `warnSyncDuration`).
+/// A WAL sync that takes longer than this logs a warning, because all writes wait for it (etcd
+/// `warnSyncDuration`).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 fn slow_sync_warning(kind: FileKind, took: Duration) -> Option<LogRecord> {
-    let note = || LogRecord::new(Level::Warn, "slow fdatasync").with_str("took", &gocompat::format_duration(took));
-    (kind == FileKind::Wal && took > SLOW_SYNC).then(|| note().with_str("expected-duration", &gocompat::format_duration(SLOW_SYNC)))
+    let note = || {
+        LogRecord::new(Level::Warn, "slow fdatasync")
+            .with_str("took", &gocompat::format_duration(took))
+    };
+    (kind == FileKind::Wal && took > SLOW_SYNC)
+        .then(|| note().with_str("expected-duration", &gocompat::format_duration(SLOW_SYNC)))
 }
 
 struct MeasuredFile {
@@ -79,7 +86,8 @@ struct MeasuredFile {
 }
 
 impl MeasuredFile {
-    /// Records the save duration of a `.snap` file. Such a file is synced only once, when it is complete.
+    /// Records the save duration of a `.snap` file. Such a file is synced only once, when it is
+    /// complete.
     fn observe_snap_save(&self) {
         if self.kind == FileKind::Snapshot {
             metrics::SNAP_SAVE.observe_seconds(self.opened.elapsed());
@@ -98,7 +106,10 @@ impl MeasuredFile {
 }
 
 /// Runs `work`, records its duration in `histogram`, and returns the result and the duration.
-fn timed<T>(histogram: Option<&Histogram>, work: impl FnOnce() -> io::Result<T>) -> (io::Result<T>, Duration) {
+fn timed<T>(
+    histogram: Option<&Histogram>,
+    work: impl FnOnce() -> io::Result<T>,
+) -> (io::Result<T>, Duration) {
     let started = Instant::now();
     let outcome = work();
     let took = started.elapsed();
@@ -111,7 +122,12 @@ fn timed<T>(histogram: Option<&Histogram>, work: impl FnOnce() -> io::Result<T>)
 impl Disk for MeasuredDisk {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>> {
         let file = self.disk.open(path, options)?;
-        Ok(Box::new(MeasuredFile { file, kind: FileKind::of(path), syncs: self.syncs, opened: Instant::now() }))
+        Ok(Box::new(MeasuredFile {
+            file,
+            kind: FileKind::of(path),
+            syncs: self.syncs,
+            opened: Instant::now(),
+        }))
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
@@ -191,7 +207,10 @@ impl File for MeasuredFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        timed((self.kind == FileKind::Wal).then_some(&metrics::WAL_WRITE), || self.file.write_zeros(offset, len)).0
+        timed((self.kind == FileKind::Wal).then_some(&metrics::WAL_WRITE), || {
+            self.file.write_zeros(offset, len)
+        })
+        .0
     }
 
     fn evict(&self) {
@@ -228,7 +247,13 @@ mod tests {
     #[test]
     fn only_slow_wal_syncs_log_a_warning() {
         let (second, more) = (Duration::from_secs(1), Duration::from_millis(1001));
-        assert!(slow_sync_warning(FileKind::Wal, more).is_some_and(|note| note.message == "slow fdatasync"));
-        assert!(slow_sync_warning(FileKind::Wal, second).is_none() && slow_sync_warning(FileKind::Backend, more).is_none());
+        assert!(
+            slow_sync_warning(FileKind::Wal, more)
+                .is_some_and(|note| note.message == "slow fdatasync")
+        );
+        assert!(
+            slow_sync_warning(FileKind::Wal, second).is_none()
+                && slow_sync_warning(FileKind::Backend, more).is_none()
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Log lines for the driver's events, with the messages, levels and field names of Go etcd.
+//! Log lines for the runtime's events, with the messages, levels and field names of Go etcd.
 
 use crate::config::{Config, Url};
 use crate::logging::LogRecord;
@@ -59,12 +59,16 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
         local_member_id = hex(member_id),
         local_server_version = api::version::SERVER,
         cluster_id = hex(cluster_id),
-        cluster_version = version.map_or("to_be_decided".into(), |v| format!("{}.{}", v.major, v.minor)),
+        cluster_version =
+            version.map_or("to_be_decided".into(), |v| format!("{}.{}", v.major, v.minor)),
         current_rev = member.applied().revision(),
         "starting etcd server"
     );
-    let interval = gocompat::format_duration(Duration::from_millis(member::member::PURGE_INTERVAL_MS));
-    for (dir, suffix, max) in [(&layout.snap, "snap", config.max_snapshots), (&layout.wal, "wal", config.max_wals)] {
+    let interval =
+        gocompat::format_duration(Duration::from_millis(member::member::PURGE_INTERVAL_MS));
+    for (dir, suffix, max) in
+        [(&layout.snap, "snap", config.max_snapshots), (&layout.wal, "wal", config.max_wals)]
+    {
         if max > 0 {
             info!(dir = %dir.display(), suffix, max, interval, "started to purge file");
         }
@@ -86,7 +90,10 @@ fn quota(config: &Config) {
     }
     match config.quota_backend_bytes {
         ..0 => info!(quota_name, quota_size_bytes, "disabled backend quota"),
-        0 => info!(quota_name, quota_size_bytes, quota_size, "enabled backend quota with default value"),
+        0 => info!(
+            quota_name,
+            quota_size_bytes, quota_size, "enabled backend quota with default value"
+        ),
         1.. => info!(quota_name, quota_size_bytes, quota_size, "enabled backend quota"),
     }
 }
@@ -133,22 +140,29 @@ pub fn skipped_leadership_transfer<T>(member: &Member<T>) {
     let (own, leader) = (member.identity().0, member.leader());
     let (local_member_id, current_leader_member_id) = (hex(own), hex(leader));
     if leader != own {
-        info!(local_member_id, current_leader_member_id, "skipped leadership transfer; local server is not leader");
+        info!(
+            local_member_id,
+            current_leader_member_id, "skipped leadership transfer; local server is not leader"
+        );
     } else if member.applied().conf_state().voters.len() <= 1 {
         info!(
             local_member_id,
-            current_leader_member_id, "skipped leadership transfer for single voting member cluster"
+            current_leader_member_id,
+            "skipped leadership transfer for single voting member cluster"
         );
     } else {
         warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
     }
 }
 
-/// Logs the status of the gRPC health service. `reason` says why the member is not serving, if it is not.
+/// Logs the status of the gRPC health service. `reason` says why the member is not serving, if it
+/// is not.
 pub fn grpc_status_changed(reason: Option<&str>) {
     match reason {
         None => info!(service = "", status = "SERVING", "grpc service status changed"),
-        Some(reason) => warn!(service = "", status = "NOT_SERVING", reason, "grpc service status changed"),
+        Some(reason) => {
+            warn!(service = "", status = "NOT_SERVING", reason, "grpc service status changed")
+        }
     }
 }
 
@@ -162,7 +176,8 @@ pub fn raft(line: &raft::LogLine) {
     }
 }
 
-/// Logs the progress of one `snapshot save`. Dropping it before [`SnapshotSave::finish`] logs a failed transfer.
+/// Logs the progress of one `snapshot save`. Dropping it before [`SnapshotSave::finish`] logs a
+/// failed transfer.
 pub struct SnapshotSave {
     total_bytes: u64,
     storage_version: String,
@@ -172,7 +187,12 @@ pub struct SnapshotSave {
 
 impl SnapshotSave {
     pub fn start(total_bytes: u64, storage_version: &str) -> SnapshotSave {
-        info!(total_bytes, size = gocompat::format_bytes(total_bytes), storage_version, "sending database snapshot to client");
+        info!(
+            total_bytes,
+            size = gocompat::format_bytes(total_bytes),
+            storage_version,
+            "sending database snapshot to client"
+        );
         SnapshotSave {
             total_bytes,
             storage_version: storage_version.to_owned(),
@@ -195,9 +215,15 @@ impl SnapshotSave {
 impl Drop for SnapshotSave {
     fn drop(&mut self) {
         let (total_bytes, storage_version) = (self.total_bytes, &self.storage_version);
-        let (size, took) = (gocompat::format_bytes(total_bytes), gocompat::format_duration(self.started.elapsed()));
+        let (size, took) = (
+            gocompat::format_bytes(total_bytes),
+            gocompat::format_duration(self.started.elapsed()),
+        );
         match self.finished {
-            true => info!(total_bytes, size, took, storage_version, "successfully sent database snapshot to client"),
+            true => info!(
+                total_bytes,
+                size, took, storage_version, "successfully sent database snapshot to client"
+            ),
             false => {
                 warn!(total_bytes, size, took, "failed to send database snapshot to client")
             }

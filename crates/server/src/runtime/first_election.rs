@@ -1,6 +1,9 @@
-//! Implements `--initial-election-tick-advance`, which shortens the first election after startup (etcd `adjustTicks`).
+//! Implements `--initial-election-tick-advance`, which shortens the first election after startup
+//! (etcd `adjustTicks`).
 //!
-//! A member that has just started does not know whether there is a leader. Once it is connected to two peers, it skips all but two ticks of its election timeout. An existing leader sends a heartbeat within one tick.
+//! A member that has just started does not know whether there is a leader. Once it is connected to
+//! two peers, it skips all but two ticks of its election timeout. An existing leader sends a
+//! heartbeat within one tick.
 
 use super::peers::Peers;
 
@@ -19,9 +22,13 @@ pub struct FirstElection {
 }
 
 impl FirstElection {
-    /// Starts waiting for peer connections. `enabled` is the value of `--initial-election-tick-advance`.
+    /// Starts waiting for peer connections. `enabled` is the value of
+    /// `--initial-election-tick-advance`.
     pub fn new(enabled: bool, now_ms: u64) -> FirstElection {
-        FirstElection { until_ms: if enabled { now_ms + WAIT_MS } else { 0 }, next_ms: now_ms + POLL_INTERVAL_MS }
+        FirstElection {
+            until_ms: if enabled { now_ms + WAIT_MS } else { 0 },
+            next_ms: now_ms + POLL_INTERVAL_MS,
+        }
     }
 
     /// Returns whether to fast-forward the election ticks now. Returns `true` at most once.

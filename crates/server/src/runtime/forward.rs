@@ -1,13 +1,15 @@
-//! Forwards leader-only client requests to the leader's peer port (etcd `LeaseRenew`, `LeaseTimeToLive`, `PromoteMember`), and fetches peer versions.
+//! Forwards leader-only client requests to the leader's peer port (etcd `LeaseRenew`,
+//! `LeaseTimeToLive`, `PromoteMember`), and fetches peer versions.
 //!
-//! Only the leader tracks lease expiry and learner progress. Because the leader can change, a request is retried until it gets a response or times out.
+//! Only the leader tracks lease expiry and learner progress. Because the leader can change, a
+//! request is retried until it gets a response or times out.
 
 use super::core::Message;
-use super::{Inbox, Shared, Responder, spawn};
+use super::{Inbox, Responder, Shared, spawn};
 use api::pb::etcdserverpb as pb;
-use grpc::peer::{self, PeerClient, Connector, MemberInfo, PeerError, Url};
+use grpc::peer::{self, Connector, MemberInfo, PeerClient, PeerError, Url};
 use member::member::Outcome;
-use member::{Fatal, Request, Response, Principal, access};
+use member::{Fatal, Principal, Request, Response, access};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,10 +18,12 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of requests that wait to be forwarded; more fail with `too many requests`. It equals the capacity of the
-/// core's inbox, so that a follower accepts every burst of keepalives that the leader would accept.
+/// Maximum number of requests that wait to be forwarded; more fail with `too many requests`. It
+/// equals the capacity of the core's inbox, so that a follower accepts every burst of keepalives
+/// that the leader would accept.
 const WAITING_MAX: usize = super::start::INBOX_MAX;
-/// Maximum number of concurrently forwarded requests. Each uses its own connection, and a client may renew thousands of leases at once.
+/// Maximum number of concurrently forwarded requests. Each uses its own connection, and a client
+/// may renew thousands of leases at once.
 const MAX_CONCURRENT: usize = 128;
 /// Delay between attempts to reach the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,7 +48,11 @@ impl Forwarder {
     ///
     /// # Errors
     /// The thread or its runtime could not be created.
-    pub fn start(shared: Arc<Shared>, connector: Arc<dyn Connector>, limit: Duration) -> Result<Forwarder, Fatal> {
+    pub fn start(
+        shared: Arc<Shared>,
+        connector: Arc<dyn Connector>,
+        limit: Duration,
+    ) -> Result<Forwarder, Fatal> {
         let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -56,7 +64,11 @@ impl Forwarder {
         spawn("forwarder", move || {
             runtime.block_on(async move {
                 while let Some(job) = queue.recv().await {
-                    let context = JobContext { shared: shared.clone(), client: client.clone(), permits: permits.clone() };
+                    let context = JobContext {
+                        shared: shared.clone(),
+                        client: client.clone(),
+                        permits: permits.clone(),
+                    };
                     tokio::spawn(run_job(job, context, limit, count.clone()));
                 }
             });
@@ -74,7 +86,8 @@ impl Forwarder {
         drop(self.jobs.send(Job::Leader { responder, principal, request }));
     }
 
-    /// Fetches the members' versions in the background and sends them to `core`. The core requests this only periodically, so it has no queue limit.
+    /// Fetches the members' versions in the background and sends them to `core`. The core requests
+    /// this only periodically, so it has no queue limit.
     pub fn fetch_versions(&self, core: Inbox) {
         drop(self.jobs.send(Job::Versions(core)));
     }
@@ -92,13 +105,19 @@ async fn run_job(job: Job, context: JobContext, limit: Duration, waiting: Arc<At
     match job {
         Job::Leader { responder, principal, request } => {
             let before = shared.applied.load_full();
-            // Give a promotion the whole timeout in one attempt. A retry that overlapped the first attempt would fail because the member is no longer a learner.
+            // Give a promotion the whole timeout in one attempt. A retry that overlapped the first
+            // attempt would fail because the member is no longer a learner.
             let is_promotion = matches!(request, Request::MemberPromote(_));
             let client = if is_promotion { client.with_timeout(limit) } else { client };
-            let outcome = timeout(limit, forward_with_retry(&shared, &client, &permits, &principal, &request)).await;
+            let outcome = timeout(
+                limit,
+                forward_with_retry(&shared, &client, &permits, &principal, &request),
+            )
+            .await;
             let (revision, now) = (before.auth().revision(), shared.applied.load());
             let checked = |response: Response| {
-                access::check_forwarded(&principal, &request, &response, revision, &now).map(|()| response)
+                access::check_forwarded(&principal, &request, &response, revision, &now)
+                    .map(|()| response)
             };
             let outcome = outcome.map(|outcome| outcome.and_then(checked));
             let timeout_error = match shared.leader_id.load(Ordering::Relaxed) {
@@ -122,13 +141,15 @@ fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
     PeerClient::new(connector, dial_timeout, timeout)
 }
 
-/// Fetches the server version of every member, including this one. An unreachable member maps to `None`.
+/// Fetches the server version of every member, including this one. An unreachable member maps to
+/// `None`.
 async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<String>> {
     let mut tasks = JoinSet::new();
     for member in shared.applied.load().members() {
         let client = client.clone();
         tasks.spawn(async move {
-            let urls = Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
+            let urls =
+                Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
                 if let Ok(versions) = peer::versions(&client, &url).await {
                     return (member.id, Some(versions.server));
@@ -140,8 +161,15 @@ async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Sends the request to the current leader until it gets a response. The caller must apply a timeout.
-async fn forward_with_retry(shared: &Shared, client: &PeerClient, permits: &Semaphore, principal: &Principal, request: &Request) -> Outcome {
+/// Sends the request to the current leader until it gets a response. The caller must apply a
+/// timeout.
+async fn forward_with_retry(
+    shared: &Shared,
+    client: &PeerClient,
+    permits: &Semaphore,
+    principal: &Principal,
+    request: &Request,
+) -> Outcome {
     loop {
         for url in leader_urls(shared) {
             let _permit = permits.acquire().await.expect("the semaphore is never closed");
@@ -149,7 +177,10 @@ async fn forward_with_retry(shared: &Shared, client: &PeerClient, permits: &Sema
             match Box::pin(forward_once(shared, client, &url, principal, request)).await {
                 Ok(response) => return Ok(response),
                 Err(PeerError::Rejected(e)) => return Err(e),
-                Err(PeerError::Failed(reason)) => tracing::debug!(error = reason, "failed to forward request to the leader; retrying"),
+                Err(PeerError::Failed(reason)) => tracing::debug!(
+                    error = reason,
+                    "failed to forward request to the leader; retrying"
+                ),
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -159,7 +190,8 @@ async fn forward_with_retry(shared: &Shared, client: &PeerClient, permits: &Sema
 fn leader_urls(shared: &Shared) -> Vec<Url> {
     let leader = shared.leader_id.load(Ordering::Relaxed);
     let members = shared.applied.load().members();
-    let urls = members.iter().find(|m| m.id == leader).map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
+    let urls =
+        members.iter().find(|m| m.id == leader).map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
     Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default()
 }
 
@@ -170,7 +202,8 @@ async fn forward_once(
     principal: &Principal,
     request: &Request,
 ) -> Result<Response, PeerError> {
-    // As in Go etcd, take the header before forwarding, so that a client that watches from its revision misses no events.
+    // As in Go etcd, take the header before forwarding, so that a client that watches from its
+    // revision misses no events.
     let header = Some(shared.applied.load().header());
     match request {
         Request::LeaseKeepAlive(r) => {
@@ -182,7 +215,8 @@ async fn forward_once(
             Ok(Response::LeaseKeepAlive(pb::LeaseKeepAliveResponse { header, id: r.id, ttl }))
         }
         Request::LeaseTimeToLive(r) => {
-            let not_found = pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
+            let not_found =
+                pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
             match peer::lease_time_to_live(client, url, r.id, r.keys).await {
                 Ok(lease) => Ok(Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse {
                     ttl: lease.ttl,
@@ -190,12 +224,18 @@ async fn forward_once(
                     keys: lease.keys,
                     ..not_found
                 })),
-                Err(PeerError::Rejected(api::Error::LeaseNotFound)) => Ok(Response::LeaseTimeToLive(not_found)),
+                Err(PeerError::Rejected(api::Error::LeaseNotFound)) => {
+                    Ok(Response::LeaseTimeToLive(not_found))
+                }
                 Err(e) => Err(e),
             }
         }
         Request::MemberPromote(r) => {
-            let members = peer::promote(client, url, r.id, principal.token()).await?.into_iter().map(member).collect();
+            let members = peer::promote(client, url, r.id, principal.token())
+                .await?
+                .into_iter()
+                .map(member)
+                .collect();
             let header = header.map(|header| pb::ResponseHeader { revision: 0, ..header });
             Ok(Response::MemberPromote(pb::MemberPromoteResponse { header, members }))
         }

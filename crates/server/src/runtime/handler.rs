@@ -1,17 +1,18 @@
-//! Implements `grpc::Member`, the interface through which the gRPC and HTTP services reach the member.
+//! Implements `grpc::Member`, the interface through which the gRPC and HTTP services reach the
+//! member.
 
 use super::auth::{self, AuthOutcome};
-use super::reply_batcher::{self, WorkerId};
 use super::readers::Readers;
-use super::{Inbox, Shared, Responder, core, hub, streams};
+use super::reply_batcher::{self, WorkerId};
+use super::{Inbox, Responder, Shared, core, hub, streams};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::metrics::MemberStats;
 use grpc::peer::Transport;
-use grpc::{ResponseReceiver, Caller, ChunkStream, WatchStream};
-use member::{Request, Response, Principal};
+use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
+use member::{Principal, Request, Response};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::TrySendError;
@@ -19,10 +20,12 @@ use std::time::Duration;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Added to the request timeout for keepalives, so that the core's more specific errors arrive first.
+/// Added to the request timeout for keepalives, so that the core's more specific errors arrive
+/// first.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
-/// Handles the client requests of one network thread, passing them to the core thread or to readers.
+/// Handles the client requests of one network thread, passing them to the core thread or to
+/// readers.
 #[derive(Clone)]
 pub struct Handler {
     pub inbox: Inbox,
@@ -38,7 +41,9 @@ pub struct Handler {
 }
 
 impl Handler {
-    /// Wakes the core thread once per batch of requests. This task runs on the network thread after the requests that arrived together. Waking the core for each one would preempt this thread and defeat batching.
+    /// Wakes the core thread once per batch of requests. This task runs on the network thread after
+    /// the requests that arrived together. Waking the core for each one would preempt this thread
+    /// and defeat batching.
     pub async fn wake_core(self: Arc<Handler>) {
         loop {
             self.waker.notified().await;
@@ -55,14 +60,17 @@ impl Handler {
         }
     }
 
-    /// Admits a client request. One that is served from local state first waits until the member has caught up after startup.
+    /// Admits a client request. One that is served from local state first waits until the member
+    /// has caught up after startup.
     fn admit(&self, caller: Caller, mut responder: Responder, request: Request) {
         if self.shared.caught_up.load(Ordering::Acquire) || !reads_local_state(&request) {
             return self.authenticate_and_dispatch(caller, responder, request);
         }
         let this = self.clone();
         tokio::spawn(async move {
-            let Some(caught_up) = responder.unless_abandoned(this.shared.catch_up()).await else { return };
+            let Some(caught_up) = responder.unless_abandoned(this.shared.catch_up()).await else {
+                return;
+            };
             match caught_up {
                 true => this.authenticate_and_dispatch(caller, responder, request),
                 false => responder.respond(Err(api::Error::Timeout)),
@@ -70,14 +78,21 @@ impl Handler {
         });
     }
 
-    /// Authenticates the caller and dispatches the request. May wait for this member to apply the entry that assigned the token.
-    fn authenticate_and_dispatch(&self, caller: Caller, mut responder: Responder, request: Request) {
+    /// Authenticates the caller and dispatches the request. May wait for this member to apply the
+    /// entry that assigned the token.
+    fn authenticate_and_dispatch(
+        &self,
+        caller: Caller,
+        mut responder: Responder,
+        request: Request,
+    ) {
         match self.shared.auth.try_authenticate(&caller, &self.shared.applied.load()) {
             AuthOutcome::Resolved(principal) => self.dispatch(responder, principal, request),
             AuthOutcome::NotYetApplied => {
                 let this = self.clone();
                 tokio::spawn(async move {
-                    let principal = this.shared.auth.authenticate(&caller, || this.shared.applied.load_full());
+                    let principal =
+                        this.shared.auth.authenticate(&caller, || this.shared.applied.load_full());
                     if let Some(principal) = responder.unless_abandoned(principal).await {
                         this.dispatch(responder, principal, request);
                     }
@@ -88,17 +103,29 @@ impl Handler {
 
     fn dispatch(&self, responder: Responder, principal: Principal, request: Request) {
         match request {
-            Request::Range(range) if self.can_bypass_core(&range, &principal) && !matches!(responder, Responder::Callback(_)) => {
+            Request::Range(range)
+                if self.can_bypass_core(&range, &principal)
+                    && !matches!(responder, Responder::Callback(_)) =>
+            {
                 match store::validate::check_range(&range) {
-                    Ok(()) => reply_batcher::run_read(&self.shared, &self.readers, responder, principal, Request::Range(range)),
+                    Ok(()) => reply_batcher::run_read(
+                        &self.shared,
+                        &self.readers,
+                        responder,
+                        principal,
+                        Request::Range(range),
+                    ),
                     Err(e) => responder.respond(Err(e)),
                 }
             }
-            // Reject oversized transactions before they occupy the core thread, because a small compressed request can hold a million operations.
+            // Reject oversized transactions before they occupy the core thread, because a small
+            // compressed request can hold a million operations.
             Request::Txn(txn) if store::validate::is_oversized(&txn, self.shared.max_txn_ops) => {
                 responder.respond(Err(api::Error::TooManyOps));
             }
-            Request::UserAdd(_) | Request::UserChangePassword(_) => self.hash_password_and_send(responder, principal, request),
+            Request::UserAdd(_) | Request::UserChangePassword(_) => {
+                self.hash_password_and_send(responder, principal, request)
+            }
             request => match normalize_peer_urls(request) {
                 Ok(request) => self.send(core::Message::Call { responder, principal, request }),
                 Err(e) => responder.respond(Err(e)),
@@ -106,15 +133,28 @@ impl Handler {
         }
     }
 
-    /// Returns whether the published state can serve this range without waiting for the core thread, and thus the WAL. Linearizable health probes always go through the core, because they are meant to test it.
+    /// Returns whether the published state can serve this range without waiting for the core
+    /// thread, and thus the WAL. Linearizable health probes always go through the core, because
+    /// they are meant to test it.
     fn can_bypass_core(&self, range: &pb::RangeRequest, principal: &Principal) -> bool {
-        range.serializable || !matches!(principal, Principal::Member) && self.shared.can_read_locally.load(Ordering::SeqCst)
+        range.serializable
+            || !matches!(principal, Principal::Member)
+                && self.shared.can_read_locally.load(Ordering::SeqCst)
     }
 
     /// Hashes the request's password, if it has one, then sends the request to the core thread.
-    fn hash_password_and_send(&self, mut responder: Responder, principal: Principal, request: Request) {
+    fn hash_password_and_send(
+        &self,
+        mut responder: Responder,
+        principal: Principal,
+        request: Request,
+    ) {
         let Some(password) = auth::new_password(&request).map(str::to_owned) else {
-            return self.send(core::Message::Call { responder, principal, request: auth::with_hash(request, None) });
+            return self.send(core::Message::Call {
+                responder,
+                principal,
+                request: auth::with_hash(request, None),
+            });
         };
         let handler = self.clone();
         tokio::spawn(async move {
@@ -135,15 +175,20 @@ impl Handler {
     }
 
     /// Sends a request to the core thread and waits for the response.
-    pub async fn call_core(&self, principal: Principal, request: Request) -> Result<Response, api::Error> {
+    pub async fn call_core(
+        &self,
+        principal: Principal,
+        request: Request,
+    ) -> Result<Response, api::Error> {
         let (out, response) = oneshot::channel();
         let responder = Responder::unary(out, self.worker);
         self.send(core::Message::Call { responder, principal, request });
         response.await.unwrap_or(Err(api::Error::Stopped))
     }
 
-    /// Renews a lease, with a deadline that is enforced on the network thread. Keepalive streams have no client deadline, so
-    /// a client of a member whose core is blocked would otherwise wait until its leases expire instead of failing over.
+    /// Renews a lease, with a deadline that is enforced on the network thread. Keepalive streams
+    /// have no client deadline, so a client of a member whose core is blocked would otherwise wait
+    /// until its leases expire instead of failing over.
     fn keep_alive(&self, caller: Caller, request: Request) -> ResponseReceiver {
         let (out, renewed) = oneshot::channel();
         let responder = Responder::unary(out, self.worker);
@@ -213,7 +258,11 @@ impl grpc::MemberApi for Handler {
         owner: grpc::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
-        self.admit(caller, Responder::RangeStream { out, worker: self.worker }, Request::Range(request.clone()));
+        self.admit(
+            caller,
+            Responder::RangeStream { out, worker: self.worker },
+            Request::Range(request.clone()),
+        );
         streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner)
     }
 
@@ -225,7 +274,11 @@ impl grpc::MemberApi for Handler {
             }
             let principal = this.authenticate(caller).await;
             let (out, opened) = oneshot::channel();
-            this.dispatch(Responder::Snapshot(out), principal.clone(), Request::Snapshot(pb::SnapshotRequest {}));
+            this.dispatch(
+                Responder::Snapshot(out),
+                principal.clone(),
+                Request::Snapshot(pb::SnapshotRequest {}),
+            );
             let (snapshot, version) = opened.await.unwrap_or(Err(api::Error::Stopped))?;
             Ok((principal, snapshot, version))
         })
@@ -233,7 +286,9 @@ impl grpc::MemberApi for Handler {
 
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal> {
         let shared = self.shared.clone();
-        Box::pin(async move { shared.auth.authenticate(&caller, || shared.applied.load_full()).await })
+        Box::pin(
+            async move { shared.auth.authenticate(&caller, || shared.applied.load_full()).await },
+        )
     }
 
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error> {
@@ -264,7 +319,8 @@ impl grpc::MemberApi for Handler {
     }
 
     fn is_starting(&self) -> bool {
-        !self.shared.caught_up.load(Ordering::Acquire) && self.shared.started.elapsed() < self.shared.timeout
+        !self.shared.caught_up.load(Ordering::Acquire)
+            && self.shared.started.elapsed() < self.shared.timeout
     }
 
     fn serving(&self) -> watch::Receiver<bool> {
@@ -329,7 +385,13 @@ impl grpc::MemberApi for Handler {
             raft: status.raft,
             peers: self.transport.metrics(),
             members: applied.members().into_iter().map(|member| member.id).collect(),
-            files: self.shared.credentials.stats().into_iter().chain(self.shared.auth.provider.stats()).collect(),
+            files: self
+                .shared
+                .credentials
+                .stats()
+                .into_iter()
+                .chain(self.shared.auth.provider.stats())
+                .collect(),
         }
     }
 
@@ -338,26 +400,31 @@ impl grpc::MemberApi for Handler {
     }
 }
 
-/// Returns whether the response comes from local state alone. Such a request must wait until a member that has just started
-/// has caught up, or a client could see the revision or the membership at one address go backwards.
+/// Returns whether the response comes from local state alone. Such a request must wait until a
+/// member that has just started has caught up, or a client could see the revision or the membership
+/// at one address go backwards.
 fn reads_local_state(request: &Request) -> bool {
     match request {
         Request::Range(range) => range.serializable,
         Request::Txn(txn) => store::validate::is_read_only(txn),
         Request::MemberList(list) => !list.linearizable,
-        Request::Snapshot(_) | Request::Hash(_) | Request::HashKv(_) | Request::Status(_) | Request::LeaseLeases(_) => {
-            true
-        }
+        Request::Snapshot(_)
+        | Request::Hash(_)
+        | Request::HashKv(_)
+        | Request::Status(_)
+        | Request::LeaseLeases(_) => true,
         _ => false,
     }
 }
 
-/// Validates the peer URLs of a MemberAdd or MemberUpdate request and normalizes them as Go etcd does: sorted, and without surrounding whitespace, which Go members cannot parse.
+/// Validates the peer URLs of a MemberAdd or MemberUpdate request and normalizes them as Go etcd
+/// does: sorted, and without surrounding whitespace, which Go members cannot parse.
 fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
     if let Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: urls, .. })
     | Request::MemberUpdate(pb::MemberUpdateRequest { peer_ur_ls: urls, .. }) = &mut request
     {
-        // Go accepts a port above 65535, but a voter that cannot be dialed may cost the cluster its quorum.
+        // Go accepts a port above 65535, but a voter that cannot be dialed may cost the cluster its
+        // quorum.
         let is_dialable = |url: &Url| url.socket_path().is_some() || url.has_port();
         let parsed = Url::parse_all(&*urls).ok().filter(|parsed| parsed.iter().all(is_dialable));
         *urls = parsed.ok_or(api::Error::MemberBadURLs)?.iter().map(Url::to_string).collect();
@@ -369,7 +436,10 @@ fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
 pub fn versions(shared: &Shared) -> (String, String) {
     let applied = shared.applied.load();
     let or_else = |version: Option<&str>, unknown: &str| version.unwrap_or(unknown).to_owned();
-    (or_else(applied.cluster_version(), "not_decided"), or_else(applied.storage_version(), "unknown"))
+    (
+        or_else(applied.cluster_version(), "not_decided"),
+        or_else(applied.storage_version(), "unknown"),
+    )
 }
 
 #[cfg(test)]
@@ -380,13 +450,19 @@ mod tests {
     fn peer_urls_are_normalized_or_rejected() {
         let add = |urls: &[&str]| {
             let peer_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
-            match normalize_peer_urls(Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls, is_learner: false })) {
+            match normalize_peer_urls(Request::MemberAdd(pb::MemberAddRequest {
+                peer_ur_ls,
+                is_learner: false,
+            })) {
                 Ok(Request::MemberAdd(r)) => Ok(r.peer_ur_ls),
                 Ok(other) => panic!("{other:?}"),
                 Err(e) => Err(e),
             }
         };
-        assert_eq!(add(&["http://b:2", " HTTP://a:1"]), Ok(vec!["http://a:1".into(), "http://b:2".into()]));
+        assert_eq!(
+            add(&["http://b:2", " HTTP://a:1"]),
+            Ok(vec!["http://a:1".into(), "http://b:2".into()])
+        );
         for bad in [&[][..], &["http://a:99999"], &["a:1"], &[""]] {
             assert_eq!(add(bad), Err(api::Error::MemberBadURLs), "{bad:?}");
         }

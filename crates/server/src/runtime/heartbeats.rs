@@ -1,4 +1,5 @@
-//! Detects when the leader sends heartbeats late (etcd `contention.TimeoutDetector`). Late heartbeats can cause followers to start an election.
+//! Detects when the leader sends heartbeats late (etcd `contention.TimeoutDetector`). Late
+//! heartbeats can cause followers to start an election.
 
 use api::raft::{Message, MessageType};
 use grpc::metrics;
@@ -9,7 +10,8 @@ use tracing::warn;
 /// Tracks the timing of this member's outgoing heartbeats.
 pub struct HeartbeatMonitor {
     interval: Duration,
-    /// Term and time of the last heartbeat to each peer. A gap between different terms does not count as late.
+    /// Term and time of the last heartbeat to each peer. A gap between different terms does not
+    /// count as late.
     last: BTreeMap<u64, (u64, Instant)>,
 }
 
@@ -28,12 +30,14 @@ impl HeartbeatMonitor {
                 "heartbeat-interval" = gocompat::format_duration(self.interval),
                 "expected-duration" = gocompat::format_duration(2 * self.interval),
                 "exceeded-duration" = gocompat::format_duration(exceeded),
-                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded \
+                 likely from slow disk"
             );
         }
     }
 
-    /// Records a heartbeat. If more than two intervals have passed since the previous one, returns the excess.
+    /// Records a heartbeat. If more than two intervals have passed since the previous one, returns
+    /// the excess.
     fn record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let (term, last) = self.last.insert(message.to, (message.term, now))?;
         let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;
@@ -50,7 +54,8 @@ mod tests {
         let interval = Duration::from_millis(100);
         let (begin, mut heartbeats) = (Instant::now(), HeartbeatMonitor::new(interval));
         let mut late = |to, term, intervals| {
-            let message = Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
+            let message =
+                Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
             heartbeats.record(&message, begin + intervals * interval)
         };
         assert_eq!(late(2, 1, 0), None);

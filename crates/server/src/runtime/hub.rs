@@ -1,16 +1,22 @@
-//! The watch hub thread, which delivers events to watchers. Writes never wait for it. If its bounded queue is full, the core drops the changes and later has the hub read them from history, so no event is lost.
+//! The watch hub thread, which delivers events to watchers. Writes never wait for it. If its
+//! bounded queue is full, the core drops the changes and later has the hub read them from history,
+//! so no event is lost.
 //!
-//! A write's response can reach the client before its changes reach the hub. A watch request therefore waits until the hub has reached the revision that was published when the request arrived. Otherwise a watch created after a Put returned could receive that Put's event.
+//! A write's response can reach the client before its changes reach the hub. A watch request
+//! therefore waits until the hub has reached the revision that was published when the request
+//! arrived. Otherwise a watch created after a Put returned could receive that Put's event.
 //!
-//! While there are no streams, the core sends nothing and the hub sleeps. For the first stream, the hub sets `watched` and *then* loads the published state, while the core publishes and *then* reads `watched`. This order ensures that no change is missed.
+//! While there are no streams, the core sends nothing and the hub sleeps. For the first stream, the
+//! hub sets `watched` and *then* loads the published state, while the core publishes and *then*
+//! reads `watched`. This order ensures that no change is missed.
 
 use super::queue::{Receiver, Sender, queue};
 use super::readers::{Job, Readers};
 use super::{Clock, Shared, core};
 use api::pb::etcdserverpb as pb;
-use pb::watch_request::RequestUnion;
 use grpc::{Caller, WatchOutput, metrics};
-use member::{WatchAccess, Principal, access};
+use member::{Principal, WatchAccess, access};
+use pb::watch_request::RequestUnion;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,23 +29,29 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
-/// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim watchers at the same interval.
+/// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
+/// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
 /// Timer interval of the watch hub while no stream is blocked.
 const IDLE_MS: u64 = 50;
 /// How long the watch hub sleeps while there are no streams.
 const NO_STREAMS_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long to let changes accumulate while no synced watcher needs them. Waking for each change would cost 5% of a CPU.
+/// How long to let changes accumulate while no synced watcher needs them. Waking for each change
+/// would cost 5% of a CPU.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 /// Maximum number of inputs that the hub handles before it checks the stream outboxes again.
 const BATCH_MAX: usize = 1024;
-/// Capacity of a watch stream's outbox. It must hold everything applied before the network thread next runs, such as a batch from 1,000 clients. With Go etcd's 128 (`chanBufLen`), even fast watchers became unsynced and lagged by tens of milliseconds.
+/// Capacity of a watch stream's outbox. It must hold everything applied before the network thread
+/// next runs, such as a batch from 1,000 clients. With Go etcd's 128 (`chanBufLen`), even fast
+/// watchers became unsynced and lagged by tens of milliseconds.
 pub const OUTBOX_MAX: usize = 1024;
-/// Capacity of a watch stream's response channel: [`OUTBOX_MAX`] for events, plus slots for responses to requests.
+/// Capacity of a watch stream's response channel: [`OUTBOX_MAX`] for events, plus slots for
+/// responses to requests.
 const STREAM_CHANNEL: usize = OUTBOX_MAX + 64;
 /// Maximum number of requests per watch stream that may be queued for the hub.
 const REQUESTS_MAX: usize = 16;
-/// Free slots that a watch stream's response channel must have before its next request is accepted. This stops a client that sends requests without reading responses.
+/// Free slots that a watch stream's response channel must have before its next request is accepted.
+/// This stops a client that sends requests without reading responses.
 const MIN_FREE_SLOTS: usize = 48;
 /// Polling interval while waiting for a watch client to read its responses.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -53,7 +65,8 @@ pub enum Message {
         taken: Arc<AtomicUsize>,
         alive: oneshot::Sender<()>,
     },
-    /// A client's watch request, holding one of its stream's [`REQUESTS_MAX`] permits. It is boxed to keep the enum small.
+    /// A client's watch request, holding one of its stream's [`REQUESTS_MAX`] permits. It is boxed
+    /// to keep the enum small.
     Request {
         stream: StreamId,
         principal: Principal,
@@ -72,7 +85,8 @@ pub enum Message {
         revision: i64,
         term: u64,
     },
-    /// The result of a history read. It bypasses the queue limit, because there is only one per job that the hub started.
+    /// The result of a history read. It bypasses the queue limit, because there is only one per job
+    /// that the hub started.
     History(HistoryResult),
 }
 
@@ -86,13 +100,15 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Sends a batch's changes to the hub if any stream is open. `applied` must already be published to all threads.
+    /// Sends a batch's changes to the hub if any stream is open. `applied` must already be
+    /// published to all threads.
     pub fn publish(&self, applied: &Applied, changes: Vec<Change>) {
         fence(Ordering::SeqCst);
         if self.gap.get() || !self.watched.load(Ordering::SeqCst) {
             return;
         }
-        let message = Message::Published { revision: applied.revision(), term: applied.term(), changes };
+        let message =
+            Message::Published { revision: applied.revision(), term: applied.term(), changes };
         self.gap.set(matches!(self.inbox.try_send(message), Err(TrySendError::Full(_))));
     }
 
@@ -123,8 +139,14 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Opens a stream. The task that forwards its requests runs on the caller's runtime and ends with the stream.
-    pub fn open(&self, runtime: &tokio::runtime::Handle, caller: Caller, shared: Arc<Shared>) -> grpc::WatchStream {
+    /// Opens a stream. The task that forwards its requests runs on the caller's runtime and ends
+    /// with the stream.
+    pub fn open(
+        &self,
+        runtime: &tokio::runtime::Handle,
+        caller: Caller,
+        shared: Arc<Shared>,
+    ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
         let (requests, inputs) = mpsc::channel(16);
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
@@ -142,12 +164,18 @@ struct Client {
 }
 
 impl Client {
-    /// Authenticates the client. This runs for each watch request, because a token can expire while the stream is open.
+    /// Authenticates the client. This runs for each watch request, because a token can expire while
+    /// the stream is open.
     async fn principal(&self) -> Principal {
         while !self.shared.catch_up().await {}
         match self.caller == Caller::default() {
             true => Principal::Anonymous,
-            false => self.shared.auth.authenticate(&self.caller, || self.shared.applied.load_full()).await,
+            false => {
+                self.shared
+                    .auth
+                    .authenticate(&self.caller, || self.shared.applied.load_full())
+                    .await
+            }
         }
     }
 }
@@ -161,7 +189,8 @@ async fn forward(
     taken: Arc<AtomicUsize>,
 ) {
     let closed = responses.clone();
-    // `dropped` completes when the hub drops the stream. This task must then exit, or its sender would keep the response channel open.
+    // `dropped` completes when the hub drops the stream. This task must then exit, or its sender
+    // would keep the response channel open.
     let (alive, mut dropped) = oneshot::channel();
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     if !send_to_hub(&inbox, Message::Open { stream, responses, taken, alive }).await {
@@ -194,8 +223,12 @@ async fn forward(
     send_to_hub(&inbox, Message::Close { stream }).await;
 }
 
-/// Waits until the client has read enough responses, then returns a request permit, or `None` if the client disconnected. As in Go etcd, no further requests are read meanwhile.
-async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<WatchOutput>) -> Option<OwnedSemaphorePermit> {
+/// Waits until the client has read enough responses, then returns a request permit, or `None` if
+/// the client disconnected. As in Go etcd, no further requests are read meanwhile.
+async fn admit(
+    permits: &Arc<Semaphore>,
+    responses: &mpsc::Sender<WatchOutput>,
+) -> Option<OwnedSemaphorePermit> {
     while responses.capacity() < MIN_FREE_SLOTS {
         if responses.is_closed() {
             return None;
@@ -205,7 +238,8 @@ async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<WatchOutput>) 
     permits.clone().acquire_owned().await.ok()
 }
 
-/// Sends a message to the hub, waiting for queue capacity without blocking the network thread. Returns `false` if the hub has stopped.
+/// Sends a message to the hub, waiting for queue capacity without blocking the network thread.
+/// Returns `false` if the hub has stopped.
 async fn send_to_hub(inbox: &Sender<Message>, mut message: Message) -> bool {
     loop {
         match inbox.try_send(message) {
@@ -223,14 +257,20 @@ struct Outbox {
     taken: Arc<AtomicUsize>,
     /// Number of responses sent but not yet known to be consumed.
     outstanding: usize,
-    /// Responses that did not fit in the channel, mostly from canceling many watchers at once. They are bounded by the stream's watcher count, because requests are accepted only as responses drain.
+    /// Responses that did not fit in the channel, mostly from canceling many watchers at once. They
+    /// are bounded by the stream's watcher count, because requests are accepted only as responses
+    /// drain.
     overflow: VecDeque<WatchOutput>,
     /// Dropping this ends the task that forwards the stream's requests.
     _alive: oneshot::Sender<()>,
 }
 
 impl Outbox {
-    fn new(responses: mpsc::Sender<WatchOutput>, taken: Arc<AtomicUsize>, alive: oneshot::Sender<()>) -> Outbox {
+    fn new(
+        responses: mpsc::Sender<WatchOutput>,
+        taken: Arc<AtomicUsize>,
+        alive: oneshot::Sender<()>,
+    ) -> Outbox {
         Outbox { responses, taken, outstanding: 0, overflow: VecDeque::new(), _alive: alive }
     }
 
@@ -247,7 +287,9 @@ impl Outbox {
                 Ok(()) => {}
                 // The client has disconnected, and a `Close` message will follow.
                 Err(mpsc::error::TrySendError::Closed(_)) => self.overflow.clear(),
-                Err(mpsc::error::TrySendError::Full(response)) => return self.overflow.push_front(response),
+                Err(mpsc::error::TrySendError::Full(response)) => {
+                    return self.overflow.push_front(response);
+                }
             }
         }
     }
@@ -261,7 +303,9 @@ pub struct Runner {
     outboxes: BTreeMap<u64, Outbox>,
     /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
-    /// Current interval for checking whether clients have consumed responses. It drops to 1 ms while they do, because a stream can have many more watchers with distinct events than outbox slots.
+    /// Current interval for checking whether clients have consumed responses. It drops to 1 ms
+    /// while they do, because a stream can have many more watchers with distinct events than outbox
+    /// slots.
     poll_interval_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
@@ -271,7 +315,8 @@ pub struct Runner {
     shared: Arc<Shared>,
     clock: Clock,
     jitter: u64,
-    /// Requests that wait, in order, for the hub to reach the given revision. The per-stream permits bound their number.
+    /// Requests that wait, in order, for the hub to reach the given revision. The per-stream
+    /// permits bound their number.
     deferred: VecDeque<(i64, Message)>,
 }
 
@@ -315,12 +360,14 @@ impl Runner {
         let mut effects = Vec::new();
         loop {
             let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
-            // Account for consumed responses first. An outbox that only appears full would make its watchers unsynced.
+            // Account for consumed responses first. An outbox that only appears full would make its
+            // watchers unsynced.
             let taken = self.give_credit(&mut effects);
             for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
                 self.handle_or_defer(message, &mut effects);
             }
-            self.poll_interval_ms = if taken { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
+            self.poll_interval_ms =
+                if taken { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
             // Rate-limit ticks, because each one visits all streams and there may be thousands.
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
@@ -338,7 +385,8 @@ impl Runner {
         if let Message::Published { .. } = message {
             match self.hub.only_waits_for_history() {
                 true => std::thread::sleep(BATCH_DELAY),
-                // These writes also woke a network thread. If it shares this CPU, let it send their responses first.
+                // These writes also woke a network thread. If it shares this CPU, let it send their
+                // responses first.
                 false => std::thread::yield_now(),
             }
         }
@@ -352,17 +400,22 @@ impl Runner {
         metrics::WATCHERS.set(gauge(counts.watchers));
         metrics::SLOW_WATCHERS.set(gauge(counts.slow));
         metrics::EVENTS.set(counts.events);
-        metrics::PENDING_EVENTS.set(gauge(self.outboxes.values().map(|outbox| outbox.outstanding).sum()));
+        metrics::PENDING_EVENTS
+            .set(gauge(self.outboxes.values().map(|outbox| outbox.outstanding).sum()));
     }
 
-    /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until the next progress notification check.
+    /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until
+    /// the next progress notification check.
     fn poll_timeout(&self) -> Duration {
         if self.outboxes.is_empty() {
             return NO_STREAMS_TIMEOUT;
         }
-        // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use that as the signal.
-        let may_be_full = |outbox: &Outbox| self.hub.has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
-        let is_blocked = self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
+        // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use
+        // that as the signal.
+        let may_be_full =
+            |outbox: &Outbox| self.hub.has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
+        let is_blocked =
+            self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
         Duration::from_millis(if is_blocked { self.poll_interval_ms } else { IDLE_MS })
     }
 
@@ -374,14 +427,17 @@ impl Runner {
             }
         }
         self.handle(message, effects);
-        while let Some((_, message)) = self.deferred.pop_front_if(|(revision, _)| *revision <= self.hub.revision()) {
+        while let Some((_, message)) =
+            self.deferred.pop_front_if(|(revision, _)| *revision <= self.hub.revision())
+        {
             self.handle(message, effects);
         }
     }
 
     fn handle(&mut self, message: Message, effects: &mut Vec<Effect>) {
         let now_ms = self.clock.now_ms();
-        // The core publishes a state before its events, so this one is at least as new as the message.
+        // The core publishes a state before its events, so this one is at least as new as the
+        // message.
         let applied = self.shared.applied.load();
         self.review_access(&applied, effects);
         let input = match message {
@@ -405,7 +461,9 @@ impl Runner {
                 }
                 Input::Close { stream }
             }
-            Message::Published { revision, term, changes } => Input::Published { revision, term, changes },
+            Message::Published { revision, term, changes } => {
+                Input::Published { revision, term, changes }
+            }
             Message::Resync { revision, term } => Input::Resync { revision, term },
             Message::History(result) => Input::HistoryRead(result),
         };
@@ -442,10 +500,12 @@ impl Runner {
         self.feed.watched.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         let applied = self.shared.applied.load();
-        self.hub.handle(Input::Resync { revision: applied.revision(), term: applied.term() }, effects);
+        self.hub
+            .handle(Input::Resync { revision: applied.revision(), term: applied.term() }, effects);
     }
 
-    /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do not all send progress notifications at once.
+    /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do
+    /// not all send progress notifications at once.
     fn next_jitter(&mut self) -> u64 {
         self.jitter ^= self.jitter << 13;
         self.jitter ^= self.jitter >> 7;
@@ -453,7 +513,8 @@ impl Runner {
         self.jitter % (self.shared.progress_interval_ms / 10).max(1)
     }
 
-    /// Returns flow control credit to the hub for consumed responses. The result is whether there were any.
+    /// Returns flow control credit to the hub for consumed responses. The result is whether there
+    /// were any.
     fn give_credit(&mut self, effects: &mut Vec<Effect>) -> bool {
         let mut credits = Vec::new();
         let outboxes = &mut self.outboxes;
@@ -479,7 +540,9 @@ impl Runner {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, response),
                 Effect::SendBurst { stream, burst } => self.send_burst(stream, burst),
-                Effect::ReadHistory { job } => self.readers.run(Job::History { job, reply: self.feed.clone() }),
+                Effect::ReadHistory { job } => {
+                    self.readers.run(Job::History { job, reply: self.feed.clone() })
+                }
                 Effect::WantPrev(on) => drop(self.core.send(core::Message::CapturePrev(on))),
             }
         }
@@ -487,7 +550,8 @@ impl Runner {
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
         let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
-        // In Go etcd, create and cancel responses take a separate path that does not reach this failpoint.
+        // In Go etcd, create and cancel responses take a separate path that does not reach this
+        // failpoint.
         let is_control = response.created || response.canceled;
         if !is_control {
             failpoint::point!("beforeSendWatchResponse");

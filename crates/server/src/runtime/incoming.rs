@@ -1,4 +1,6 @@
-//! Receives a database snapshot from the leader. It is written to a temporary file in the snapshot directory and renamed once complete and durable. The next start removes partial files, whose names begin with `tmp`.
+//! Receives a database snapshot from the leader. It is written to a temporary file in the snapshot
+//! directory and renamed once complete and durable. The next start removes partial files, whose
+//! names begin with `tmp`.
 
 use disk::RealDisk;
 use grpc::metrics;
@@ -11,10 +13,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Bytes to write between syncs of an incoming snapshot. Syncing a GiB at once would block WAL syncs for seconds.
+/// Bytes to write between syncs of an incoming snapshot. Syncing a GiB at once would block WAL
+/// syncs for seconds.
 const SYNC_EVERY: usize = 4 << 20;
 
-/// Counter for unique temporary file names. Two transfers with the same index can overlap when a leader is reelected, and late data from the first must not corrupt the second.
+/// Counter for unique temporary file names. Two transfers with the same index can overlap when a
+/// leader is reelected, and late data from the first must not corrupt the second.
 static NEXT_TRANSFER_ID: AtomicU64 = AtomicU64::new(0);
 
 pub struct IncomingSnapshot {
@@ -34,9 +38,11 @@ impl IncomingSnapshot {
     /// # Errors
     /// The file could not be created in `dir`.
     pub fn create(dir: &Path, index: u64) -> io::Result<IncomingSnapshot> {
-        let temporary = dir.join(format!("tmp.{index}.{}", NEXT_TRANSFER_ID.fetch_add(1, Ordering::Relaxed)));
+        let temporary =
+            dir.join(format!("tmp.{index}.{}", NEXT_TRANSFER_ID.fetch_add(1, Ordering::Relaxed)));
         // The file becomes the backend, which holds every key and the password hashes.
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
+        let file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
         let file = file.map_err(failed("create", &temporary))?;
         let path = dir.join(db_snapshot_name(index));
         Ok(IncomingSnapshot { index, file, temporary, path, started: Instant::now(), unsynced: 0 })
@@ -44,15 +50,20 @@ impl IncomingSnapshot {
 
     /// Checks that the database's consistent index matches the raft snapshot.
     ///
-    /// A Go etcd leader that was killed may send a database that is ahead of its raft snapshot. It cannot be installed, because the entries in between would be missing from the WAL. The leader retries when the transfer fails.
+    /// A Go etcd leader that was killed may send a database that is ahead of its raft snapshot. It
+    /// cannot be installed, because the entries in between would be missing from the WAL. The
+    /// leader retries when the transfer fails.
     fn check(&self) -> io::Result<()> {
-        let stored = store::read_consistent_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other);
+        let stored = store::read_consistent_index(RealDisk::shared(), &self.temporary)
+            .map_err(io::Error::other);
         let stored = stored.map_err(failed("read", &self.temporary))?;
         match stored == self.index {
             true => Ok(()),
-            false => {
-                Err(io::Error::other(format!("database snapshot has consistent index {stored}, but its raft snapshot has index {}", self.index)))
-            }
+            false => Err(io::Error::other(format!(
+                "database snapshot has consistent index {stored}, but its raft snapshot has index \
+                 {}",
+                self.index
+            ))),
         }
     }
 
@@ -120,7 +131,8 @@ mod tests {
         second.write(b"ond").unwrap();
         first.abandon();
         second.persist().unwrap();
-        let names: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
+        let names: Vec<_> =
+            std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names, ["0000000000000007.snap.db"]);
         assert_eq!(std::fs::read(dir.join(&names[0])).unwrap(), b"second");
         std::fs::remove_dir_all(&dir).unwrap();

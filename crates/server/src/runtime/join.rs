@@ -1,4 +1,5 @@
-//! Determines the cluster of a member that has no WAL yet (etcd `bootstrapCluster`). It either bootstraps a new cluster or joins an existing one.
+//! Determines the cluster of a member that has no WAL yet (etcd `bootstrapCluster`). It either
+//! bootstraps a new cluster or joins an existing one.
 //!
 //! ```text
 //! flags, DNS ─► peer URLs ─┬─ new ──────► optional discovery ─► check not bootstrapped ─► initial members
@@ -6,8 +7,8 @@
 //! ```
 
 mod discovery;
-mod remote_peers;
 mod remote_cluster;
+mod remote_peers;
 mod srv;
 
 /// Parsers of untrusted input, exposed for fuzzing.
@@ -17,12 +18,12 @@ pub mod decoders {
     pub use client::dns::{count_records, count_servers};
 }
 
-use crate::config::{self, Config, UrlsMap, Url};
+use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::{cluster_id, member_id};
 use client::dns;
-use remote_peers::RemotePeers;
 use grpc::peer::{Connector, MemberInfo};
 use member::member::{InitialCluster, InitialMember};
+use remote_peers::RemotePeers;
 use std::sync::Arc;
 
 /// Returns a reverse DNS lookup function. Calling that function may block.
@@ -33,11 +34,13 @@ pub fn reverse_resolver() -> tls::ReverseLookup {
 /// The initial cluster for a new WAL, and the peers to contact until the membership is replicated.
 pub struct Bootstrap {
     pub initial: InitialCluster,
-    /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list its members.
+    /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list
+    /// its members.
     pub remotes: Vec<MemberInfo>,
 }
 
-/// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for a new WAL.
+/// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for
+/// a new WAL.
 ///
 /// # Errors
 /// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
@@ -50,18 +53,22 @@ pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootst
     }
 }
 
-/// Resolves the flags when a WAL exists, without contacting peers. They are needed only if a crash interrupted the bootstrap of a new cluster. The WAL stores the IDs, and a joining member waits for the leader.
+/// Resolves the flags when a WAL exists, without contacting peers. They are needed only if a crash
+/// interrupted the bootstrap of a new cluster. The WAL stores the IDs, and a joining member waits
+/// for the leader.
 fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String> {
     if uses_discovery(config) {
-        tracing::warn!("discovery token is ignored since cluster already initialized; valid logs are found");
+        tracing::warn!(
+            "discovery token is ignored since cluster already initialized; valid logs are found"
+        );
     }
     if joined {
         return Ok(Bootstrap { initial: InitialCluster::default(), remotes: Vec::new() });
     }
     if uses_discovery(config) || !config.discovery_srv.is_empty() {
-        return Err(
-            "the WAL is empty, and discovery is not repeated for an existing WAL; remove the data directory".into()
-        );
+        return Err("the WAL is empty, and discovery is not repeated for an existing WAL; remove \
+                    the data directory"
+            .into());
     }
     from_initial_members(config, &config::initial_members(config)?, &config.initial_cluster_token)
 }
@@ -70,19 +77,28 @@ fn uses_discovery(config: &Config) -> bool {
     !config.discovery_endpoints.is_empty()
 }
 
-/// Returns the member names and peer URLs from the flags or DNS. With a discovery service, returns only this member.
+/// Returns the member names and peer URLs from the flags or DNS. With a discovery service, returns
+/// only this member.
 fn configured_members(config: &Config) -> Result<UrlsMap, String> {
     if uses_discovery(config) {
-        return Ok(UrlsMap::from([(config.name.clone(), config.initial_advertise_peer_urls.clone())]));
+        return Ok(UrlsMap::from([(
+            config.name.clone(),
+            config.initial_advertise_peer_urls.clone(),
+        )]));
     }
     if config.discovery_srv.is_empty() {
         return config::initial_members(config);
     }
     let failed = |e: String| format!("error setting up initial cluster: {e}");
-    let urls_map = srv::initial_cluster(config, &srv::System).and_then(|text| config::parse_urls_map(&text)).map_err(failed)?;
+    let urls_map = srv::initial_cluster(config, &srv::System)
+        .and_then(|text| config::parse_urls_map(&text))
+        .map_err(failed)?;
     match urls_map.contains_key(&config.name) {
         true => Ok(urls_map),
-        false => Err(failed(format!("cannot find local etcd member {} in SRV records", gocompat::quote(&config.name)))),
+        false => Err(failed(format!(
+            "cannot find local etcd member {} in SRV records",
+            gocompat::quote(&config.name)
+        ))),
     }
 }
 
@@ -104,19 +120,29 @@ fn discover_members(config: &Config, local: &UrlsMap) -> Result<UrlsMap, String>
     let id = from_initial_members(config, local, token)?.initial.id;
     let text = discovery::join(config, id, &config::format_urls_map(local))?;
     let urls_map = config::parse_urls_map(&text)?;
-    config::check_duplicate_urls(&urls_map).map_err(|_| format!("discovery cluster {} has duplicate url", config::format_urls_map(&urls_map)))?;
+    config::check_duplicate_urls(&urls_map).map_err(|_| {
+        format!("discovery cluster {} has duplicate url", config::format_urls_map(&urls_map))
+    })?;
     Ok(urls_map)
 }
 
-fn from_initial_members(config: &Config, urls_map: &UrlsMap, token: &str) -> Result<Bootstrap, String> {
+fn from_initial_members(
+    config: &Config,
+    urls_map: &UrlsMap,
+    token: &str,
+) -> Result<Bootstrap, String> {
     let initial_member = |(name, urls): (&String, &Vec<Url>)| {
         let peer_urls: Vec<String> = urls.iter().map(Url::to_string).collect();
         InitialMember { id: member_id(&peer_urls, token, None), name: name.clone(), peer_urls }
     };
     let initial_members: Vec<InitialMember> = urls_map.iter().map(initial_member).collect();
     let ids: Vec<u64> = initial_members.iter().map(|initial_member| initial_member.id).collect();
-    let local = initial_members.iter().find(|initial_member| initial_member.name == config.name).ok_or("the local member is not in the initial cluster")?;
-    let initial = InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
+    let local = initial_members
+        .iter()
+        .find(|initial_member| initial_member.name == config.name)
+        .ok_or("the local member is not in the initial cluster")?;
+    let initial =
+        InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
     Ok(Bootstrap { initial, remotes: Vec::new() })
 }
 
@@ -132,5 +158,8 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     let id = cluster.assign_ids(config, &urls_map)?;
     peers.check_versions(&cluster, id)?;
     cluster.check_learners(config)?;
-    Ok(Bootstrap { initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() }, remotes: cluster.members })
+    Ok(Bootstrap {
+        initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
+        remotes: cluster.members,
+    })
 }

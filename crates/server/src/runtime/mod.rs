@@ -1,4 +1,5 @@
-//! The production runtime. It owns the threads, queues, sockets and timers that drive one `member::Member`.
+//! The production runtime. It owns the threads, queues, sockets and timers that drive one
+//! `member::Member`.
 //!
 //! ```text
 //! network threads ──Call──► core (member, WAL, apply) ──► readers ─┐
@@ -9,36 +10,36 @@
 
 mod auth;
 mod backpressure;
+mod coalesce;
 pub mod core;
 mod corruption;
-pub mod throttle;
+pub mod db_snapshot;
 mod disk;
-pub mod handler;
 mod events;
 mod first_election;
 mod forward;
+pub mod handler;
 mod heartbeats;
 pub mod hub;
-pub mod db_snapshot;
 mod incoming;
 pub(crate) mod join;
-mod coalesce;
-mod wal_thread;
 mod memory;
-mod stats;
 pub mod net;
 mod peers;
-pub mod reply_batcher;
 mod queue;
 pub mod readers;
 mod reclaim;
+pub mod reply_batcher;
 pub mod security;
 mod slow;
 mod spans;
 mod start;
+mod stats;
 mod streams;
 mod summary;
+pub mod throttle;
 mod trace;
+mod wal_thread;
 
 /// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
@@ -48,9 +49,9 @@ pub mod decoders {
 }
 pub use start::{ExitReason, run};
 
-use parking_lot::Mutex;
 use member::member::Outcome;
 use member::{Fatal, Principal};
+use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -71,7 +72,10 @@ pub enum Responder {
         started: Instant,
     },
     /// A RangeStream. Receives its principal once the published state is new enough to read from.
-    RangeStream { out: oneshot::Sender<Result<Principal, api::Error>>, worker: reply_batcher::WorkerId },
+    RangeStream {
+        out: oneshot::Sender<Result<Principal, api::Error>>,
+        worker: reply_batcher::WorkerId,
+    },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
     Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
     /// An internal or peer request. The callback runs on the thread that produces the result.
@@ -111,8 +115,9 @@ impl Responder {
         }
     }
 
-    /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request that waits outside of a
-    /// bounded queue must use this, because a client can send and cancel any number of them.
+    /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request
+    /// that waits outside of a bounded queue must use this, because a client can send and cancel
+    /// any number of them.
     pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
         let Responder::Unary { out, .. } = self else { return Some(wait.await) };
         tokio::select! {
@@ -139,14 +144,16 @@ pub struct Shared {
     pub learner: AtomicBool,
     /// The overall gRPC health status, reported for the empty service name.
     pub healthy: watch::Sender<bool>,
-    /// Whether the member has applied the attributes entry that it proposes at startup, and therefore everything that was committed while it was down.
+    /// Whether the member has applied the attributes entry that it proposes at startup, and
+    /// therefore everything that was committed while it was down.
     pub caught_up: AtomicBool,
     pub started: Instant,
     /// The server-side request timeout (etcd `ReqTimeout`).
     pub timeout: Duration,
     /// Whether this member has been removed from the cluster.
     pub removed: AtomicBool,
-    /// Whether the core thread is idle and `applied` can serve linearizable reads directly ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
+    /// Whether the core thread is idle and `applied` can serve linearizable reads directly
+    /// ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
     pub can_read_locally: AtomicBool,
     /// Whether backend flushes are falling behind writes, in which case they are not throttled.
     pub flush_lagging: AtomicBool,
@@ -170,7 +177,8 @@ pub struct Shared {
     pub slow_apply: Duration,
     /// Maximum request size in bytes. It also sets the chunk size of RangeStream.
     pub max_request_bytes: usize,
-    /// Maximum number of operations in a transaction. Nested transactions count against their parent's limit.
+    /// Maximum number of operations in a transaction. Nested transactions count against their
+    /// parent's limit.
     pub max_txn_ops: usize,
     pub progress_interval_ms: u64,
 }
@@ -178,7 +186,8 @@ pub struct Shared {
 impl Shared {
     /// Makes `applied` the state that all threads read.
     fn publish(&self, applied: std::sync::Arc<store::Applied>) {
-        let version = |applied: &store::Applied| (applied.auth().is_enabled(), applied.auth().revision());
+        let version =
+            |applied: &store::Applied| (applied.auth().is_enabled(), applied.auth().revision());
         let auth_changed = version(&self.applied.load()) != version(&applied);
         self.applied.store(applied);
         if auth_changed {
@@ -186,9 +195,11 @@ impl Shared {
         }
     }
 
-    /// Waits until this member has caught up after startup and may serve from local state. Returns `false` after the request timeout.
+    /// Waits until this member has caught up after startup and may serve from local state. Returns
+    /// `false` after the request timeout.
     ///
-    /// Go etcd serves no requests before that, which means never if there is no leader. Here, a member without a leader stops waiting one request timeout after the process started.
+    /// Go etcd serves no requests before that, which means never if there is no leader. Here, a
+    /// member without a leader stops waiting one request timeout after the process started.
     async fn catch_up(&self) -> bool {
         let (started, mut backoff) = (Instant::now(), auth::BACKOFF_MIN);
         while !self.caught_up.load(Ordering::Acquire) {
@@ -219,7 +230,8 @@ impl Clock {
     }
 }
 
-/// The `nice` value of background threads. Under CPU contention it gives the WAL, apply and network threads three times their share. A higher value would let backend flushes fall behind writes.
+/// The `nice` value of background threads. Under CPU contention it gives the WAL, apply and network
+/// threads three times their share. A higher value would let backend flushes fall behind writes.
 const BACKGROUND_NICE: i32 = 5;
 
 /// Spawns a low-priority thread for long-running work that writes do not wait for.
@@ -245,7 +257,10 @@ pub fn thread(name: String) -> std::thread::Builder {
 ///
 /// # Errors
 /// The thread could not be spawned.
-fn spawn<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>, Fatal> {
+fn spawn<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>, Fatal> {
     thread(name.into()).spawn(work).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
 }
 

@@ -6,9 +6,9 @@ use super::security::Credentials;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
 use crate::signals;
-use grpc::{Limits, Listener, Protocols, Security, CallTracer, HttpConfig, peer};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use grpc::{CallTracer, HttpConfig, Limits, Listener, Protocols, Security, peer};
 use member::Fatal;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::FileTypeExt as _;
@@ -21,12 +21,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
-/// Number of file descriptors reserved for files and peer connections (etcd `reservedInternalFDNum`).
+/// Number of file descriptors reserved for files and peer connections (etcd
+/// `reservedInternalFDNum`).
 const RESERVED_DESCRIPTORS: u64 = 150;
 /// Maximum number of network threads. More would only take CPU time from the core thread.
 const NETWORK_THREADS_MAX: usize = 4;
 
-/// Rate limit for sending a database snapshot to a peer, in bytes per second. It sends 1 GB in 10 s and leaves half of a fast disk's bandwidth free.
+/// Rate limit for sending a database snapshot to a peer, in bytes per second. It sends 1 GB in 10 s
+/// and leaves half of a fast disk's bandwidth free.
 const SNAPSHOT_RATE: u64 = 100 << 20;
 
 /// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
@@ -39,7 +41,8 @@ pub struct Listeners {
     sockets: Vec<PathBuf>,
 }
 
-/// Returns how many client connections the file descriptor limit allows. First raises the soft limit to the hard limit, as Go's runtime does.
+/// Returns how many client connections the file descriptor limit allows. First raises the soft
+/// limit to the hard limit, as Go's runtime does.
 ///
 /// # Errors
 /// The limit is too low for any client connection.
@@ -52,30 +55,38 @@ pub fn connections_allowed() -> Result<usize, Fatal> {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     match descriptors.checked_sub(RESERVED_DESCRIPTORS) {
         None | Some(0) => Err(Fatal::new(format!(
-            "file descriptor limit of etcd process is too low; please set higher (it is {descriptors}, more than \
-             {RESERVED_DESCRIPTORS} are needed: see ulimit -n)"
+            "file descriptor limit of etcd process is too low; please set higher (it is \
+             {descriptors}, more than {RESERVED_DESCRIPTORS} are needed: see ulimit -n)"
         ))),
-        Some(left) => Ok(usize::try_from(left).unwrap_or(usize::MAX).min(tokio::sync::Semaphore::MAX_PERMITS)),
+        Some(left) => {
+            Ok(usize::try_from(left).unwrap_or(usize::MAX).min(tokio::sync::Semaphore::MAX_PERMITS))
+        }
     }
 }
 
-/// Binds all client URLs. This runs before the member is opened, so that a port conflict leaves its files untouched.
+/// Binds all client URLs. This runs before the member is opened, so that a port conflict leaves its
+/// files untouched.
 ///
 /// # Errors
 /// An address cannot be bound, or a TLS URL has no certificate.
 pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners, Fatal> {
-    let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+    let runtime =
+        single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
-    let is_duplicate = |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
+    let is_duplicate =
+        |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
     if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
         return Err(Fatal::new(format!(
-            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
+            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
+             {url}"
         )));
     }
     let mut listeners = Vec::new();
     let mut sockets = Vec::new();
     let addresses = client_addresses(config);
-    for (urls, url, services) in addresses.iter().flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)))
+    for (urls, url, services) in addresses
+        .iter()
+        .flat_map(|(urls, services)| distinct(urls).map(|url| (*urls, url, *services)))
     {
         let security = security(config, urls, (url, services), credentials)?;
         let (address, listener) = match url.socket_path() {
@@ -99,10 +110,14 @@ fn same_address(a: &Url, b: &Url) -> bool {
 
 /// Returns the first URL for each distinct listen address.
 fn distinct(urls: &[Url]) -> impl Iterator<Item = &Url> {
-    urls.iter().enumerate().filter(|(n, url)| !urls[..*n].iter().any(|other| same_address(url, other))).map(|(_, url)| url)
+    urls.iter()
+        .enumerate()
+        .filter(|(n, url)| !urls[..*n].iter().any(|other| same_address(url, other)))
+        .map(|(_, url)| url)
 }
 
-/// Returns whether a listen address serves plaintext, TLS or both, based on all `urls` that share it.
+/// Returns whether a listen address serves plaintext, TLS or both, based on all `urls` that share
+/// it.
 fn security(
     config: &Config,
     urls: &[Url],
@@ -113,17 +128,22 @@ fn security(
     let plain = at_address().find(|url| !url.is_tls());
     // A plaintext metrics listener next to TLS client listeners is normal, so it gets no warning.
     let plain_clients = plain.filter(|_| services != Protocols::Metrics);
-    if let Some(url) = plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty()) {
+    if let Some(url) =
+        plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty())
+    {
         warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
     }
     if let Some(url) = plain_clients.filter(|_| config.client_cert_auth) {
-        let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
+        let text = "scheme is http or unix while --client-cert-auth is enabled; ignoring client \
+                    cert auth for this URL";
         warn!("client-url" = %url, "{text}");
     }
     let Some(encrypted) = at_address().find(|url| url.is_tls()) else { return Ok(Security::Plain) };
     let guard = match services {
         Protocols::Metrics => credentials.metrics_acceptor(config)?,
-        Protocols::All | Protocols::Grpc | Protocols::Http => credentials.client_acceptor(config, encrypted)?,
+        Protocols::All | Protocols::Grpc | Protocols::Http => {
+            credentials.client_acceptor(config, encrypted)?
+        }
     };
     Ok(if plain.is_some() { Security::Either(guard) } else { Security::Tls(guard) })
 }
@@ -154,11 +174,13 @@ enum PeerSocket {
 /// # Errors
 /// An address cannot be bound.
 pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> {
-    let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+    let runtime =
+        single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
     let listen = |url: &Url| match url.socket_path() {
         None => {
-            let listener = tcp_socket(url, config).and_then(|socket| socket.listen(BACKLOG)?.into_std());
+            let listener =
+                tcp_socket(url, config).and_then(|socket| socket.listen(BACKLOG)?.into_std());
             listener.map(PeerSocket::Tcp).map_err(|e| bind_failed("tcp", url.authority(), &e))
         }
         Some(path) => {
@@ -166,25 +188,35 @@ pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> 
             listener.map(PeerSocket::Unix).map_err(|e| bind_failed("unix", &path, &e))
         }
     };
-    config.listen_peer_urls.iter().map(|url| listen(url).map(|socket| PeerListener { url, socket })).collect()
+    config
+        .listen_peer_urls
+        .iter()
+        .map(|url| listen(url).map(|socket| PeerListener { url, socket }))
+        .collect()
 }
 
 /// Runs `work` while accepting and immediately closing every connection to `listeners`.
 ///
-/// Members that start together ask each other about the cluster. Leaving those connections in the backlog would make them
-/// wait for one another. Refusing them would make a proxy in front of the port treat the member as down, although a Go
-/// member listens from the start.
+/// Members that start together ask each other about the cluster. Leaving those connections in the
+/// backlog would make them wait for one another. Refusing them would make a proxy in front of the
+/// port treat the member as down, although a Go member listens from the start.
 ///
 /// # Errors
 /// The operating system provided no thread or file descriptor.
-pub fn close_connections_during<T>(listeners: &[PeerListener<'_>], work: impl FnOnce() -> T) -> Result<T, Fatal> {
+pub fn close_connections_during<T>(
+    listeners: &[PeerListener<'_>],
+    work: impl FnOnce() -> T,
+) -> Result<T, Fatal> {
     let failed = |e: io::Error| Fatal::new(format!("cannot start the network: {e}"));
     let runtime = single_threaded().map_err(failed)?;
     for listener in listeners {
         let _entered = runtime.enter();
         match &listener.socket {
             PeerSocket::Tcp(socket) => {
-                let socket = socket.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(failed)?;
+                let socket = socket
+                    .try_clone()
+                    .and_then(tokio::net::TcpListener::from_std)
+                    .map_err(failed)?;
                 runtime.spawn(async move { while socket.accept().await.is_ok() {} })
             }
             PeerSocket::Unix(socket) => {
@@ -213,7 +245,8 @@ pub fn serve_peers(
     local: Arc<dyn peer::LocalMember>,
 ) -> Result<peer::Transport, Fatal> {
     let failed = |e: io::Error| Fatal::new(format!("cannot serve peers: {e}"));
-    let transport = peer::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
+    let transport =
+        peer::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
     for PeerListener { url, socket } in listeners {
         let acceptor: Arc<dyn peer::Acceptor> = match url.is_tls() {
             true => Arc::new(credentials.peer_acceptor(config, url)?),
@@ -231,13 +264,15 @@ pub fn serve_peers(
     Ok(transport)
 }
 
-/// Warns that peer TLS settings are ignored for a plaintext URL, because the operator probably expects TLS.
+/// Warns that peer TLS settings are ignored for a plaintext URL, because the operator probably
+/// expects TLS.
 fn warn_ignored_peer_tls(config: &Config, url: &Url) {
     if !config.peer_cert_file.is_empty() || !config.peer_key_file.is_empty() {
         warn!("peer-url" = %url, "scheme is HTTP while key and cert files are present; ignoring key and cert files");
     }
     if config.peer_client_cert_auth {
-        let text = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert auth for this URL";
+        let text = "scheme is HTTP while --peer-client-cert-auth is enabled; ignoring client cert \
+                    auth for this URL";
         warn!("peer-url" = %url, "{text}");
     }
 }
@@ -247,14 +282,21 @@ fn peer_settings(config: &Config, credentials: &Credentials) -> peer::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
         snapshot_rate: SNAPSHOT_RATE,
-        timeouts: peer::Timeouts { read: config.raft_read_timeout, write: config.raft_write_timeout },
+        timeouts: peer::Timeouts {
+            read: config.raft_read_timeout,
+            write: config.raft_write_timeout,
+        },
     }
 }
 
 fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
     let reason = match e.kind() {
-        io::ErrorKind::AddrInUse => "address already in use (another etcd may be running; choose another port)".into(),
-        io::ErrorKind::AddrNotAvailable => "cannot assign requested address (no local interface has this address)".into(),
+        io::ErrorKind::AddrInUse => {
+            "address already in use (another etcd may be running; choose another port)".into()
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "cannot assign requested address (no local interface has this address)".into()
+        }
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => e.to_string(),
     };
@@ -295,7 +337,10 @@ pub fn remove_socket(path: &Path) {
 
 /// Creates a single-threaded tokio runtime.
 pub fn single_threaded() -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().thread_stack_size(api::wire::STACK_BYTES).build()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .thread_stack_size(api::wire::STACK_BYTES)
+        .build()
 }
 
 /// Returns the number of network threads to run on this machine.
@@ -321,7 +366,8 @@ fn log_client_listener(address: &str, services: Protocols, security: &Security) 
 /// The log level that also enables the profiling and request tracing endpoints, as in Go etcd.
 const DEBUG: &str = "debug";
 
-/// The environment variable that enables debug output in Go programs. `http2debug=2` is honored here too.
+/// The environment variable that enables debug output in Go programs. `http2debug=2` is honored
+/// here too.
 const GODEBUG: &str = "GODEBUG";
 
 /// Returns whether the pprof endpoints are enabled, and starts heap sampling if so.
@@ -336,7 +382,8 @@ fn init_profiling(config: &Config) -> bool {
     served
 }
 
-/// Serves clients until SIGINT or SIGTERM, with one network thread and handler per reply receiver. Returns the signal number once open requests have finished.
+/// Serves clients until SIGINT or SIGTERM, with one network thread and handler per reply receiver.
+/// Returns the signal number once open requests have finished.
 ///
 /// # Errors
 /// A thread or signal handler could not be set up.
@@ -374,10 +421,15 @@ pub fn serve(
         let (conn_sender, conn_receiver) = mpsc::unbounded_channel();
         conn_senders.push(conn_sender);
         let handler = Arc::new(handler(worker));
-        let (stopped, web, runtime) = (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
+        let (stopped, web, runtime) =
+            (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
         let thread = super::thread(format!("network-{}", worker.0));
         let work = move || {
-            runtime.spawn(reply_batcher::deliver(deliveries, handler.shared.clone(), handler.readers.clone()));
+            runtime.spawn(reply_batcher::deliver(
+                deliveries,
+                handler.shared.clone(),
+                handler.readers.clone(),
+            ));
             runtime.spawn(handler.clone().wake_core());
             runtime.block_on(grpc::serve(conn_receiver, handler, limits, web, stopped));
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -401,7 +453,10 @@ pub fn serve(
             }
             let (conn_senders, stopped) = (conn_senders.clone(), stopped.clone());
             tokio::spawn(async move {
-                if let Err(e) = grpc::accept(listener, (services, security), slots, &conn_senders, stopped).await {
+                if let Err(e) =
+                    grpc::accept(listener, (services, security), slots, &conn_senders, stopped)
+                        .await
+                {
                     warn!(error = %e, "stopped accepting client connections");
                 }
             });
@@ -430,7 +485,8 @@ mod tests {
     #[test]
     fn peer_timeouts_follow_flags() {
         let (read, write) = (Duration::from_secs(7), Duration::from_secs(9));
-        let config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
+        let config =
+            Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
         let credentials = Credentials::open(&config).unwrap();
         assert_eq!(peer_settings(&config, &credentials).timeouts, peer::Timeouts { read, write });
     }

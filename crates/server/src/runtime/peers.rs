@@ -1,18 +1,22 @@
-//! Connects the peer transport to the core thread, and serves the requests that peers send to this member.
+//! Connects the peer transport to the core thread, and serves the requests that peers send to this
+//! member.
 
 use super::core::Message as CoreMessage;
 use super::heartbeats::HeartbeatMonitor;
 use super::incoming::IncomingSnapshot;
 use super::readers::{Job, Readers};
-use super::{Inbox, Shared, Responder};
+use super::{Inbox, Responder, Shared};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
-use grpc::peer::{ReplyReceiver, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Transport};
+use grpc::peer::{
+    DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
+    ReplyReceiver, Transport,
+};
 use member::member::{Outcome, db_snapshot_name};
-use member::{Request, Response, Principal};
+use member::{Principal, Request, Response};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -23,7 +27,8 @@ use std::time::Instant;
 use store::Applied;
 use tokio::sync::oneshot;
 
-/// Maximum number of peer messages queued for the core thread. Further ones are dropped, and raft resends them.
+/// Maximum number of peer messages queued for the core thread. Further ones are dropped, and raft
+/// resends them.
 const MESSAGES_MAX: usize = 8192;
 
 /// A message or report from the peer transport to the core thread.
@@ -44,11 +49,13 @@ pub enum Input {
     Removed,
 }
 
-/// The transport's interface to the member. It has its own queue to the core thread, so that client load cannot delay heartbeats.
+/// The transport's interface to the member. It has its own queue to the core thread, so that client
+/// load cannot delay heartbeats.
 #[derive(Clone)]
 pub struct PeerHandler {
     inputs: Sender<Input>,
-    /// Number of queued raft messages. Transport reports are rare and do not count against the limit.
+    /// Number of queued raft messages. Transport reports are rare and do not count against the
+    /// limit.
     waiting: Arc<AtomicUsize>,
     /// Whether the core thread has been notified since it last drained the peer queue.
     notified: Arc<AtomicBool>,
@@ -98,7 +105,19 @@ pub fn channel(
         snap_dir,
         remotes: remotes.into(),
     };
-    (handler, Peers { inputs, waiting, notified, transport: None, shared, local_id, known: BTreeMap::new(), heartbeats })
+    (
+        handler,
+        Peers {
+            inputs,
+            waiting,
+            notified,
+            transport: None,
+            shared,
+            local_id,
+            known: BTreeMap::new(),
+            heartbeats,
+        },
+    )
 }
 
 impl Peers {
@@ -131,10 +150,14 @@ impl Peers {
         }
     }
 
-    /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was flushed for it.
+    /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was
+    /// flushed for it.
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
         if let Some(transport) = &self.transport {
-            transport.send_snapshot(message, Arc::new(self.shared.db_snapshots.open(|| applied.db_snapshot())));
+            transport.send_snapshot(
+                message,
+                Arc::new(self.shared.db_snapshots.open(|| applied.db_snapshot())),
+            );
         }
     }
 
@@ -166,7 +189,7 @@ impl Peers {
         self.known = current;
     }
 
-    /// Returns the time at which each connected peer became active, on the driver's clock.
+    /// Returns the time at which each connected peer became active, on the runtime's clock.
     pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<u64, u64> {
         let Some(transport) = &self.transport else { return BTreeMap::new() };
         let now = Instant::now();
@@ -188,7 +211,8 @@ impl Peers {
 impl PeerHandler {
     fn send_to_core(&self, input: Input) -> bool {
         let sent = self.inputs.send(input).is_ok();
-        // No wakeup is needed if the inbox is full: the core is about to run, and it drains the peer queue first.
+        // No wakeup is needed if the inbox is full: the core is about to run, and it drains the
+        // peer queue first.
         if !self.notified.swap(true, Ordering::SeqCst) {
             drop(self.inbox.try_send(CoreMessage::Peers));
         }
@@ -203,17 +227,24 @@ impl PeerHandler {
         reserved
     }
 
-    /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it would be fatal.
+    /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it
+    /// would be fatal.
     fn is_missing_db_snapshot(&self, message: &Message) -> bool {
         let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
-        let missing = message.kind == MessageType::MsgSnap && !self.snap_dir.join(db_snapshot_name(index)).exists();
+        let missing = message.kind == MessageType::MsgSnap
+            && !self.snap_dir.join(db_snapshot_name(index)).exists();
         if missing {
-            tracing::warn!("from" = format!("{:x}", message.from), index, "dropped snapshot message because its database file is missing");
+            tracing::warn!(
+                "from" = format!("{:x}", message.from),
+                index,
+                "dropped snapshot message because its database file is missing"
+            );
         }
         missing
     }
 
-    /// Sends a request to the core thread as root. `convert` maps the result to the peer's response.
+    /// Sends a request to the core thread as root. `convert` maps the result to the peer's
+    /// response.
     fn call<T: Send + 'static>(
         &self,
         request: Request,
@@ -270,13 +301,19 @@ impl LocalMember for PeerHandler {
     }
 
     fn receive(&self, message: Message) -> bool {
-        !self.is_missing_db_snapshot(&message) && self.try_reserve() && self.send_to_core(Input::Message(message))
+        !self.is_missing_db_snapshot(&message)
+            && self.try_reserve()
+            && self.send_to_core(Input::Message(message))
     }
 
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
         let (ack, receiver) = oneshot::channel();
         if self.is_missing_db_snapshot(&message) {
-            drop(ack.send(Err("snapshot messages must be sent to /raft/snapshot together with their database".into())));
+            drop(
+                ack.send(Err("snapshot messages must be sent to /raft/snapshot together with \
+                              their database"
+                    .into())),
+            );
         } else if self.try_reserve() {
             self.send_to_core(Input::Process { message, ack });
         } else {
@@ -301,7 +338,8 @@ impl LocalMember for PeerHandler {
         self.send_to_core(Input::Removed);
     }
 
-    /// Returns the member list. Right after joining, falls back to the list fetched at startup, because a joining Go etcd member would treat an empty list as final.
+    /// Returns the member list. Right after joining, falls back to the list fetched at startup,
+    /// because a joining Go etcd member would treat an empty list as final.
     fn members(&self) -> Vec<MemberInfo> {
         let members = infos(self.shared.applied.load().members());
         if members.is_empty() { self.remotes.to_vec() } else { members }
@@ -311,14 +349,26 @@ impl LocalMember for PeerHandler {
         super::handler::versions(&self.shared)
     }
 
-    /// Handles a promotion that another member forwarded, authorizing it with the original client's token.
-    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
-        let caller = Caller { token: token.as_deref().map(|token| grpc::bare_token(token).into()), ..Caller::default() };
+    /// Handles a promotion that another member forwarded, authorizing it with the original client's
+    /// token.
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+        let caller = Caller {
+            token: token.as_deref().map(|token| grpc::bare_token(token).into()),
+            ..Caller::default()
+        };
         let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
-        self.call_as(principal, Request::MemberPromote(pb::MemberPromoteRequest { id }), |outcome| match outcome? {
-            Response::MemberPromote(r) => Ok(infos(r.members)),
-            other => Err(unexpected(&other)),
-        })
+        self.call_as(
+            principal,
+            Request::MemberPromote(pb::MemberPromoteRequest { id }),
+            |outcome| match outcome? {
+                Response::MemberPromote(r) => Ok(infos(r.members)),
+                other => Err(unexpected(&other)),
+            },
+        )
     }
 
     fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
@@ -342,36 +392,51 @@ impl LocalMember for PeerHandler {
 
     fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
-        self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }), |outcome| match outcome {
-            Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
-            Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
-            Ok(other) => Err(lease_error(&unexpected(&other))),
-            Err(e) => Err(lease_error(&e)),
-        })
+        self.call(
+            Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
+            |outcome| match outcome {
+                Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
+                Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
+                Ok(other) => Err(lease_error(&unexpected(&other))),
+                Err(e) => Err(lease_error(&e)),
+            },
+        )
     }
 
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+    fn lease_time_to_live(
+        &self,
+        id: i64,
+        keys: bool,
+    ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         failpoint::point!("beforeLookupWhenForwardLeaseTimeToLive");
-        self.call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| match outcome {
-            Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
-                Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
+        self.call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| {
+            match outcome {
+                Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
+                    Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
+                }
+                Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
+                Ok(other) => Err(lease_error(&unexpected(&other))),
+                Err(e) => Err(lease_error(&e)),
             }
-            Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
-            Ok(other) => Err(lease_error(&unexpected(&other))),
-            Err(e) => Err(lease_error(&e)),
         })
     }
 
     fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {
         let shared = self.shared.clone();
-        self.call(Request::MemberList(pb::MemberListRequest { linearizable: true }), move |outcome| match outcome {
-            Ok(_) => Ok(shared.applied.load().downgrade().enabled),
-            Err(e) => Err(e.to_string()),
-        })
+        self.call(
+            Request::MemberList(pb::MemberListRequest { linearizable: true }),
+            move |outcome| match outcome {
+                Ok(_) => Ok(shared.applied.load().downgrade().enabled),
+                Err(e) => Err(e.to_string()),
+            },
+        )
     }
 
     fn receive_db_snapshot(&self, message: &Message) -> io::Result<Box<dyn DbSnapshotSink>> {
-        let snapshot = message.snapshot.as_ref().ok_or_else(|| io::Error::other("no snapshot in the message"))?;
+        let snapshot = message
+            .snapshot
+            .as_ref()
+            .ok_or_else(|| io::Error::other("no snapshot in the message"))?;
         Ok(Box::new(IncomingSnapshot::create(&self.snap_dir, snapshot.metadata.index)?))
     }
 }

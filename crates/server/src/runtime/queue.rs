@@ -1,8 +1,13 @@
-//! A bounded multi-producer, multi-consumer queue that allocates memory on demand instead of for its full capacity.
+//! A bounded multi-producer, multi-consumer queue that allocates memory on demand instead of for
+//! its full capacity.
 //!
-//! [`Sender::try_send`] is for new requests and fails when the queue is full. [`Sender::send`] is for completions of admitted work and ignores the limit, because blocking a completion would stall everything that waits for it (docs/ARCHITECTURE.md, queues).
+//! [`Sender::try_send`] is for new requests and fails when the queue is full. [`Sender::send`] is
+//! for completions of admitted work and ignores the limit, because blocking a completion would
+//! stall everything that waits for it (docs/ARCHITECTURE.md, queues).
 //!
-//! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first, which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken thread needs (docs/decisions/0011-blocking-queue.md).
+//! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first,
+//! which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken
+//! thread needs (docs/decisions/0011-blocking-queue.md).
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TrySendError};
@@ -35,11 +40,13 @@ struct State<T> {
     receivers: usize,
     /// Number of receivers blocked on `not_empty`.
     asleep: usize,
-    /// Number of blocked receivers that have already been notified. It avoids redundant wakeup system calls.
+    /// Number of blocked receivers that have already been notified. It avoids redundant wakeup
+    /// system calls.
     woken: usize,
 }
 
-/// Creates a queue whose `try_send` fails while `limit` messages are queued, including those added with `send`.
+/// Creates a queue whose `try_send` fails while `limit` messages are queued, including those added
+/// with `send`.
 pub fn queue<T>(limit: usize) -> (Sender<T>, Receiver<T>) {
     let state = State { messages: VecDeque::new(), senders: 1, receivers: 1, asleep: 0, woken: 0 };
     let queue = Arc::new(Queue { state: Mutex::new(state), not_empty: Condvar::new(), limit });
@@ -80,17 +87,21 @@ impl<T> Queue<T> {
             if state.senders == 0 {
                 return Err(RecvTimeoutError::Disconnected);
             }
-            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let remaining =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             if remaining == Some(Duration::ZERO) {
                 return Err(RecvTimeoutError::Timeout);
             }
             state.messages.shrink_to(RETAINED_CAPACITY);
             state.asleep += 1;
             state = match remaining {
-                Some(remaining) => self.not_empty.wait_timeout(state, remaining).expect(UNPOISONED).0,
+                Some(remaining) => {
+                    self.not_empty.wait_timeout(state, remaining).expect(UNPOISONED).0
+                }
                 None => self.not_empty.wait(state).expect(UNPOISONED),
             };
-            // Decrement `woken` after a timeout or spurious wakeup too. Undercounting costs an extra notification, but overcounting would lose a wakeup.
+            // Decrement `woken` after a timeout or spurious wakeup too. Undercounting costs an
+            // extra notification, but overcounting would lose a wakeup.
             (state.asleep, state.woken) = (state.asleep - 1, state.woken.saturating_sub(1));
         }
     }
@@ -105,7 +116,8 @@ impl<T> Sender<T> {
         self.0.push(message, self.0.limit).map(|state| self.0.wake(state))
     }
 
-    /// Sends a message without waking a receiver, so that several sends can share one wakeup. Returns `true` if the caller must call [`Sender::wake`].
+    /// Sends a message without waking a receiver, so that several sends can share one wakeup.
+    /// Returns `true` if the caller must call [`Sender::wake`].
     ///
     /// # Errors
     /// See [`Sender::try_send`].
@@ -118,13 +130,16 @@ impl<T> Sender<T> {
         self.0.wake(self.0.state());
     }
 
-    /// Sends a message, ignoring the queue limit. Use it for completions of work that was already admitted.
+    /// Sends a message, ignoring the queue limit. Use it for completions of work that was already
+    /// admitted.
     ///
     /// # Errors
     /// Returns the message if all receivers have been dropped.
     pub fn send(&self, message: T) -> Result<(), SendError<T>> {
         let sent = self.0.push(message, usize::MAX).map(|state| self.0.wake(state));
-        sent.map_err(|(TrySendError::Full(message) | TrySendError::Disconnected(message))| SendError(message))
+        sent.map_err(|(TrySendError::Full(message) | TrySendError::Disconnected(message))| {
+            SendError(message)
+        })
     }
 }
 
@@ -168,7 +183,8 @@ impl<T> Receiver<T> {
         std::iter::from_fn(move || queue.state().messages.pop_front())
     }
 
-    /// Returns a blocking iterator that ends once the queue is empty and all senders have been dropped.
+    /// Returns a blocking iterator that ends once the queue is empty and all senders have been
+    /// dropped.
     pub fn iter(&self) -> impl Iterator<Item = T> {
         std::iter::from_fn(|| self.recv().ok())
     }
@@ -182,12 +198,14 @@ impl<T> Clone for Receiver<T> {
 }
 
 impl<T> Drop for Receiver<T> {
-    /// Drops the queued messages with the last receiver, so that callers waiting for a response are released.
+    /// Drops the queued messages with the last receiver, so that callers waiting for a response are
+    /// released.
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.receivers -= 1;
         let remaining = (state.receivers == 0).then(|| std::mem::take(&mut state.messages));
-        // Unlock first, because a message may own a handle to this queue, whose destructor takes the lock.
+        // Unlock first, because a message may own a handle to this queue, whose destructor takes
+        // the lock.
         drop(state);
         drop(remaining);
     }
@@ -205,7 +223,11 @@ mod tests {
         assert_eq!(sender.try_send(3), Err(TrySendError::Full(3)));
         assert_eq!(sender.send(4), Ok(()));
         assert_eq!(receiver.recv(), Ok(1));
-        assert_eq!(sender.try_send(5), Err(TrySendError::Full(5)), "messages added with send count against the limit");
+        assert_eq!(
+            sender.try_send(5),
+            Err(TrySendError::Full(5)),
+            "messages added with send count against the limit"
+        );
         assert_eq!(receiver.clone().recv_timeout(Duration::ZERO), Ok(2));
         assert_eq!(sender.try_send(6), Ok(()));
         assert_eq!(receiver.try_iter().collect::<Vec<_>>(), [4, 6]);
@@ -227,7 +249,8 @@ mod tests {
         assert_eq!(Arc::strong_count(&payload), 1);
     }
 
-    /// Each receiver waits at a barrier after taking one message, so a lost wakeup blocks the round.
+    /// Each receiver waits at a barrier after taking one message, so a lost wakeup blocks the
+    /// round.
     #[test]
     fn each_message_wakes_one_receiver() {
         const RECEIVERS: usize = 3;

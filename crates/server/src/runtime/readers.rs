@@ -1,24 +1,27 @@
-//! Reader threads, which run the reads that take too long for a network thread. Each read uses the newest published state.
+//! Reader threads, which run the reads that take too long for a network thread. Each read uses the
+//! newest published state.
 //!
-//! Each kind of read has its own pool, so that one kind cannot delay another: lists, single keys, watch history, database
-//! hashes and database snapshots. Identical lists that are waiting in the queue [share one read](RangeCoalescer).
+//! Each kind of read has its own pool, so that one kind cannot delay another: lists, single keys,
+//! watch history, database hashes and database snapshots. Identical lists that are waiting in the
+//! queue [share one read](RangeCoalescer).
 //!
-//! A reader never waits for a client. Streams submit one bounded step at a time (see [`super::streams`]).
+//! A reader never waits for a client. Streams submit one bounded step at a time (see
+//! [`super::streams`]).
 
-use super::throttle::Throttle;
 use super::coalesce::RangeCoalescer;
 use super::queue::{Sender, queue};
-use super::{Shared, Responder, background, core::die, slow};
+use super::throttle::Throttle;
+use super::{Responder, Shared, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
 use grpc::metrics;
 use member::member::Outcome;
-use member::{Request, Response, Principal, access, read};
+use member::{Principal, Request, Response, access, read};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
-use store::{Applied, Error, Kind, YieldHook, CancelCheck};
+use store::{Applied, CancelCheck, Error, Kind, YieldHook};
 use tokio::sync::oneshot;
 
 /// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
@@ -27,7 +30,8 @@ const QUEUE_MAX: usize = 16_384;
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
-/// Factor by which watch history reads are charged against the background CPU share. It accounts for the hub and network threads that forward the events.
+/// Factor by which watch history reads are charged against the background CPU share. It accounts
+/// for the hub and network threads that forward the events.
 const HISTORY_WEIGHT: u32 = 2;
 /// Throttling cost of sending a shared result to one more client, expressed in bytes of work.
 const RESPONSE_COST_BYTES: usize = 4 << 10;
@@ -69,13 +73,15 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts `threads` threads each for lists and single-key reads, plus the threads for watch history, hashes and snapshots.
+    /// Starts `threads` threads each for lists and single-key reads, plus the threads for watch
+    /// history, hashes and snapshots.
     ///
     /// # Errors
     /// A thread could not be spawned.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
         let coalescer = Arc::new(RangeCoalescer::new(QUEUE_MAX));
-        let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
+        let pool =
+            |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
             lists: pool("lister", threads, QUEUE_MAX)?,
             keys: pool("reader", threads, QUEUE_MAX)?,
@@ -89,9 +95,12 @@ impl Readers {
     /// Queues a read.
     pub fn run(&self, job: Job) {
         let pool = match job {
-            // Watch history reads must not be dropped, so they bypass the limit. Only one is in flight at a time.
+            // Watch history reads must not be dropped, so they bypass the limit. Only one is in
+            // flight at a time.
             Job::History { .. } => return drop(self.history.send(Task::Job(job))),
-            Job::Read { responder, principal, request: Request::Range(range) } if !range.range_end.is_empty() => {
+            Job::Read { responder, principal, request: Request::Range(range) }
+                if !range.range_end.is_empty() =>
+            {
                 return self.list(range, (responder, principal));
             }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
@@ -118,7 +127,10 @@ impl Readers {
         match task {
             Task::Job(job) => job.reject(error),
             Task::List(range) => {
-                self.coalescer.take(&range).into_iter().for_each(|(responder, _)| responder.respond(Err(error.clone())));
+                self.coalescer
+                    .take(&range)
+                    .into_iter()
+                    .for_each(|(responder, _)| responder.respond(Err(error.clone())));
             }
         }
     }
@@ -131,7 +143,8 @@ impl Readers {
         run_step(&self.lists, step).await
     }
 
-    /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists can delay a backup.
+    /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists
+    /// can delay a backup.
     pub async fn snapshot_step<T: Send + 'static>(
         &self,
         step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
@@ -181,7 +194,12 @@ fn pool(
                 throttle.begin();
                 track_open_read(|| match task {
                     Task::Job(job) => run_job(&shared, job, &throttle),
-                    Task::List(range) => serve_read(&shared, coalescer.take(&range), &Request::Range(range), &throttle),
+                    Task::List(range) => serve_read(
+                        &shared,
+                        coalescer.take(&range),
+                        &Request::Range(range),
+                        &throttle,
+                    ),
                 });
             }
         })?;
@@ -198,16 +216,19 @@ fn track_open_read(read: impl FnOnce()) {
 fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
     let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
     match job {
-        Job::Read { responder, principal, request } => serve_read(shared, vec![(responder, principal)], &request, throttle),
+        Job::Read { responder, principal, request } => {
+            serve_read(shared, vec![(responder, principal)], &request, throttle)
+        }
         Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
             throttle.set_weight(HISTORY_WEIGHT);
             let applied = shared.applied.load_full();
             let current_revision = || shared.applied.load().revision();
-            let result: HistoryResult = match job.run_throttled(&*applied, yield_hook, &current_revision) {
-                Ok(result) => result,
-                Err(e) => die(&member::Fatal::new(e.to_string())),
-            };
+            let result: HistoryResult =
+                match job.run_throttled(&*applied, yield_hook, &current_revision) {
+                    Ok(result) => result,
+                    Err(e) => die(&member::Fatal::new(e.to_string())),
+                };
             let until = result.throttle_until();
             reply.history(result);
             applied.drop_throttled(&|bytes| {
@@ -228,15 +249,24 @@ fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle
         let canceled = Cell::new(0);
         let keep_going: CancelCheck<'_> = &|bytes| {
             yield_hook(bytes);
-            canceled.set(canceled.get() + responders[canceled.get()..].iter().take_while(|responder| !responder.is_awaited()).count());
+            canceled.set(
+                canceled.get()
+                    + responders[canceled.get()..]
+                        .iter()
+                        .take_while(|responder| !responder.is_awaited())
+                        .count(),
+            );
             canceled.get() < responders.len()
         };
         let started = Instant::now();
-        let outcome = read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
-            Error::Refused(e) => e,
-            Error::Fatal(text) => die(&member::Fatal::new(text)),
-        });
-        for (n, (outcome, responder)) in std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate() {
+        let outcome =
+            read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
+                Error::Refused(e) => e,
+                Error::Fatal(text) => die(&member::Fatal::new(text)),
+            });
+        for (n, (outcome, responder)) in
+            std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate()
+        {
             if n > 0 {
                 yield_hook(RESPONSE_COST_BYTES);
             }
@@ -247,10 +277,14 @@ fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle
     applied.drop_throttled(yield_hook);
 }
 
-/// Returns the responders of the clients that are still waiting and are authorized in `applied`, which may be newer than the state that admitted them. Canceled reads are skipped so that they do not compete with their own retries.
+/// Returns the responders of the clients that are still waiting and are authorized in `applied`,
+/// which may be newer than the state that admitted them. Canceled reads are skipped so that they do
+/// not compete with their own retries.
 fn permitted(waiters: Vec<Waiter>, request: &Request, applied: &Applied) -> Vec<Responder> {
     let mut responders = Vec::with_capacity(waiters.len());
-    for (responder, principal) in waiters.into_iter().filter(|(responder, _)| responder.is_awaited()) {
+    for (responder, principal) in
+        waiters.into_iter().filter(|(responder, _)| responder.is_awaited())
+    {
         match access::check_read(&principal, request, applied) {
             Ok(()) => responders.push(responder),
             Err(e) => responder.respond(Err(e)),
@@ -260,9 +294,19 @@ fn permitted(waiters: Vec<Waiter>, request: &Request, applied: &Applied) -> Vec<
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.
-pub fn observe(request: &Request, outcome: &Outcome, (received, started): (Option<Instant>, Instant), slow: Duration) {
+pub fn observe(
+    request: &Request,
+    outcome: &Outcome,
+    (received, started): (Option<Instant>, Instant),
+    slow: Duration,
+) {
     if let Request::Range(_) | Request::Txn(_) = request {
-        slow::log_read(request, outcome.as_ref().map_err(ToString::to_string), (received, started), slow);
+        slow::log_read(
+            request,
+            outcome.as_ref().map_err(ToString::to_string),
+            (received, started),
+            slow,
+        );
     }
     match (request, outcome) {
         (Request::Range(_), _) => {

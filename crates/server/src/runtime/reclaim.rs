@@ -1,6 +1,10 @@
 //! Frees the disk space of large deleted files incrementally.
 //!
-//! When a file's last link and handle are gone, the file system frees all its blocks at once, and with the `discard` mount option also trims the device. That blocks all syncs for 50 to 120 ms for a WAL segment, or a second for a database of several GiB. Deleted or replaced WAL and backend files are therefore kept open and truncated in small steps. This starts only after their directory is synced, because until then a crash can restore the file.
+//! When a file's last link and handle are gone, the file system frees all its blocks at once, and
+//! with the `discard` mount option also trims the device. That blocks all syncs for 50 to 120 ms
+//! for a WAL segment, or a second for a database of several GiB. Deleted or replaced WAL and
+//! backend files are therefore kept open and truncated in small steps. This starts only after their
+//! directory is synced, because until then a crash can restore the file.
 
 use parking_lot::Mutex;
 use std::fs::File;
@@ -10,15 +14,18 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Bytes to free per truncation, during which WAL syncs are blocked. Steps of 4 MiB took 1 to 4 ms and raised put p99 latency.
+/// Bytes to free per truncation, during which WAL syncs are blocked. Steps of 4 MiB took 1 to 4 ms
+/// and raised put p99 latency.
 const TRUNCATE_BYTES: u64 = 1 << 20;
 /// Minimum pause after each truncation. The pause is twice the truncation time if that is longer.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
-/// Free disk space, in bytes, below which deleted files are freed immediately because writes may need the space.
+/// Free disk space, in bytes, below which deleted files are freed immediately because writes may
+/// need the space.
 const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// Interval between checks of whether a deleted file is still open elsewhere.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for other handles to close. After that, the last close frees the file all at once.
+/// How long to wait for other handles to close. After that, the last close frees the file all at
+/// once.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// Frees the disk space of deleted files on a background thread.
@@ -40,13 +47,19 @@ impl Reclaimer {
         Ok(Reclaimer { thread, unsynced: Mutex::default() })
     }
 
-    /// Runs `unlink`, which removes or replaces `path`, and schedules the old file to be freed if that was its last link.
+    /// Runs `unlink`, which removes or replaces `path`, and schedules the old file to be freed if
+    /// that was its last link.
     ///
     /// # Errors
     /// Returns the error of `unlink`.
-    pub fn unlink_with(&self, path: &Path, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    pub fn unlink_with(
+        &self,
+        path: &Path,
+        unlink: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
         // A file that is missing, small or cannot be opened is left to the file system.
-        let file = File::options().write(true).open(path).ok().filter(|file| size(file) > TRUNCATE_BYTES);
+        let file =
+            File::options().write(true).open(path).ok().filter(|file| size(file) > TRUNCATE_BYTES);
         unlink()?;
         if let (Some(file), Some(dir)) = (file, path.parent()) {
             self.unsynced.lock().push((dir.to_owned(), file));
@@ -83,7 +96,8 @@ fn run(leftovers: &Receiver<File>) {
     }
 }
 
-/// Frees the file if it has no links and no other open handles. Returns `false` if it is still open elsewhere and should be retried.
+/// Frees the file if it has no links and no other open handles. Returns `false` if it is still open
+/// elsewhere and should be retried.
 fn try_reclaim(file: &File) -> bool {
     // Never truncate a file that has another hard link, such as a backup.
     if file.metadata().map_or(true, |m| m.nlink() > 0) {
@@ -92,14 +106,16 @@ fn try_reclaim(file: &File) -> bool {
     match disk::is_only_open_handle(file) {
         Ok(true) => truncate_gradually(file),
         Ok(false) => return false,
-        // The file system does not support file leases, so other handles cannot be detected. Just close the file.
+        // The file system does not support file leases, so other handles cannot be detected. Just
+        // close the file.
         Err(_) => {}
     }
     true
 }
 
 fn is_low_on_space(file: &File) -> bool {
-    rustix::fs::fstatvfs(file).is_ok_and(|fs| fs.f_bavail.saturating_mul(fs.f_frsize) < LOW_SPACE_BYTES)
+    rustix::fs::fstatvfs(file)
+        .is_ok_and(|fs| fs.f_bavail.saturating_mul(fs.f_frsize) < LOW_SPACE_BYTES)
 }
 
 fn truncate_gradually(file: &File) {
@@ -122,7 +138,8 @@ mod tests {
     use std::path::PathBuf;
 
     fn large_file(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("oxetcd-release-{}-{name}", std::process::id()));
+        let path =
+            std::env::temp_dir().join(format!("oxetcd-release-{}-{name}", std::process::id()));
         fs::write(&path, vec![7; 3 * TRUNCATE_BYTES as usize]).expect("write test file");
         path
     }
@@ -131,7 +148,8 @@ mod tests {
         File::options().write(true).open(path).expect("open test file")
     }
 
-    /// Returns whether the file system supports file leases. Some network file systems do not, and their files are freed all at once.
+    /// Returns whether the file system supports file leases. Some network file systems do not, and
+    /// their files are freed all at once.
     fn has_leases(file: &File) -> bool {
         let result = disk::is_only_open_handle(file);
         println!("{result:?}");
@@ -152,7 +170,11 @@ mod tests {
         assert_eq!(size(&reader), 3 * TRUNCATE_BYTES);
         drop(reader);
         assert!(try_reclaim(&file));
-        assert!(!waits || is_low_on_space(&file) || size(&file) == 0, "{} bytes were not freed", size(&file));
+        assert!(
+            !waits || is_low_on_space(&file) || size(&file) == 0,
+            "{} bytes were not freed",
+            size(&file)
+        );
     }
 
     /// Counts this process's open descriptors of deleted files whose path ends with `name`.
@@ -169,14 +191,20 @@ mod tests {
         let (path, next) = (large_file("old"), large_file("next"));
         reclaimer.unlink_with(&path, || fs::rename(&next, &path)).expect("replace file");
         reclaimer.unlink_with(&path, || fs::remove_file(&path)).expect("remove file");
-        let missing = reclaimer.unlink_with(&path, || fs::remove_file(&path)).expect_err("the file was already removed");
+        let missing = reclaimer
+            .unlink_with(&path, || fs::remove_file(&path))
+            .expect_err("the file was already removed");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         reclaimer.on_dir_synced(Path::new("elsewhere"));
         assert_eq!(open_deleted_files("-old"), 2);
         reclaimer.on_dir_synced(path.parent().expect("path has a parent directory"));
         let until = Instant::now() + Duration::from_secs(30);
         while open_deleted_files("-old") > 0 {
-            assert!(Instant::now() < until, "{} deleted files are still open", open_deleted_files("-old"));
+            assert!(
+                Instant::now() < until,
+                "{} deleted files are still open",
+                open_deleted_files("-old")
+            );
             std::thread::yield_now();
         }
     }

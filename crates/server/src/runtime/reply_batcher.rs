@@ -1,18 +1,23 @@
-//! Batches what the core thread sends to network threads: responses, and reads that are ready to run.
+//! Batches what the core thread sends to network threads: responses, and reads that are ready to
+//! run.
 //!
-//! Waking a sleeping thread costs more than serving a small read, and tokio does so for each task woken from another thread. A batch needs only one wakeup. The network thread then wakes each task with a cheap push onto its local queue.
+//! Waking a sleeping thread costs more than serving a small read, and tokio does so for each task
+//! woken from another thread. A batch needs only one wakeup. The network thread then wakes each
+//! task with a cheap push onto its local queue.
 //!
-//! The queue needs no limit, because it holds only results for open calls, which the per-connection stream limits bound.
+//! The queue needs no limit, because it holds only results for open calls, which the per-connection
+//! stream limits bound.
 
 use super::readers::{Job, Readers, observe};
-use super::{Shared, Responder, trace};
+use super::{Responder, Shared, trace};
 use member::member::Outcome;
-use member::{Request, Principal, access, read};
+use member::{Principal, Request, access, read};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 
-/// Number of responses or small reads, a few microseconds each, that a network thread handles before polling sockets and timers.
+/// Number of responses or small reads, a few microseconds each, that a network thread handles
+/// before polling sockets and timers.
 const BATCH_MAX: usize = 64;
 
 /// The index of a network thread.
@@ -44,23 +49,34 @@ pub struct ReplyBatcher {
 
 /// Creates a reply batcher and one receiver for each of `workers` network threads.
 pub fn channels(workers: usize) -> (ReplyBatcher, Vec<Deliveries>) {
-    let (senders, receivers): (Vec<_>, Vec<_>) = (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
+    let (senders, receivers): (Vec<_>, Vec<_>) =
+        (0..workers).map(|_| mpsc::unbounded_channel()).unzip();
     let batches = senders.iter().map(|_| Vec::new()).collect();
     (ReplyBatcher { workers: senders.into(), batches }, receivers)
 }
 
 impl ReplyBatcher {
-    /// Queues a unary response for the next [`ReplyBatcher::flush`]. Other responders complete immediately.
+    /// Queues a unary response for the next [`ReplyBatcher::flush`]. Other responders complete
+    /// immediately.
     pub fn respond(&mut self, responder: Responder, result: Outcome) {
         match responder {
-            Responder::Unary { out, worker, started } => self.push(worker, Delivery::Response { out, result, started }),
+            Responder::Unary { out, worker, started } => {
+                self.push(worker, Delivery::Response { out, result, started })
+            }
             stream => stream.respond(result),
         }
     }
 
-    /// Queues a read for the network thread that received it. Returns the read to the caller if it did not come from one.
-    pub fn read(&mut self, responder: Responder, principal: Principal, request: Request) -> Option<(Responder, Principal, Request)> {
-        let (Responder::Unary { worker, .. } | Responder::RangeStream { worker, .. }) = &responder else {
+    /// Queues a read for the network thread that received it. Returns the read to the caller if it
+    /// did not come from one.
+    pub fn read(
+        &mut self,
+        responder: Responder,
+        principal: Principal,
+        request: Request,
+    ) -> Option<(Responder, Principal, Request)> {
+        let (Responder::Unary { worker, .. } | Responder::RangeStream { worker, .. }) = &responder
+        else {
             return Some((responder, principal, request));
         };
         self.push(*worker, Delivery::Read { responder, principal, request });
@@ -71,7 +87,8 @@ impl ReplyBatcher {
         self.batches[usize::from(worker.0)].push(delivery);
     }
 
-    /// Sends the collected batches. Errors are ignored, because a network thread that has exited has no open calls.
+    /// Sends the collected batches. Errors are ignored, because a network thread that has exited
+    /// has no open calls.
     pub fn flush(&mut self) {
         for (worker, batch) in self.workers.iter().zip(&mut self.batches) {
             if !batch.is_empty() {
@@ -94,7 +111,9 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
                     // Ignore the error if the client has canceled the call.
                     drop(out.send(result));
                 }
-                Delivery::Read { responder, principal, request } => run_read(&shared, &readers, responder, principal, request),
+                Delivery::Read { responder, principal, request } => {
+                    run_read(&shared, &readers, responder, principal, request)
+                }
             }
             if n % BATCH_MAX == BATCH_MAX - 1 {
                 tokio::task::yield_now().await;
@@ -104,7 +123,13 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
 }
 
 /// Runs a read on this thread if it is cheap, and otherwise queues it for a reader thread.
-pub fn run_read(shared: &Shared, readers: &Readers, responder: Responder, principal: Principal, request: Request) {
+pub fn run_read(
+    shared: &Shared,
+    readers: &Readers,
+    responder: Responder,
+    principal: Principal,
+    request: Request,
+) {
     shared.activity.record();
     if let Responder::RangeStream { out, .. } = responder {
         // A RangeStream performs its own reads and only needs the signal to start.
@@ -143,7 +168,10 @@ mod tests {
             batcher.respond(responder, Err(api::Error::Other(n.to_string().into())));
             responses.push(response);
         }
-        assert!(deliveries.iter_mut().all(|d| d.is_empty()), "nothing should be sent before the flush");
+        assert!(
+            deliveries.iter_mut().all(|d| d.is_empty()),
+            "nothing should be sent before the flush"
+        );
         batcher.flush();
         let texts = |batch: Vec<Delivery>| -> Vec<String> {
             let text = |delivery| match delivery {
@@ -163,7 +191,11 @@ mod tests {
         let (mut batcher, _deliveries) = channels(1);
         let stream = Responder::RangeStream { out: oneshot::channel().0, worker: WorkerId(0) };
         let request = Request::Range(Default::default());
-        assert!(batcher.read(Responder::callback(drop), Principal::Anonymous, request.clone()).is_some());
+        assert!(
+            batcher
+                .read(Responder::callback(drop), Principal::Anonymous, request.clone())
+                .is_some()
+        );
         assert!(batcher.read(stream, Principal::Anonymous, request.clone()).is_none());
         assert!(batcher.read(responder(0).0, Principal::Anonymous, request).is_none());
     }

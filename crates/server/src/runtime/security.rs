@@ -1,4 +1,5 @@
-//! Builds the client and peer TLS configuration from the flags, including self-signed certificates. Error messages match Go etcd's.
+//! Builds the client and peer TLS configuration from the flags, including self-signed certificates.
+//! Error messages match Go etcd's.
 
 use super::join::reverse_resolver;
 use crate::config::{Config, Url, gates::Gate, join_urls, tls_version};
@@ -18,7 +19,8 @@ const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 pub struct Credentials {
     /// TLS files for client listeners, or `None` if clients are served without TLS.
     pub clients: Option<Arc<CertStore>>,
-    /// TLS files for dialing peers. They are also used to serve peers if they include a certificate.
+    /// TLS files for dialing peers. They are also used to serve peers if they include a
+    /// certificate.
     pub peers: Arc<CertStore>,
     pub connector: Arc<dyn peer::Connector>,
 }
@@ -30,7 +32,11 @@ impl Credentials {
     /// A file is missing, or a certificate and key do not match.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
         let (clients, peers) = (client_settings(config)?, peer_settings(config)?);
-        let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+        let urls = [
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_metrics_urls,
+        ];
         let is_needed = urls.into_iter().flatten().any(Url::is_tls);
         let clients = match (!clients.is_empty()).then(|| CertStore::open(clients)).transpose() {
             // Go etcd does not read files that no listener uses.
@@ -45,7 +51,8 @@ impl Credentials {
         Ok(Credentials { clients, peers, connector })
     }
 
-    /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a certificate are omitted.
+    /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a
+    /// certificate are omitted.
     pub fn stats(&self) -> Vec<KeyFileStats> {
         let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
         let stats = |(side, live): (&'static str, &Arc<CertStore>)| KeyFileStats {
@@ -65,21 +72,31 @@ impl Credentials {
     pub fn client_acceptor(&self, config: &Config, url: &Url) -> Result<TlsPolicy, Fatal> {
         let missing = || {
             Fatal::new(format!(
-                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
+                "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} \
+                 with HTTPS scheme"
             ))
         };
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?;
-        Ok(TlsPolicy { server: Arc::new(server), client_cert_auth: config.client_cert_auth, addresses: None })
+        Ok(TlsPolicy {
+            server: Arc::new(server),
+            client_cert_auth: config.client_cert_auth,
+            addresses: None,
+        })
     }
 
-    /// Returns the TLS acceptor for `--listen-metrics-urls`. It uses the client TLS settings, and also checks certificate SANs against the remote address.
+    /// Returns the TLS acceptor for `--listen-metrics-urls`. It uses the client TLS settings, and
+    /// also checks certificate SANs against the remote address.
     ///
     /// # Errors
     /// The server certificate or a required trusted CA is missing.
     pub fn metrics_acceptor(&self, config: &Config) -> Result<TlsPolicy, Fatal> {
-        let missing =
-            || Fatal::new("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url");
+        let missing = || {
+            Fatal::new(
+                "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
+                 secure url",
+            )
+        };
         let live = self.clients.clone().ok_or_else(missing)?;
         let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?);
         let addresses = metrics_san_resolver(config);
@@ -92,29 +109,38 @@ impl Credentials {
     /// The peer certificate or a required trusted CA is missing.
     pub fn peer_acceptor(&self, config: &Config, url: &Url) -> Result<peer::TlsAcceptor, Fatal> {
         let addresses = peer_san_resolver(config);
-        let failed = |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
+        let failed =
+            |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
         peer::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
     }
 }
 
-/// Returns the resolver for checking a peer certificate's SANs against the remote address, or `None` if that check is disabled.
+/// Returns the resolver for checking a peer certificate's SANs against the remote address, or
+/// `None` if that check is disabled.
 fn peer_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
     (!config.peer_skip_client_san_verification).then(reverse_resolver)
 }
 
-/// Returns the resolver for checking a metrics client certificate's SANs against the remote address, or `None` if that check is disabled.
+/// Returns the resolver for checking a metrics client certificate's SANs against the remote
+/// address, or `None` if that check is disabled.
 fn metrics_san_resolver(config: &Config) -> Option<tls::ReverseLookup> {
     (!config.client_skip_client_san_verification).then(reverse_resolver)
 }
 
-/// Returns the source address for peer connections (feature gate `SetMemberLocalAddr`, etcd `InferLocalAddr`): the first IP in `--initial-advertise-peer-urls` that is neither loopback nor unspecified.
+/// Returns the source address for peer connections (feature gate `SetMemberLocalAddr`, etcd
+/// `InferLocalAddr`): the first IP in `--initial-advertise-peer-urls` that is neither loopback nor
+/// unspecified.
 fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.enabled(Gate::SetMemberLocalAddr) {
         return None;
     }
     let urls = join_urls(&config.initial_advertise_peer_urls);
-    info!("advertise-peer-urls" = urls, "searching for a suitable member local address in AdvertisePeerURLs");
-    let addresses = config.initial_advertise_peer_urls.iter().filter_map(|url| url.host.parse::<IpAddr>().ok());
+    info!(
+        "advertise-peer-urls" = urls,
+        "searching for a suitable member local address in AdvertisePeerURLs"
+    );
+    let addresses =
+        config.initial_advertise_peer_urls.iter().filter_map(|url| url.host.parse::<IpAddr>().ok());
     let found = addresses.into_iter().find(|ip| !ip.is_loopback() && !ip.is_unspecified());
     match found {
         Some(ip) => info!("LocalAddr" = %ip, "setting member local address"),
@@ -145,7 +171,8 @@ fn client_settings(config: &Config) -> Result<Settings, Fatal> {
     match config.auto_tls && settings.is_empty() {
         true => {
             let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-            // Go etcd also ignores an explicit CA, and so serves the clients that the operator meant to keep out.
+            // Go etcd also ignores an explicit CA, and so serves the clients that the operator
+            // meant to keep out.
             let settings = if settings.trusted_ca.is_empty() {
                 without_verification(config, &settings, "client")
             } else {
@@ -168,9 +195,13 @@ fn peer_settings(config: &Config) -> Result<Settings, Fatal> {
         client_cert_auth: config.peer_client_cert_auth,
         allowed_cns: config.peer_cert_allowed_cn.clone(),
         allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
-        // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the discovery domain. This applies only to the first start, because members know each other's addresses afterward.
+        // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the
+        // discovery domain. This applies only to the first start, because members know each other's
+        // addresses afterward.
         server_name: Some(config.discovery_srv.clone()).filter(|domain| {
-            !domain.is_empty() && config.peer_trusted_ca_file.is_empty() && !crate::config::has_wal(config)
+            !domain.is_empty()
+                && config.peer_trusted_ca_file.is_empty()
+                && !crate::config::has_wal(config)
         }),
         ..common(config)
     };
@@ -194,23 +225,34 @@ fn common(config: &Config) -> Settings {
     }
 }
 
-/// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and `--peer-auto-tls`,
-/// and members could never satisfy them with self-signed certificates.
+/// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and
+/// `--peer-auto-tls`, and members could never satisfy them with self-signed certificates.
 fn without_verification(config: &Config, settings: &Settings, endpoint: &str) -> Settings {
-    if settings.requires_client_cert() || !settings.allowed_cns.is_empty() || !settings.allowed_hostnames.is_empty() {
+    if settings.requires_client_cert()
+        || !settings.allowed_cns.is_empty()
+        || !settings.allowed_hostnames.is_empty()
+    {
         warn!(
             endpoint,
-            "ignoring client certificate authentication because auto TLS is enabled; any client can connect"
+            "ignoring client certificate authentication because auto TLS is enabled; any client \
+             can connect"
         );
     }
     common(config)
 }
 
-/// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed such certificates.
-fn with_self_signed(config: &Config, settings: Settings, dir: &str, urls: &[Url]) -> Result<Settings, Fatal> {
+/// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed
+/// such certificates.
+fn with_self_signed(
+    config: &Config,
+    settings: Settings,
+    dir: &str,
+    urls: &[Url],
+) -> Result<Settings, Fatal> {
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
     let dir = config.data_path().join("fixtures").join(dir);
-    let generated = self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
+    let generated =
+        self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
     let (cert, key) = (generated.cert.display().to_string(), generated.key.display().to_string());
     Ok(Settings { cert, key, skip_verify: true, ..settings })
 }
@@ -222,14 +264,17 @@ mod tests {
     #[test]
     fn local_addr_gate_selects_first_non_loopback_peer_ip() {
         let mut config = Config {
-            initial_advertise_peer_urls: Url::parse_list("http://127.0.0.1:1,http://192.0.2.7:1,http://name:1")
-                .unwrap(),
+            initial_advertise_peer_urls: Url::parse_list(
+                "http://127.0.0.1:1,http://192.0.2.7:1,http://name:1",
+            )
+            .unwrap(),
             ..Config::default()
         };
         assert_eq!(local_address(&config), None);
         config.feature_gates.set("SetMemberLocalAddr=true").unwrap();
         assert_eq!(local_address(&config), Some([192, 0, 2, 7].into()));
-        config.initial_advertise_peer_urls = Url::parse_list("http://127.0.0.1:1,http://0.0.0.0:1").unwrap();
+        config.initial_advertise_peer_urls =
+            Url::parse_list("http://127.0.0.1:1,http://0.0.0.0:1").unwrap();
         assert_eq!(local_address(&config), None);
     }
 
@@ -241,11 +286,12 @@ mod tests {
 
     #[test]
     fn tls_settings_follow_config() {
-        let security = "{cert-file: a, key-file: b, client-cert-file: c, client-key-file: d, trusted-ca-file: e, \
-                        client-cert-auth: true, allowed-cn: [f], allowed-hostname: [g]}";
+        let security = "{cert-file: a, key-file: b, client-cert-file: c, client-key-file: d, \
+                        trusted-ca-file: e, client-cert-auth: true, allowed-cn: [f], \
+                        allowed-hostname: [g]}";
         let config = read(&format!(
-            "client-transport-security: {security}\npeer-transport-security: {security}\ncipher-suites: [h]\n\
-             tls-min-version: TLS1.2\ntls-max-version: TLS1.3\n"
+            "client-transport-security: {security}\npeer-transport-security: \
+             {security}\ncipher-suites: [h]\ntls-min-version: TLS1.2\ntls-max-version: TLS1.3\n"
         ));
         let config = Config { client_crl_file: "i".into(), peer_crl_file: "i".into(), ..config };
         let expected = Settings {
@@ -274,6 +320,8 @@ mod tests {
         let peers = read("peer-transport-security: {skip-client-san-verification: true}");
         assert!(peer_san_resolver(&peers).is_none() && metrics_san_resolver(&peers).is_some());
         let scrapers = read("client-transport-security: {skip-client-san-verification: true}");
-        assert!(peer_san_resolver(&scrapers).is_some() && metrics_san_resolver(&scrapers).is_none());
+        assert!(
+            peer_san_resolver(&scrapers).is_some() && metrics_san_resolver(&scrapers).is_none()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Logs `apply request took too long` for requests slower than `--warning-apply-duration` (etcd `txn.WarnOfExpensive…`).
+//! Logs `apply request took too long` for requests slower than `--warning-apply-duration` (etcd
+//! `txn.WarnOfExpensive…`).
 
 use super::trace;
 use grpc::metrics;
@@ -6,7 +7,8 @@ use member::{Request, Response};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// Logs a warning if a read was slow to execute, and a trace if it was slow including its time in the queue.
+/// Logs a warning if a read was slow to execute, and a trace if it was slow including its time in
+/// the queue.
 pub fn log_read(
     request: &Request,
     outcome: Result<&Response, String>,
@@ -25,33 +27,52 @@ pub fn log_read(
         Request::Txn(r) => ("read-only txn ", grpc::txn_text(r)),
         _ => return,
     };
-    let response = outcome.as_ref().map_or_else(|_| String::new(), |response| response_summary(response));
+    let response =
+        outcome.as_ref().map_or_else(|_| String::new(), |response| response_summary(response));
     warn_slow(prefix, &text, &response, outcome.err(), took, threshold);
     metrics::SLOW_APPLY.inc();
 }
 
-/// Logs a slow batch of `count` entries that ends at `index`. `per_entry` is their average apply time.
+/// Logs a slow batch of `count` entries that ends at `index`. `per_entry` is their average apply
+/// time.
 pub fn log_entries(count: u64, index: u64, per_entry: Duration, threshold: Duration) {
     let first = (index + 1).saturating_sub(count);
-    let text = if count == 1 { format!("entry {index}") } else { format!("entries {first} to {index} (average per entry)") };
+    let text = if count == 1 {
+        format!("entry {index}")
+    } else {
+        format!("entries {first} to {index} (average per entry)")
+    };
     warn_slow("", &text, "", None, per_entry, threshold);
     metrics::SLOW_APPLY.add(count);
 }
 
-fn warn_slow(prefix: &str, request: &str, response: &str, error: Option<String>, took: Duration, threshold: Duration) {
+fn warn_slow(
+    prefix: &str,
+    request: &str,
+    response: &str,
+    error: Option<String>,
+    took: Duration,
+    threshold: Duration,
+) {
     let (took, threshold) = (gocompat::format_duration(took), gocompat::format_duration(threshold));
     let text = "apply request took too long";
     match error {
         None => warn!(took, "expected-duration" = threshold, prefix, request, response, "{text}"),
-        Some(error) => warn!(took, "expected-duration" = threshold, prefix, request, response, error, "{text}"),
+        Some(error) => {
+            warn!(took, "expected-duration" = threshold, prefix, request, response, error, "{text}")
+        }
     }
 }
 
 fn response_summary(response: &Response) -> String {
     use prost::Message as _;
     match response {
-        Response::Range(r) => format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len()),
-        Response::LargeRange(r) => format!("range_response_count:{} size:{}", r.pairs(), r.bytes_left()),
+        Response::Range(r) => {
+            format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len())
+        }
+        Response::LargeRange(r) => {
+            format!("range_response_count:{} size:{}", r.pairs(), r.bytes_left())
+        }
         Response::Txn(r) => format!("responses:{} size:{}", r.responses.len(), r.encoded_len()),
         _ => String::new(),
     }

@@ -1,4 +1,6 @@
-//! Exports RPC spans to an OpenTelemetry collector over plaintext OTLP/gRPC, as Go etcd does with `--enable-distributed-tracing`. Sampling follows the parent trace if there is one, and otherwise `--distributed-tracing-sampling-rate`.
+//! Exports RPC spans to an OpenTelemetry collector over plaintext OTLP/gRPC, as Go etcd does with
+//! `--enable-distributed-tracing`. Sampling follows the parent trace if there is one, and otherwise
+//! `--distributed-tracing-sampling-rate`.
 //!
 //! ```text
 //! RPC ends ─► queue (2048 spans, excess dropped) ─► SDK thread (every 5 s or 512 spans) ─► collector
@@ -7,10 +9,13 @@
 //! Spans contain keys, but no values or credentials.
 
 use crate::config::Config;
+use grpc::{Attribute, CallTracer, Span, SpanOrigin};
 use hyper_util::rt::TokioIo;
+use member::Fatal;
 use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
 use opentelemetry::trace::{
-    Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _, Tracer as _, TracerProvider as _,
+    Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _, Tracer as _,
+    TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{self as otlp, SpanExporter, WithTonicConfig as _};
@@ -18,8 +23,6 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{self as sdk, Sampler, SdkTracer, SdkTracerProvider, SpanData};
-use grpc::{Attribute, SpanOrigin, Span, CallTracer};
-use member::Fatal;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,7 +38,8 @@ use tracing::{debug, info, warn};
 
 /// Denominator of the sampling rate, which is given in spans per million.
 const MILLION: f64 = 1_000_000.0;
-/// Maximum characters of a status message in a span, because a message may quote a request header of any size.
+/// Maximum characters of a status message in a span, because a message may quote a request header
+/// of any size.
 const MESSAGE_MAX: usize = 1024;
 /// How long shutdown waits for the remaining spans to be exported.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,22 +63,34 @@ impl Collector {
             return Ok(None);
         }
         let address = &config.distributed_tracing_address;
-        let failed = |reason: String| Fatal::new(format!("--distributed-tracing-address={address}: {reason}"));
+        let failed = |reason: String| {
+            Fatal::new(format!("--distributed-tracing-address={address}: {reason}"))
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
         let exporter = {
             let _entered = runtime.enter();
-            let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| failed(e.to_string()))?;
+            let endpoint = Endpoint::from_shared(format!("http://{address}"))
+                .map_err(|e| failed(e.to_string()))?;
             let endpoint = endpoint.timeout(export_timeout()).connect_timeout(export_timeout());
-            SpanExporter::builder().with_tonic().with_channel(endpoint.connect_with_connector_lazy(Dialer)).build()
+            SpanExporter::builder()
+                .with_tonic()
+                .with_channel(endpoint.connect_with_connector_lazy(Dialer))
+                .build()
         };
-        let exporter = LoggingExporter { inner: exporter.map_err(|e| failed(e.to_string()))?, failing: AtomicBool::new(false) };
+        let exporter = LoggingExporter {
+            inner: exporter.map_err(|e| failed(e.to_string()))?,
+            failing: AtomicBool::new(false),
+        };
         let (shutdown, shutdown_rx) = oneshot::channel::<()>();
         // The thread exits when the shutdown sender is dropped.
-        let thread = super::spawn("spans", move || runtime.block_on(async { drop(shutdown_rx.await) }))?;
+        let thread =
+            super::spawn("spans", move || runtime.block_on(async { drop(shutdown_rx.await) }))?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
-            .with_sampler(Sampler::ParentBased(Box::new(sampler(config.distributed_tracing_sampling_rate))))
+            .with_sampler(Sampler::ParentBased(Box::new(sampler(
+                config.distributed_tracing_sampling_rate,
+            ))))
             .with_resource(resource(config))
             .build();
         let tracer = provider.tracer("oxetcd");
@@ -87,7 +103,8 @@ impl Collector {
         );
         info!("distributed tracing setup enabled");
         let child_tracer = Arc::new(provider.tracer("go.etcd.io/etcd"));
-        let tracer = Arc::new(Recorder { tracer, child_tracer, propagator: TraceContextPropagator::new() });
+        let tracer =
+            Arc::new(Recorder { tracer, child_tracer, propagator: TraceContextPropagator::new() });
         Ok(Some(Collector { provider, tracer, shutdown: Some(shutdown), thread: Some(thread) }))
     }
 
@@ -109,14 +126,16 @@ impl Drop for Collector {
     }
 }
 
-/// Returns the timeout of an export. The exporter applies these variables only to channels that it creates itself.
+/// Returns the timeout of an export. The exporter applies these variables only to channels that it
+/// creates itself.
 fn export_timeout() -> Duration {
     let variables = [otlp::OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, otlp::OTEL_EXPORTER_OTLP_TIMEOUT];
     let millis = variables.iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
     millis.map_or(otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis)
 }
 
-/// Connects to the collector as grpc-go does: through `HTTPS_PROXY` if that applies, and to port 443 by default.
+/// Connects to the collector as grpc-go does: through `HTTPS_PROXY` if that applies, and to port
+/// 443 by default.
 struct Dialer;
 
 impl Service<http::Uri> for Dialer {
@@ -129,7 +148,8 @@ impl Service<http::Uri> for Dialer {
     }
 
     fn call(&mut self, uri: http::Uri) -> Self::Future {
-        let authority = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+        let authority =
+            format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
         Box::pin(async move {
             let stream = client::connect_tcp(&authority).await?;
             stream.set_nodelay(true)?;
@@ -138,7 +158,8 @@ impl Service<http::Uri> for Dialer {
     }
 }
 
-/// Returns the sampler for root spans. As in Go etcd, a rate of 0 records only spans whose parent trace is sampled.
+/// Returns the sampler for root spans. As in Go etcd, a rate of 0 records only spans whose parent
+/// trace is sampled.
 fn sampler(rate: i64) -> Sampler {
     match rate {
         0 => Sampler::AlwaysOff,
@@ -163,19 +184,26 @@ struct Recorder {
 }
 
 impl CallTracer for Recorder {
-    fn begin(&self, service: &'static str, method: &'static str, origin: &SpanOrigin<'_>) -> Option<Arc<dyn Span>> {
+    fn begin(
+        &self,
+        service: &'static str,
+        method: &'static str,
+        origin: &SpanOrigin<'_>,
+    ) -> Option<Arc<dyn Span>> {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(origin));
         let name = format!("{service}/{method}");
         let server = origin.server.map(|server| {
             let (host, port) = (server.ip().to_string(), i64::from(server.port()));
             [KeyValue::new("server.address", host), KeyValue::new("server.port", port)]
         });
-        let call = [KeyValue::new("rpc.method", name.clone()), KeyValue::new("rpc.system.name", "grpc")];
+        let call =
+            [KeyValue::new("rpc.method", name.clone()), KeyValue::new("rpc.system.name", "grpc")];
         let builder = SpanBuilder::from_name(name)
             .with_kind(SpanKind::Server)
             .with_attributes(call.into_iter().chain(server.into_iter().flatten()));
         let span = self.tracer.build_with_context(builder, &parent);
-        span.is_recording().then(|| Arc::new(OpenSpan::new(span, &self.child_tracer)) as Arc<dyn Span>)
+        span.is_recording()
+            .then(|| Arc::new(OpenSpan::new(span, &self.child_tracer)) as Arc<dyn Span>)
     }
 }
 
@@ -211,7 +239,10 @@ impl OpenSpan {
 
 impl Span for OpenSpan {
     fn child(&self, name: &'static str) -> Box<dyn Span> {
-        Box::new(OpenSpan::new(self.child_tracer.start_with_context(name, &self.context), &self.child_tracer))
+        Box::new(OpenSpan::new(
+            self.child_tracer.start_with_context(name, &self.context),
+            &self.child_tracer,
+        ))
     }
 
     fn set(&self, name: &'static str, value: Attribute) {
@@ -223,7 +254,9 @@ impl Span for OpenSpan {
     }
 
     fn record_error(&self, message: &str) {
-        self.context.span().add_event("exception", vec![KeyValue::new("exception.message", message.to_owned())]);
+        self.context
+            .span()
+            .add_event("exception", vec![KeyValue::new("exception.message", message.to_owned())]);
     }
 
     fn end(&self, code: Code, message: &str) {
@@ -281,7 +314,9 @@ impl sdk::SpanExporter for LoggingExporter {
         let outcome = self.inner.export(batch).await;
         let failed_before = self.failing.swap(outcome.is_err(), Ordering::Relaxed);
         match &outcome {
-            Err(e) if !failed_before => warn!(error = %e, spans, "failed to export tracing spans; dropping them"),
+            Err(e) if !failed_before => {
+                warn!(error = %e, spans, "failed to export tracing spans; dropping them")
+            }
             Ok(()) if failed_before => info!("tracing span export recovered"),
             _ => {}
         }
@@ -314,16 +349,22 @@ mod tests {
             ..Config::default()
         };
         let attributes = |config: &Config| {
-            let mut all: Vec<_> = resource(config).iter().map(|(key, value)| format!("{key}={value}")).collect();
+            let mut all: Vec<_> =
+                resource(config).iter().map(|(key, value)| format!("{key}={value}")).collect();
             all.sort();
             all
         };
         assert_eq!(attributes(&config), ["service.instance.id=m1", "service.name=etcd-a"]);
         assert_eq!(attributes(&Config::default()), ["service.name=etcd"]);
         assert!(matches!(sampler(0), Sampler::AlwaysOff));
-        assert!(matches!(sampler(250_000), Sampler::TraceIdRatioBased(ratio) if (ratio - 0.25).abs() < 1e-9));
-        let bad =
-            Config { enable_distributed_tracing: true, distributed_tracing_address: "a b".into(), ..Config::default() };
+        assert!(
+            matches!(sampler(250_000), Sampler::TraceIdRatioBased(ratio) if (ratio - 0.25).abs() < 1e-9)
+        );
+        let bad = Config {
+            enable_distributed_tracing: true,
+            distributed_tracing_address: "a b".into(),
+            ..Config::default()
+        };
         let reason = Collector::from_config(&bad).err().unwrap().to_string();
         assert!(reason.contains("--distributed-tracing-address=a b: "), "{reason}");
     }

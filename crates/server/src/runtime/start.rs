@@ -3,20 +3,25 @@
 use super::auth::Auth;
 use super::backpressure::Backpressure;
 use super::corruption::{self, Checker};
-use super::throttle::{Activity, ActivityObserver};
 use super::disk::measured;
 use super::first_election::FirstElection;
 use super::heartbeats::HeartbeatMonitor;
-use super::stats::MetricsRecorder;
 use super::queue::queue;
-use super::{Clock, Shared, background, core, handler::Handler, hub, db_snapshot, join, net, peers, reply_batcher, readers::Readers, spawn};
-use super::{events, forward::Forwarder, wal_thread::WalHandle, security::Credentials, spans::Collector};
+use super::stats::MetricsRecorder;
+use super::throttle::{Activity, ActivityObserver};
+use super::{
+    Clock, Shared, background, core, db_snapshot, handler::Handler, hub, join, net, peers,
+    readers::Readers, reply_batcher, spawn,
+};
+use super::{
+    events, forward::Forwarder, security::Credentials, spans::Collector, wal_thread::WalHandle,
+};
 use crate::config::{Config, Url, gates::Gate};
 use crossbeam_channel::bounded;
-use parking_lot::Mutex;
 use grpc::peer::Identity;
-use member::member::{InitialCluster, BootConfig, Tuning, Verify};
+use member::member::{BootConfig, InitialCluster, Tuning, Verify};
 use member::{Fatal, Member};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -25,19 +30,26 @@ use store::watch::Hub;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-/// Maximum number of requests queued for the core thread. Further requests fail with `too many requests`.
+/// Maximum number of requests queued for the core thread. Further requests fail with
+/// `too many requests`.
 pub(super) const INBOX_MAX: usize = 65_536;
-/// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much memory.
+/// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much
+/// memory.
 const FLUSH_BYTES: usize = 2 << 20;
-/// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until then.
+/// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until
+/// then.
 const FLUSH_INTERVAL_MS: u64 = 5_000;
-/// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a short script.
+/// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a
+/// short script.
 const IDLE_FLUSHES: u64 = 16;
-/// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it, writes fail with `too many requests`.
+/// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it,
+/// writes fail with `too many requests`.
 pub(super) const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
-/// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the kernel's page cache and costs a few microseconds.
+/// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the
+/// kernel's page cache and costs a few microseconds.
 const PAGE_CACHE_BYTES: usize = 96 << 20;
-/// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per CPU.
+/// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per
+/// CPU.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
 /// The reason for a clean shutdown.
@@ -66,8 +78,9 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
     let peer_listeners = net::listen_to_peers(config)?;
-    let (initial, remotes) = match net::close_connections_during(&peer_listeners, || join::resolve(config, connector))?
-    {
+    let (initial, remotes) = match net::close_connections_during(&peer_listeners, || {
+        join::resolve(config, connector)
+    })? {
         Ok(start) => (Ok(start.initial), start.remotes),
         Err(reason) => (Err(reason), Vec::new()),
     };
@@ -77,7 +90,8 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let booting = Instant::now();
     // Replaying the WAL can need more stack than the main thread has.
     let booted = spawn("boot", move || Member::boot(boot))?.join();
-    let (mut member, wal, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
+    let (mut member, wal, warnings) =
+        booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
     for warning in warnings {
         warn!("{warning}");
     }
@@ -127,7 +141,8 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
     let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
-    let readers = Readers::start(threads, &shared).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    let readers = Readers::start(threads, &shared)
+        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let hub_config = store::watch::Config {
         member_id: identity.0,
         cluster_id: identity.1,
@@ -151,14 +166,26 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     spawn("watch-hub", move || runner.run())?;
     let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
-    background("checkpointer".into(), move || core::run_flusher(&job_queue, &flusher_inbox, flusher_shared))
-        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    background("checkpointer".into(), move || {
+        core::run_flusher(&job_queue, &flusher_inbox, flusher_shared)
+    })
+    .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
-    let peer_identity =
-        Identity { member: identity.0, cluster: identity.1, urls: peers::url_strings(&config.initial_advertise_peer_urls) };
+    let peer_identity = Identity {
+        member: identity.0,
+        cluster: identity.1,
+        urls: peers::url_strings(&config.initial_advertise_peer_urls),
+    };
     let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
-    let (peer_handler, mut peers) =
-        peers::channel(inbox.clone(), shared.clone(), readers.clone(), peer_identity, snap_dir, heartbeats, &remotes);
+    let (peer_handler, mut peers) = peers::channel(
+        inbox.clone(),
+        shared.clone(),
+        readers.clone(),
+        peer_identity,
+        snap_dir,
+        heartbeats,
+        &remotes,
+    );
     let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
     for remote in remotes.iter().filter(|m| m.id != identity.0) {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::new)?;
@@ -213,7 +240,11 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
     events::closed(config);
-    Ok(if shared.removed.load(Ordering::Acquire) { ExitReason::Removed } else { ExitReason::Signal(signal) })
+    Ok(if shared.removed.load(Ordering::Acquire) {
+        ExitReason::Removed
+    } else {
+        ExitReason::Signal(signal)
+    })
 }
 
 fn log_socket_options(config: &Config) {
@@ -226,17 +257,23 @@ fn log_socket_options(config: &Config) {
     }
 }
 
-fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: Clock) -> Result<BootConfig, Fatal> {
+fn boot_config(
+    config: &Config,
+    initial: Result<InitialCluster, String>,
+    clock: Clock,
+) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
+    let wall_ms =
+        millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
     // As in etcd, 0 selects the default for both snapshot settings.
     let defaults = Config::default();
     let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
     let mut seed = [0; 8];
-    getrandom::fill(&mut seed).map_err(|e| Fatal::new(format!("failed to get a random seed from the OS: {e}")))?;
+    getrandom::fill(&mut seed)
+        .map_err(|e| Fatal::new(format!("failed to get a random seed from the OS: {e}")))?;
     Ok(BootConfig {
         disk: measured(!config.unsafe_no_fsync)?,
         data_dir,
@@ -259,7 +296,10 @@ fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: 
             pre_vote: config.pre_vote,
             seed: u64::from_le_bytes(seed),
             snapshot_count,
-            catchup_entries: or_default(config.snapshot_catchup_entries, defaults.snapshot_catchup_entries),
+            catchup_entries: or_default(
+                config.snapshot_catchup_entries,
+                defaults.snapshot_catchup_entries,
+            ),
             // etcd also compacts the in-memory log with every snapshot that it writes to disk.
             release_entries: member::member::RELEASE_ENTRIES.min(snapshot_count),
             release_delay_ms: member::member::RELEASE_DELAY_MS,
@@ -272,14 +312,18 @@ fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: 
             compaction_batch: config.compaction_batch(),
             compaction_sleep_ms: millis(config.compaction_sleep()),
             strict_reconfig_check: config.strict_reconfig_check,
-            lease_checkpoint_ms: config.enabled(Gate::LeaseCheckpoint).then_some(store::lessor::CHECKPOINT_MS),
+            lease_checkpoint_ms: config
+                .enabled(Gate::LeaseCheckpoint)
+                .then_some(store::lessor::CHECKPOINT_MS),
             tuning: tuning(config),
             flush_bytes: FLUSH_BYTES,
             flush_interval_ms: flush_interval_ms(config),
             max_unwritten_bytes: MAX_UNWRITTEN_BYTES,
         },
         initial,
-        force_new_cluster: config.force_new_cluster.then(|| peers::url_strings(&config.initial_advertise_peer_urls)),
+        force_new_cluster: config
+            .force_new_cluster
+            .then(|| peers::url_strings(&config.initial_advertise_peer_urls)),
         now_ms: clock.now_ms(),
         wall_ms,
     })
@@ -287,20 +331,24 @@ fn boot_config(config: &Config, initial: Result<InitialCluster, String>, clock: 
 
 fn tuning(config: &Config) -> Tuning {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
-    let default_batching = config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
+    let default_batching =
+        config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
     Tuning {
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         priority_request: config.enabled(Gate::PriorityRequest),
         fast_lease_keep_alive: config.explicitly_enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
-        flush_entries: u64::try_from(config.backend_batch_limit).ok().filter(|entries| *entries > 0),
+        flush_entries: u64::try_from(config.backend_batch_limit)
+            .ok()
+            .filter(|entries| *entries > 0),
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         ..Tuning::default()
     }
 }
 
-/// Returns the backend flush interval: `--backend-batch-interval` with a minimum of 1 ms, or the default if it is unset.
+/// Returns the backend flush interval: `--backend-batch-interval` with a minimum of 1 ms, or the
+/// default if it is unset.
 fn flush_interval_ms(config: &Config) -> u64 {
     match config.backend_batch_interval {
         Duration::ZERO => FLUSH_INTERVAL_MS,
@@ -337,7 +385,10 @@ mod tests {
     #[test]
     fn boot_config_follows_settings() {
         let default = booted("");
-        assert_eq!(default.member.tuning, Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() });
+        assert_eq!(
+            default.member.tuning,
+            Tuning { idle_flushes: IDLE_FLUSHES, ..Tuning::default() }
+        );
         assert_eq!((default.member.flush_interval_ms, default.wal_dir), (FLUSH_INTERVAL_MS, None));
         let boot = booted(
             "name: m1\ndata-dir: data\nwal-dir: log\nsnapshot-count: 11\nsnapshot-catchup-entries: 12\nmax-snapshots: 13\n\
@@ -355,7 +406,10 @@ mod tests {
         );
         assert_eq!((member.snapshot_count, member.catchup_entries), (11, 12));
         assert_eq!((member.max_snapshots, member.max_wals), (13, 14));
-        assert_eq!((member.max_request_bytes, member.max_txn_ops, member.quota_bytes), (15, 16, 17));
+        assert_eq!(
+            (member.max_request_bytes, member.max_txn_ops, member.quota_bytes),
+            (15, 16, 17)
+        );
         assert_eq!((member.tick_ms, member.election_ticks, member.pre_vote), (18, 10, false));
         assert_eq!((member.compaction_batch, member.compaction_sleep_ms), (20, 21));
         assert_eq!((member.strict_reconfig_check, boot.store.max_learners), (false, 22));

@@ -1,11 +1,13 @@
-//! Updates metrics from the member's state after each step. Only the core thread writes them, so counters need no atomic read-modify-write. The status that other threads read is behind one briefly held lock.
+//! Updates metrics from the member's state after each step. Only the core thread writes them, so
+//! counters need no atomic read-modify-write. The status that other threads read is behind one
+//! briefly held lock.
 
 use super::events::size_text;
 use super::{Shared, slow};
-use raft::progress::ProgressState;
 use grpc::metrics::{self, Progress, RaftStats};
 use member::Member;
 use member::member::MemberStats;
+use raft::progress::ProgressState;
 use std::time::{Duration, Instant, SystemTime};
 use store::{Counts, Kind, TTL_BOUNDS};
 use tracing::info;
@@ -48,8 +50,16 @@ impl MetricsRecorder {
         self.wal_seconds = total_wal_seconds();
     }
 
-    /// Records apply metrics for a member step that lasted `took`. WAL time is subtracted if the writer ran `inline`, and the rest is divided equally among the applied entries. More than `limit` per entry is logged as slow.
-    pub fn end_step<T>(&mut self, member: &Member<T>, took: Duration, inline: bool, limit: Duration) {
+    /// Records apply metrics for a member step that lasted `took`. WAL time is subtracted if the
+    /// writer ran `inline`, and the rest is divided equally among the applied entries. More than
+    /// `limit` per entry is logged as slow.
+    pub fn end_step<T>(
+        &mut self,
+        member: &Member<T>,
+        took: Duration,
+        inline: bool,
+        limit: Duration,
+    ) {
         let counts = member.stats().counts;
         let wal_seconds = if inline { total_wal_seconds() - self.wal_seconds } else { 0.0 };
         let both = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
@@ -62,7 +72,9 @@ impl MetricsRecorder {
         let per_entry = (took + std::mem::take(&mut self.partial_apply_seconds)) / entries as f64;
         for (kind, (now, before)) in counts.applied.iter().zip(&self.before.applied).enumerate() {
             for (outcome, (now, before)) in now.iter().zip(before).enumerate() {
-                if let (true, Some(histogram)) = (now > before, metrics::APPLY.get_by_index(kind, outcome)) {
+                if let (true, Some(histogram)) =
+                    (now > before, metrics::APPLY.get_by_index(kind, outcome))
+                {
                     histogram.observe_many(per_entry, now - before);
                 }
             }
@@ -72,7 +84,12 @@ impl MetricsRecorder {
             self.compaction_started.get_or_insert_with(Instant::now);
         }
         if per_entry > limit.as_secs_f64() {
-            slow::log_entries(entries, member.applied().index(), Duration::from_secs_f64(per_entry), limit);
+            slow::log_entries(
+                entries,
+                member.applied().index(),
+                Duration::from_secs_f64(per_entry),
+                limit,
+            );
         }
         self.count(counts);
     }
@@ -89,13 +106,16 @@ impl MetricsRecorder {
         if let Some(took) = took {
             metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
         }
-        // The store's compact revision may already be that of a later compaction, which is still queued.
+        // The store's compact revision may already be that of a later compaction, which is still
+        // queued.
         let compact_revision = counts.last_compaction;
         info!(
             compact_revision,
             took = took.map(gocompat::format_duration),
-            number_of_keys_compacted = counts.compacted - std::mem::replace(&mut self.compacted, counts.compacted),
-            hash = hashes.iter().find(|hash| hash.revision == compact_revision).map(|hash| hash.hash),
+            number_of_keys_compacted =
+                counts.compacted - std::mem::replace(&mut self.compacted, counts.compacted),
+            hash =
+                hashes.iter().find(|hash| hash.revision == compact_revision).map(|hash| hash.hash),
             current_db_size_bytes = stats.db_size,
             current_db_size = size_text(stats.db_size),
             current_db_size_in_use_bytes = stats.db_in_use,
@@ -123,7 +143,11 @@ impl MetricsRecorder {
     fn count_ttls(&self, counts: &Counts) {
         for (n, (now, before)) in counts.ttls.iter().zip(&self.before.ttls).enumerate() {
             // Any value in the bucket will do, because the histogram's sum is set separately below.
-            let value = if n < TTL_BOUNDS { 2_f64.powi(i32::try_from(n).unwrap_or(i32::MAX)) } else { f64::MAX };
+            let value = if n < TTL_BOUNDS {
+                2_f64.powi(i32::try_from(n).unwrap_or(i32::MAX))
+            } else {
+                f64::MAX
+            };
             metrics::LEASE_TTL.count_many(value, now - before);
         }
         metrics::LEASE_TTL.set_sum(counts.ttl_sum as f64);
@@ -155,7 +179,8 @@ impl MetricsRecorder {
         raft.id = member.raft().id();
         (raft.term, raft.vote, raft.commit) =
             (status.hard_state.term, status.hard_state.vote, status.hard_state.commit);
-        (raft.applied, raft.lead, raft.transferee) = (status.applied, status.leader, status.transferee);
+        (raft.applied, raft.lead, raft.transferee) =
+            (status.applied, status.leader, status.transferee);
         raft.state = role(status.role);
         raft.progress.clear();
         if status.role == raft::Role::Leader {

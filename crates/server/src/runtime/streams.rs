@@ -1,36 +1,40 @@
 //! The server side of `KV.RangeStream` and `Maintenance.Snapshot`.
 //!
-//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client can accept its result. While the client is not reading, a stream uses no thread and holds no [`Applied`]. A RangeStream then pins nothing, and [`super::db_snapshot`] bounds the pages that a Snapshot stream pins.
+//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client
+//! can accept its result. While the client is not reading, a stream uses no thread and holds no
+//! [`Applied`]. A RangeStream then pins nothing, and [`super::db_snapshot`] bounds the pages that a
+//! Snapshot stream pins.
 //!
 //! Every step checks the caller's current permissions, so revoking them ends the stream.
 
 use super::Shared;
 use super::core::die;
-use super::events::SnapshotSave;
 use super::db_snapshot::{OutgoingSnapshot, ReadError};
+use super::events::SnapshotSave;
 use super::readers::Readers;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
+use grpc::{ChunkStream, Owner, StreamStep, Unsent, metrics};
+use member::{Fatal, Principal, Request, access};
 use prost::Message as _;
-use grpc::{Owner, ChunkStream, StreamStep, Unsent, metrics};
-use member::{Fatal, Request, Principal, access};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Instant;
-use store::{Applied, YieldHook, RangeStream};
+use store::{Applied, RangeStream, YieldHook};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-/// A step of a RangeStream ends once it has read this many bytes. The first chunks are small, and would otherwise each cost
-/// a round trip to a reader thread.
+/// A step of a RangeStream ends once it has read this many bytes. The first chunks are small, and
+/// would otherwise each cost a round trip to a reader thread.
 const RANGE_STEP_BYTES: usize = 64 << 10;
 /// Bytes in one message of a Snapshot stream (etcd's `snapshotSendBufferSize`).
 const SNAPSHOT_MESSAGE_BYTES: usize = 32 << 10;
 /// Bytes that one step of a Snapshot stream reads.
 const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
 
-/// Returns the chunks of `request`. `admitted` completes when the published state is new enough for it.
+/// Returns the chunks of `request`. `admitted` completes when the published state is new enough for
+/// it.
 pub fn range(
     shared: Arc<Shared>,
     readers: Readers,
@@ -41,26 +45,43 @@ pub fn range(
     let start = async move {
         let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
         let applied = shared.applied.load();
-        let mut cursor = applied.range_stream(&request, shared.max_request_bytes).map_err(client_error)?;
+        let mut cursor =
+            applied.range_stream(&request, shared.max_request_bytes).map_err(client_error)?;
         let request = Request::Range(request);
         access::check_read(&principal, &request, &applied)?;
         failpoint::point!("beforeRangeStreamChunk");
         let first = cursor.try_next_chunk_inline(&applied).transpose().map_err(client_error)?;
-        let rest = (!cursor.is_done()).then(|| RangeReader { shared, principal: principal.long_lived(), request, cursor, owner });
-        let rest = stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
-            // The transport has taken the chunks of the previous step.
-            drop::<Option<Unsent>>(unsent);
-            let Some(reader) = reader else { return Ok(None) };
-            // Dropping the set cancels the task.
-            let mut task = JoinSet::new();
-            task.spawn(reader.step_when_memory_allows(readers.clone()));
-            let Some(Ok(step)) = task.join_next().await else { return Err(api::Error::Stopped) };
-            let (chunks, reader, unsent) = step?;
-            Ok(Some((stream::iter(chunks.into_iter().map(Ok)), (readers, reader, Some(unsent)))))
+        let rest = (!cursor.is_done()).then(|| RangeReader {
+            shared,
+            principal: principal.long_lived(),
+            request,
+            cursor,
+            owner,
         });
+        let rest =
+            stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
+                // The transport has taken the chunks of the previous step.
+                drop::<Option<Unsent>>(unsent);
+                let Some(reader) = reader else { return Ok(None) };
+                // Dropping the set cancels the task.
+                let mut task = JoinSet::new();
+                task.spawn(reader.step_when_memory_allows(readers.clone()));
+                let Some(Ok(step)) = task.join_next().await else {
+                    return Err(api::Error::Stopped);
+                };
+                let (chunks, reader, unsent) = step?;
+                Ok(Some((
+                    stream::iter(chunks.into_iter().map(Ok)),
+                    (readers, reader, Some(unsent)),
+                )))
+            });
         Ok(futures_util::StreamExt::chain(stream::iter(first.map(Ok)), rest.try_flatten()))
     };
-    Box::pin(start.try_flatten_stream().map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }))
+    Box::pin(
+        start
+            .try_flatten_stream()
+            .map_ok(|chunk| pb::RangeStreamResponse { range_response: Some(chunk) }),
+    )
 }
 
 /// The part of a RangeStream that is still to be read.
@@ -85,7 +106,10 @@ impl RangeReader {
     }
 
     /// Reads the next chunks, and returns the reader too unless they were the last.
-    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
+    fn step(
+        mut self,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
         let (mut chunks, mut bytes) = (Vec::new(), 0);
         while bytes < RANGE_STEP_BYTES && !self.cursor.is_done() {
             failpoint::point!("beforeRangeStreamChunk");
@@ -108,20 +132,32 @@ fn client_error(error: store::Error) -> api::Error {
     }
 }
 
-/// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened` yields the caller, the
-/// snapshot and its storage version.
+/// Returns the messages of a database snapshot, followed by one with its SHA-256 digest. `opened`
+/// yields the caller, the snapshot and its storage version.
 pub fn snapshot(
     shared: Arc<Shared>,
     readers: Readers,
-    opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>> + Send + 'static,
+    opened: impl Future<Output = Result<(Principal, OutgoingSnapshot, String), api::Error>>
+    + Send
+    + 'static,
 ) -> ChunkStream<pb::SnapshotResponse> {
     let steps = opened.map_ok(|(principal, db_snapshot, version)| {
         let (principal, digest, started) = (principal.long_lived(), Sha256::new(), Instant::now());
         let log = SnapshotSave::start(db_snapshot.size(), &version);
-        let reader = SnapshotReader { shared, principal, db_snapshot, version, digest, sent: 0, started, log };
+        let reader = SnapshotReader {
+            shared,
+            principal,
+            db_snapshot,
+            version,
+            digest,
+            sent: 0,
+            started,
+            log,
+        };
         stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
             let Some(reader) = reader else { return Ok(None) };
-            let (messages, reader) = readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
+            let (messages, reader) =
+                readers.snapshot_step(move |yield_hook| reader.step(yield_hook)).await?;
             Ok(Some((stream::iter(messages.into_iter().map(Ok)), (readers, reader))))
         })
     });
@@ -143,12 +179,17 @@ struct SnapshotReader {
 
 impl SnapshotReader {
     /// Reads the next messages, and returns the reader too unless they were the last.
-    fn step(mut self, yield_hook: YieldHook<'_>) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
+    fn step(
+        mut self,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(Vec<pb::SnapshotResponse>, Option<SnapshotReader>), api::Error> {
         self.check_access(&self.shared.applied.load())?;
         let total = self.db_snapshot.size();
         let mut buffer = vec![0; (total - self.sent).min(SNAPSHOT_STEP_BYTES as u64) as usize];
         self.db_snapshot.read(self.sent, &mut buffer).map_err(|error| match error {
-            ReadError::Aborted => api::Error::Coded(api::Code::Unavailable, error.to_string().into()),
+            ReadError::Aborted => {
+                api::Error::Coded(api::Code::Unavailable, error.to_string().into())
+            }
             ReadError::Disk(e) => client_error(e),
         })?;
         let (mut buffer, mut messages) = (Bytes::from(buffer), Vec::new());

@@ -1,4 +1,5 @@
-//! The `starting an etcd server` log line, which lists the effective settings. It uses Go etcd's field names (`embed.print`), because scripts parse some of them.
+//! The `starting an etcd server` log line, which lists the effective settings. It uses Go etcd's
+//! field names (`embed.print`), because scripts parse some of them.
 
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
@@ -19,7 +20,8 @@ fn urls(urls: &[Url]) -> Vec<String> {
 }
 
 fn platform(note: LogRecord, _: &Config) -> LogRecord {
-    // Like Go etcd, report both the CPU count that the quota allows and the number of CPUs available.
+    // Like Go etcd, report both the CPU count that the quota allows and the number of CPUs
+    // available.
     let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
     let available = rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count());
     note.with_str("etcd-version", api::version::SERVER)
@@ -78,28 +80,37 @@ fn checks(note: LogRecord, config: &Config) -> LogRecord {
     let retention = match config.auto_compaction() {
         Ok(Some(member::Policy::Periodic { period_ms })) => Duration::from_millis(period_ms),
         // As in Go etcd, the revision count is printed as a duration in nanoseconds.
-        Ok(Some(member::Policy::Revision { retention })) => Duration::from_nanos(retention.unsigned_abs()),
+        Ok(Some(member::Policy::Revision { retention })) => {
+            Duration::from_nanos(retention.unsigned_abs())
+        }
         Ok(None) | Err(_) => Duration::ZERO,
     };
     let retention = format_duration(retention);
-    note.with("initial-corrupt-check", config.enabled(crate::config::gates::Gate::InitialCorruptCheck))
-        .with_str("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
-        .with_str("compact-check-time-interval", &format_nanoseconds(config.compact_hash_check_time))
-        .with_str("auto-compaction-mode", &config.auto_compaction_mode)
-        .with_str("auto-compaction-retention", &retention)
-        .with_str("auto-compaction-interval", &retention)
-        .with_str("downgrade-check-interval", &format_duration(config.downgrade_check_time))
+    note.with(
+        "initial-corrupt-check",
+        config.enabled(crate::config::gates::Gate::InitialCorruptCheck),
+    )
+    .with_str("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
+    .with_str("compact-check-time-interval", &format_nanoseconds(config.compact_hash_check_time))
+    .with_str("auto-compaction-mode", &config.auto_compaction_mode)
+    .with_str("auto-compaction-retention", &retention)
+    .with_str("auto-compaction-interval", &retention)
+    .with_str("downgrade-check-interval", &format_duration(config.downgrade_check_time))
 }
 
 fn discovery(note: LogRecord, config: &Config) -> LogRecord {
-    // The discovery token is logged, as in Go etcd, although it allows joining the cluster. The password is not logged.
+    // The discovery token is logged, as in Go etcd, although it allows joining the cluster. The
+    // password is not logged.
     let user = config.discovery_user.split(':').next().unwrap_or_default();
     note.with_str("discovery-token", &config.discovery_token)
         .with_str("discovery-endpoints", &config.discovery_endpoints.join(","))
         .with_str("discovery-dial-timeout", &format_duration(config.discovery_dial_timeout))
         .with_str("discovery-request-timeout", &format_duration(config.discovery_request_timeout))
         .with_str("discovery-keepalive-time", &format_duration(config.discovery_keepalive_time))
-        .with_str("discovery-keepalive-timeout", &format_duration(config.discovery_keepalive_timeout))
+        .with_str(
+            "discovery-keepalive-timeout",
+            &format_duration(config.discovery_keepalive_timeout),
+        )
         .with("discovery-insecure-transport", config.discovery_insecure_transport)
         .with("discovery-insecure-skip-tls-verify", config.discovery_insecure_skip_tls_verify)
         .with_str("discovery-cert", &config.discovery_cert)

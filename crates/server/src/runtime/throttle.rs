@@ -1,6 +1,8 @@
 //! Throttles background work so that it does not add latency to client requests.
 //!
-//! A lower thread priority is not enough when CPUs are scarce: the kernel lets a thread run for about 4 ms while a 100 µs request waits. Background work therefore runs in short time slices and sleeps between them:
+//! A lower thread priority is not enough when CPUs are scarce: the kernel lets a thread run for
+//! about 4 ms while a 100 µs request waits. Background work therefore runs in short time slices and
+//! sleeps between them:
 //!
 //! | request activity | sleep after each slice |
 //! |---|---|
@@ -8,7 +10,8 @@
 //! | occasional | as long as the slice |
 //! | during every slice | at least as long as the slice, and enough to limit all background work to 1/[`SHARE_DIVISOR`] of the CPUs; if that limit applies, the next slice is shorter |
 //!
-//! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and sleeping for that time too would starve it.
+//! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and
+//! sleeping for that time too would starve it.
 
 use super::Shared;
 use std::cell::Cell;
@@ -16,13 +19,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// CPU time that background work runs before yielding, which bounds how long it can delay a request.
+/// CPU time that background work runs before yielding, which bounds how long it can delay a
+/// request.
 const SLICE: Duration = Duration::from_micros(100);
-/// Background time slice under continuous requests, each of which may wait for several slices. It slows background work by 25 to 50%.
+/// Background time slice under continuous requests, each of which may wait for several slices. It
+/// slows background work by 25 to 50%.
 const SHORT_SLICE: Duration = Duration::from_micros(35);
-/// Oversleeping by more than this means the CPU is saturated. Requests then mostly wait for each other, and short slices would starve background work.
+/// Oversleeping by more than this means the CPU is saturated. Requests then mostly wait for each
+/// other, and short slices would starve background work.
 const MAX_OVERSLEEP: Duration = Duration::from_micros(500);
-/// How long to keep throttling after the last observed request. A request that is waiting for this CPU cannot record its activity.
+/// How long to keep throttling after the last observed request. A request that is waiting for this
+/// CPU cannot record its activity.
 const ACTIVITY_WINDOW: Duration = Duration::from_millis(5);
 /// Maximum sleep between time slices, so that every background thread makes progress.
 const MAX_SLEEP: Duration = Duration::from_millis(2);
@@ -38,7 +45,8 @@ const STEP_OVERHEAD_BYTES: usize = 128;
 pub struct Activity {
     /// Incremented whenever a thread handles client requests.
     count: AtomicU64,
-    /// Time until which the background CPU budget is used up, in nanoseconds after `start`. It is an atomic because a lock holder could be descheduled.
+    /// Time until which the background CPU budget is used up, in nanoseconds after `start`. It is
+    /// an atomic because a lock holder could be descheduled.
     spent_until: AtomicU64,
     start: Instant,
     cpus: u32,
@@ -48,7 +56,12 @@ impl Activity {
     /// Creates the tracker for a process that can use `cpus` CPUs, which must be at least 1.
     pub fn new(cpus: usize) -> Activity {
         let cpus = u32::try_from(cpus).unwrap_or(u32::MAX);
-        Activity { count: AtomicU64::new(0), spent_until: AtomicU64::new(0), start: Instant::now(), cpus }
+        Activity {
+            count: AtomicU64::new(0),
+            spent_until: AtomicU64::new(0),
+            start: Instant::now(),
+            cpus,
+        }
     }
 
     /// Records that a client request is being handled.
@@ -56,16 +69,20 @@ impl Activity {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Charges `cpu_time` to the background budget, and returns the time until budget is available again. The charge extends the debt at most `max_debt` beyond `now`.
+    /// Charges `cpu_time` to the background budget, and returns the time until budget is available
+    /// again. The charge extends the debt at most `max_debt` beyond `now`.
     fn spend(&self, cpu_time: Duration, now: Instant, max_debt: Duration) -> Duration {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let now = nanos(now - self.start);
         let until = |before: u64| {
             let start = before.max(now.saturating_sub(nanos(cpu_time)));
-            (start + nanos(cpu_time * SHARE_DIVISOR / self.cpus)).min(now + nanos(max_debt)).max(before)
+            (start + nanos(cpu_time * SHARE_DIVISOR / self.cpus))
+                .min(now + nanos(max_debt))
+                .max(before)
         };
         let (Ok(before) | Err(before)) =
-            self.spent_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(until(before)));
+            self.spent_until
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(until(before)));
         Duration::from_nanos(until(before).saturating_sub(now))
     }
 }
@@ -84,14 +101,31 @@ impl ActivityObserver {
         ActivityObserver { count: activity.count.load(Ordering::Relaxed), at: None }
     }
 
-    /// Returns how long to sleep after a time slice that ends `now`. The slice is charged `weight` times to the background budget.
-    fn sleep_time(&mut self, cpu_time: Duration, weight: u32, now: Instant, activity: &Activity) -> Duration {
-        self.sleep_time_with_debt(cpu_time, now, activity, || activity.spend(cpu_time * weight, now, MAX_SLEEP))
+    /// Returns how long to sleep after a time slice that ends `now`. The slice is charged `weight`
+    /// times to the background budget.
+    fn sleep_time(
+        &mut self,
+        cpu_time: Duration,
+        weight: u32,
+        now: Instant,
+        activity: &Activity,
+    ) -> Duration {
+        self.sleep_time_with_debt(cpu_time, now, activity, || {
+            activity.spend(cpu_time * weight, now, MAX_SLEEP)
+        })
     }
 
-    /// Returns how long the core thread should sleep after background work. Any request wakes it early, and other threads would pay its debt, so the debt is capped at one time slice.
-    pub fn core_sleep_time(&mut self, cpu_time: Duration, now: Instant, activity: &Activity) -> Duration {
-        self.sleep_time_with_debt(cpu_time, now, activity, || activity.spend(cpu_time, now, SLICE * (SHARE_DIVISOR - 1)))
+    /// Returns how long the core thread should sleep after background work. Any request wakes it
+    /// early, and other threads would pay its debt, so the debt is capped at one time slice.
+    pub fn core_sleep_time(
+        &mut self,
+        cpu_time: Duration,
+        now: Instant,
+        activity: &Activity,
+    ) -> Duration {
+        self.sleep_time_with_debt(cpu_time, now, activity, || {
+            activity.spend(cpu_time, now, SLICE * (SHARE_DIVISOR - 1))
+        })
     }
 
     fn sleep_time_with_debt(
@@ -148,7 +182,8 @@ impl Throttle {
         self.weight.set(1);
     }
 
-    /// Charges the current job `weight` times its CPU time, for example because it causes work on unthrottled threads.
+    /// Charges the current job `weight` times its CPU time, for example because it causes work on
+    /// unthrottled threads.
     pub fn set_weight(&self, weight: u32) {
         self.weight.set(weight);
     }
@@ -174,7 +209,8 @@ impl Throttle {
     }
 }
 
-/// Returns the length of the next time slice, given the last slice's `cpu_time`, the requested `sleep`, and how long that sleep `took`.
+/// Returns the length of the next time slice, given the last slice's `cpu_time`, the requested
+/// `sleep`, and how long that sleep `took`.
 fn next_slice(cpu_time: Duration, sleep: Duration, took: Duration) -> Duration {
     if sleep > cpu_time && took < sleep + MAX_OVERSLEEP { SHORT_SLICE } else { SLICE }
 }
@@ -194,7 +230,9 @@ mod tests {
     #[test]
     fn sleep_grows_with_request_rate() {
         let (activity, mut observer) = (Activity::new(1), ActivityObserver::default());
-        let mut sleep = |after| observer.sleep_time(WORK, 1, activity.start + Duration::from_micros(after), &activity);
+        let mut sleep = |after| {
+            observer.sleep_time(WORK, 1, activity.start + Duration::from_micros(after), &activity)
+        };
         assert_eq!(sleep(1000), Duration::ZERO, "no sleep without requests");
         activity.record();
         assert_eq!(sleep(1100), WORK * (SHARE_DIVISOR - 1));
@@ -207,7 +245,11 @@ mod tests {
     fn slices_are_short_only_when_budget_limited_and_cpu_not_saturated() {
         let long_sleep = WORK * (SHARE_DIVISOR - 1);
         assert_eq!(next_slice(WORK, long_sleep, long_sleep + WORK), SHORT_SLICE);
-        for (sleep, took) in [(Duration::ZERO, Duration::ZERO), (WORK, 2 * WORK), (long_sleep, long_sleep + MAX_OVERSLEEP)] {
+        for (sleep, took) in [
+            (Duration::ZERO, Duration::ZERO),
+            (WORK, 2 * WORK),
+            (long_sleep, long_sleep + MAX_OVERSLEEP),
+        ] {
             assert_eq!(next_slice(WORK, sleep, took), SLICE, "{sleep:?} took {took:?}");
         }
     }
@@ -217,11 +259,15 @@ mod tests {
         for (cpus, expected) in [(1, WORK * (2 * SHARE_DIVISOR - 1)), (64, WORK)] {
             let activity = Activity::new(cpus);
             activity.record();
-            assert_eq!(ActivityObserver::default().sleep_time(WORK, 2, activity.start + WORK, &activity), expected);
+            assert_eq!(
+                ActivityObserver::default().sleep_time(WORK, 2, activity.start + WORK, &activity),
+                expected
+            );
         }
     }
 
-    /// Returns how many CPUs `threads` background threads use under continuous requests, if only throttling limits them.
+    /// Returns how many CPUs `threads` background threads use under continuous requests, if only
+    /// throttling limits them.
     fn cpu_usage(cpus: usize, threads: usize) -> f64 {
         const SLICES: u32 = 10_000;
         let activity = Activity::new(cpus);
@@ -236,12 +282,20 @@ mod tests {
 
     #[test]
     fn background_threads_share_budget_without_starving() {
-        let (share, min_share) = (1.0 / f64::from(SHARE_DIVISOR), WORK.div_duration_f64(WORK + MAX_SLEEP));
-        for (cpus, threads, expected) in
-            [(1, 1, share), (1, 2, share), (2, 3, 2.0 * share), (64, 4, 4.0 * 0.5), (1, 50, 50.0 * min_share)]
-        {
+        let (share, min_share) =
+            (1.0 / f64::from(SHARE_DIVISOR), WORK.div_duration_f64(WORK + MAX_SLEEP));
+        for (cpus, threads, expected) in [
+            (1, 1, share),
+            (1, 2, share),
+            (2, 3, 2.0 * share),
+            (64, 4, 4.0 * 0.5),
+            (1, 50, 50.0 * min_share),
+        ] {
             let usage = cpu_usage(cpus, threads);
-            assert!((usage / expected - 1.0).abs() < 0.05, "{threads} threads on {cpus} CPUs used {usage} CPUs");
+            assert!(
+                (usage / expected - 1.0).abs() < 0.05,
+                "{threads} threads on {cpus} CPUs used {usage} CPUs"
+            );
         }
     }
 
@@ -254,14 +308,24 @@ mod tests {
             now += 3 * WORK;
             core.core_sleep_time(3 * WORK, now, &activity);
         }
-        assert_eq!(ActivityObserver::default().sleep_time(WORK, 1, now, &activity), WORK * (2 * SHARE_DIVISOR - 1));
-        assert_eq!(ActivityObserver::new(&activity).sleep_time(WORK, 1, now, &activity), Duration::ZERO, "a new observer should ignore earlier requests");
+        assert_eq!(
+            ActivityObserver::default().sleep_time(WORK, 1, now, &activity),
+            WORK * (2 * SHARE_DIVISOR - 1)
+        );
+        assert_eq!(
+            ActivityObserver::new(&activity).sleep_time(WORK, 1, now, &activity),
+            Duration::ZERO,
+            "a new observer should ignore earlier requests"
+        );
     }
 
     #[test]
     fn sleeping_does_not_count_as_cpu_time() {
         let before = thread_cpu_time();
         std::thread::sleep(Duration::from_millis(50));
-        assert!(thread_cpu_time() - before < Duration::from_millis(25), "sleeping was counted as CPU time");
+        assert!(
+            thread_cpu_time() - before < Duration::from_millis(25),
+            "sleeping was counted as CPU time"
+        );
     }
 }

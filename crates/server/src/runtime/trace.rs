@@ -1,8 +1,9 @@
-//! Logs a `trace` line with per-step timings for each KV request that takes over 100 ms. As in Go etcd's `traceutil`, only steps that took a significant share of the time are listed.
+//! Logs a `trace` line with per-step timings for each KV request that takes over 100 ms. As in Go
+//! etcd's `traceutil`, only steps that took a significant share of the time are listed.
 
 use crate::logging::{self, Level, LogRecord};
-use serde_json::Value;
 use member::{Request, Response};
+use serde_json::Value;
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -18,8 +19,14 @@ fn should_trace(received: Instant, ended: Instant) -> bool {
     ended.saturating_duration_since(received) > TRACE_THRESHOLD && logging::enabled(Level::Info)
 }
 
-/// Logs a trace if a read was slow. `received` is when the request arrived, and `started` is when its execution began.
-pub fn log_read(request: &Request, response: Option<&Response>, received: Instant, started: Instant) {
+/// Logs a trace if a read was slow. `received` is when the request arrived, and `started` is when
+/// its execution began.
+pub fn log_read(
+    request: &Request,
+    response: Option<&Response>,
+    received: Instant,
+    started: Instant,
+) {
     let ended = Instant::now();
     if !should_trace(received, ended) {
         return;
@@ -72,10 +79,13 @@ fn revision(response: &Response) -> String {
         Response::Compact(r) => &r.header,
         _ => &None,
     };
-    header.as_ref().map_or_else(String::new, |header| format!("response_revision:{}; ", header.revision))
+    header
+        .as_ref()
+        .map_or_else(String::new, |header| format!("response_revision:{}; ", header.revision))
 }
 
-/// Formats the steps that took more than an equal share of `TRACE_THRESHOLD`. Each step is given as its name and end time.
+/// Formats the steps that took more than an equal share of `TRACE_THRESHOLD`. Each step is given as
+/// its name and end time.
 fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
     let share = TRACE_THRESHOLD / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
     let mut before = started;
@@ -114,6 +124,9 @@ mod tests {
         let started = Instant::now();
         let after = |ms| started + Duration::from_millis(ms);
         let steps = [("first", after(120)), ("short", after(130)), ("last", after(200))];
-        assert_eq!(long_steps(started, &steps), ["'first'  (duration: 120ms)", "'last'  (duration: 70ms)"]);
+        assert_eq!(
+            long_steps(started, &steps),
+            ["'first'  (duration: 120ms)", "'last'  (duration: 70ms)"]
+        );
     }
 }

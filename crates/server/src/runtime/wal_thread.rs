@@ -1,9 +1,11 @@
-//! Runs the WAL writer on the core thread in a single-member cluster, and on its own thread once there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them, a thread hop would only add latency.
+//! Runs the WAL writer on the core thread in a single-member cluster, and on its own thread once
+//! there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them,
+//! a thread hop would only add latency.
 
 use super::core::{Message, die};
 use super::queue::{Receiver, Sender, queue};
 use super::{Inbox, spawn};
-use member::{Fatal, WalTask, WalWriter, WalSynced};
+use member::{Fatal, WalSynced, WalTask, WalWriter};
 use std::thread::JoinHandle;
 
 /// A handle to the WAL writer, which runs either inline or on its own thread.
@@ -14,7 +16,8 @@ pub struct WalHandle {
 
 /// A WAL writer that runs on its own thread.
 pub struct WalThread {
-    /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member rejects proposals beyond that.
+    /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member
+    /// rejects proposals beyond that.
     tasks: Sender<Vec<WalTask>>,
     thread: JoinHandle<WalWriter>,
 }
@@ -43,7 +46,8 @@ impl WalHandle {
         Ok(())
     }
 
-    /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends it later as [`Message::WalSynced`].
+    /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends
+    /// it later as [`Message::WalSynced`].
     ///
     /// # Errors
     /// The disk failed.

@@ -1,8 +1,9 @@
 //! Decides whether to print advice: hints and progress lines, which Go's tools do not print.
 //!
-//! Scripts written for Go's tools often merge standard error into standard output and parse the result, so advice must
-//! not appear there. A terminal alone does not prove that a person is reading, because `expect`, `ssh -t` and
-//! `docker exec -t` run commands on a pseudo-terminal; a machine-readable output format shows that a program is.
+//! Scripts written for Go's tools often merge standard error into standard output and parse the
+//! result, so advice must not appear there. A terminal alone does not prove that a person is
+//! reading, because `expect`, `ssh -t` and `docker exec -t` run commands on a pseudo-terminal; a
+//! machine-readable output format shows that a program is.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};

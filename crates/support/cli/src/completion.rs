@@ -1,6 +1,9 @@
-//! Shell completion scripts, and the hidden `__complete` and `__completeNoDesc` commands that they call.
+//! Shell completion scripts, and the hidden `__complete` and `__completeNoDesc` commands that they
+//! call.
 //!
-//! The scripts only pass the current arguments to the program and offer what it prints. The output uses cobra's format: one candidate per line, a tab before its description, and `:directive` last. The scripts are therefore interchangeable with those of the Go tools.
+//! The scripts only pass the current arguments to the program and offer what it prints. The output
+//! uses cobra's format: one candidate per line, a tab before its description, and `:directive`
+//! last. The scripts are therefore interchangeable with those of the Go tools.
 
 use crate::{Call, Command, Exit, Kind, Program, completion_context, finish, flags, print};
 use std::ffi::OsString;
@@ -11,7 +14,8 @@ pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 const FILES: u8 = 0;
 const NO_FILES: u8 = 4;
 
-/// Runs `completion SHELL`, which prints the completion script. The shell name has already been validated.
+/// Runs `completion SHELL`, which prints the completion script. The shell name has already been
+/// validated.
 ///
 /// # Errors
 /// Fails if stdout cannot be written.
@@ -28,7 +32,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// Runs `__complete WORD…`, which prints the candidates for the last word. Returns the exit code.
 pub fn complete(program: &'static Program, words: Vec<OsString>, with_descriptions: bool) -> u8 {
     let (candidates, directive) = candidates(program, words);
-    let line = |(word, description): (String, String)| match with_descriptions && !description.is_empty() {
+    let line = |(word, description): (String, String)| match with_descriptions
+        && !description.is_empty()
+    {
         true => format!("{word}\t{description}\n"),
         false => format!("{word}\n"),
     };
@@ -50,7 +56,12 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
     }
     let named = |c: &&Command| !c.hidden && c.name().starts_with(&last);
     let mut found: Vec<(String, String)> = match positional {
-        0 => command.commands.iter().filter(named).map(|c| (c.name().to_owned(), c.short.to_owned())).collect(),
+        0 => command
+            .commands
+            .iter()
+            .filter(named)
+            .map(|c| (c.name().to_owned(), c.short.to_owned()))
+            .collect(),
         _ => Vec::new(),
     };
     found.sort();
@@ -58,12 +69,18 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
         let words = command.valid_args.iter().filter(|word| word.starts_with(&last));
         found.extend(words.map(|word| ((*word).to_owned(), String::new())));
     }
-    let directive = if command.commands.is_empty() && command.valid_args.is_empty() { FILES } else { NO_FILES };
+    let directive =
+        if command.commands.is_empty() && command.valid_args.is_empty() { FILES } else { NO_FILES };
     (found, directive)
 }
 
-/// Returns the candidates for a flag's value, in either `--flag=value` or `--flag value` form. Returns `None` if the last word is not a flag value.
-fn values(path: &[&'static Command], previous: &str, last: &str) -> Option<&'static [&'static str]> {
+/// Returns the candidates for a flag's value, in either `--flag=value` or `--flag value` form.
+/// Returns `None` if the last word is not a flag value.
+fn values(
+    path: &[&'static Command],
+    previous: &str,
+    last: &str,
+) -> Option<&'static [&'static str]> {
     let flags = flags::for_command(path);
     let named = |word: &str| match word.strip_prefix("--") {
         Some(name) => flags.iter().find(|flag| flag.name == name),
@@ -86,8 +103,14 @@ fn values(path: &[&'static Command], previous: &str, last: &str) -> Option<&'sta
 
 fn names(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
     let Some((command, parents)) = path.split_last() else { return Vec::new() };
-    let all = command.flags.iter().chain(command.persistent).chain(parents.iter().flat_map(|c| c.persistent));
-    let visible = all.filter(|flag| !flag.hidden).map(|flag| (format!("--{}", flag.name), flag.help.to_owned()));
+    let all = command
+        .flags
+        .iter()
+        .chain(command.persistent)
+        .chain(parents.iter().flat_map(|c| c.persistent));
+    let visible = all
+        .filter(|flag| !flag.hidden)
+        .map(|flag| (format!("--{}", flag.name), flag.help.to_owned()));
     let mut found: Vec<_> = visible.filter(|(name, _)| name.starts_with(last)).collect();
     found.sort();
     found
@@ -193,12 +216,19 @@ mod tests {
                     flags: &[
                         Flag::switch("data-dir", ""),
                         Flag::switch("secret", "").hidden(),
-                        Flag::new("load", Kind::Text, "", "").short('l').completions(&["small", "large"]),
+                        Flag::new("load", Kind::Text, "", "")
+                            .short('l')
+                            .completions(&["small", "large"]),
                     ],
                     run: Some(run),
                     ..Command::EMPTY
                 },
-                Command { usage: "completion", valid_args: SHELLS, run: Some(run), ..Command::EMPTY },
+                Command {
+                    usage: "completion",
+                    valid_args: SHELLS,
+                    run: Some(run),
+                    ..Command::EMPTY
+                },
             ],
             ..Command::EMPTY
         },
@@ -224,12 +254,19 @@ mod tests {
 
     #[test]
     fn completes_flag_values() {
-        for words in
-            [&["defrag", "--load", ""][..], &["defrag", "--load=s"], &["defrag", "-l", "x"], &["defrag", "-l="]]
-        {
+        for words in [
+            &["defrag", "--load", ""][..],
+            &["defrag", "--load=s"],
+            &["defrag", "-l", "x"],
+            &["defrag", "-l="],
+        ] {
             assert_eq!(completions(words), ["small", "large"], "{words:?}");
         }
-        for words in [&["defrag", "--load"][..], &["defrag", "--load=small", ""], &["defrag", "--data-dir", ""]] {
+        for words in [
+            &["defrag", "--load"][..],
+            &["defrag", "--load=small", ""],
+            &["defrag", "--data-dir", ""],
+        ] {
             assert!(!completions(words).contains(&"small".to_owned()), "{words:?}");
         }
         assert_eq!(completions(&["--unknown", ""]), [""; 0], "an unknown flag may take a value");

@@ -37,7 +37,12 @@ pub struct Flag {
 
 impl Flag {
     /// Creates a flag without a short name.
-    pub const fn new(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
+    pub const fn new(
+        name: &'static str,
+        kind: Kind,
+        default: &'static str,
+        help: &'static str,
+    ) -> Flag {
         Flag { name, short: None, kind, default, help, values: &[], required: false, hidden: false }
     }
 
@@ -104,10 +109,13 @@ impl Value {
 }
 
 fn float(text: &str) -> Result<f64, String> {
-    text.parse().map_err(|_| format!("strconv.ParseFloat: parsing {}: invalid syntax", gocompat::quote(text)))
+    text.parse().map_err(|_| {
+        format!("strconv.ParseFloat: parsing {}: invalid syntax", gocompat::quote(text))
+    })
 }
 
-/// A parsed command line: the value of every flag, which flags were set, and the positional arguments.
+/// A parsed command line: the value of every flag, which flags were set, and the positional
+/// arguments.
 #[derive(Clone, Debug, Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, Value>,
@@ -185,7 +193,9 @@ impl Parsed {
     /// Sets a flag as if it had appeared on the command line.
     pub fn set(&mut self, flag: &Flag, value: Value) {
         match (self.values.get_mut(flag.name), value) {
-            (Some(Value::List(list)), Value::List(more)) if self.changed.contains(&flag.name) => list.extend(more),
+            (Some(Value::List(list)), Value::List(more)) if self.changed.contains(&flag.name) => {
+                list.extend(more)
+            }
             (_, value) => drop(self.values.insert(flag.name, value)),
         }
         if !self.changed.contains(&flag.name) {
@@ -245,7 +255,10 @@ fn long_flag<'a>(
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (long, None),
     };
-    let flag = flags.iter().find(|flag| flag.name == name).ok_or_else(|| format!("unknown flag: --{name}"))?;
+    let flag = flags
+        .iter()
+        .find(|flag| flag.name == name)
+        .ok_or_else(|| format!("unknown flag: --{name}"))?;
     let value = match (value, flag.kind) {
         (Some(value), _) => value,
         (None, Kind::Bool) => "true".into(),
@@ -276,7 +289,8 @@ fn short_flags<'a>(
             continue;
         }
         let value = match rest {
-            "" => next_arg(args).ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
+            "" => next_arg(args)
+                .ok_or_else(|| format!("flag needs an argument: '{letter}' in {cluster}"))?,
             rest => rest.to_owned(),
         };
         return set(parsed, flag, &value);
@@ -300,9 +314,13 @@ fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the positional arguments as cobra sees them during command lookup, where an unknown flag consumes the next argument.
+/// Returns the positional arguments as cobra sees them during command lookup, where an unknown flag
+/// consumes the next argument.
 pub fn without_flags(args: &[OsString], path: &[&'static Command]) -> Vec<String> {
-    positional_indexes(args, path).into_iter().map(|index| args[index].to_string_lossy().into_owned()).collect()
+    positional_indexes(args, path)
+        .into_iter()
+        .map(|index| args[index].to_string_lossy().into_owned())
+        .collect()
 }
 
 /// Returns the index of the first positional argument.
@@ -363,15 +381,24 @@ mod tests {
     fn flags_may_appear_anywhere_before_double_dash() {
         let p = read(&["--limit=2", "a", "--prefix", "-wjson", "--", "-b"]).unwrap();
         assert_eq!((p.int("limit"), p.is_true("prefix"), p.text("write-out")), (2, true, "json"));
-        assert_eq!((p.args.as_slice(), p.before_dash), (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1)));
+        assert_eq!(
+            (p.args.as_slice(), p.before_dash),
+            (&[b"a".to_vec(), b"-b".to_vec()][..], Some(1))
+        );
         assert!(p.is_set("limit") && !p.is_set("endpoints"));
-        assert_eq!((p.float("ratio"), read(&["--ratio", "2.25"]).unwrap().float("ratio")), (0.5, 2.25));
+        assert_eq!(
+            (p.float("ratio"), read(&["--ratio", "2.25"]).unwrap().float("ratio")),
+            (0.5, 2.25)
+        );
     }
 
     #[test]
     fn lists_append_and_replace_the_default() {
         assert_eq!(read(&[]).unwrap().list("endpoints"), ["127.0.0.1:2379"]);
-        assert_eq!(read(&["--endpoints", "a,b", "--endpoints=c"]).unwrap().list("endpoints"), ["a", "b", "c"]);
+        assert_eq!(
+            read(&["--endpoints", "a,b", "--endpoints=c"]).unwrap().list("endpoints"),
+            ["a", "b", "c"]
+        );
     }
 
     #[test]
@@ -385,11 +412,13 @@ mod tests {
             (&["--=x"], "bad flag syntax: --=x"),
             (
                 &["--ratio=x"],
-                "invalid argument \"x\" for \"--ratio\" flag: strconv.ParseFloat: parsing \"x\": invalid syntax",
+                "invalid argument \"x\" for \"--ratio\" flag: strconv.ParseFloat: parsing \"x\": \
+                 invalid syntax",
             ),
             (
                 &["--limit=x"],
-                "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": invalid syntax",
+                "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": \
+                 invalid syntax",
             ),
         ] {
             assert_eq!(read(args).unwrap_err(), text, "{args:?}");

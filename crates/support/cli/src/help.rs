@@ -11,7 +11,11 @@ pub fn help(program: &Program, path: &[&'static Command]) -> String {
     let about = if command.long.is_empty() { command.short } else { command.long };
     let about = about.trim_end();
     let head = if about.is_empty() { String::new() } else { format!("{about}\n\n") };
-    let footer = if program.help_footer.is_empty() { String::new() } else { format!("{}\n", program.help_footer) };
+    let footer = if program.help_footer.is_empty() {
+        String::new()
+    } else {
+        format!("{}\n", program.help_footer)
+    };
     format!("{head}{}{footer}", usage(program, path))
 }
 
@@ -36,7 +40,8 @@ pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     text += &flag_blocks(path);
     if !command.commands.is_empty() {
         let words = command_path(path);
-        text += &format!("\n\nUse \"{words} [command] --help\" for more information about a command.");
+        text +=
+            &format!("\n\nUse \"{words} [command] --help\" for more information about a command.");
     }
     text + "\n"
 }
@@ -53,7 +58,11 @@ fn lists(program: &Program, command: &Command, is_root: bool) -> String {
         of_group.map(|c| format!("\n  {:width$} {}", c.name(), c.short)).collect()
     };
     if is_root && !program.groups.is_empty() {
-        return program.groups.iter().map(|title| format!("\n\n{title}{}", rows(Some(title)))).collect();
+        return program
+            .groups
+            .iter()
+            .map(|title| format!("\n\n{title}{}", rows(Some(title))))
+            .collect();
     }
     format!("\n\nAvailable Commands:{}", rows(None))
 }
@@ -61,10 +70,20 @@ fn lists(program: &Program, command: &Command, is_root: bool) -> String {
 fn flag_blocks(path: &[&'static Command]) -> String {
     let Some((command, parents)) = path.split_last() else { return String::new() };
     let about = format!("help for {}", command.name());
-    let own = command.flags.iter().chain(command.persistent).filter(|flag| !flag.hidden).map(FlagHelp::from);
-    let own: Vec<FlagHelp> = own.chain((!help_is_hidden(path)).then(|| FlagHelp::help(&about))).collect();
-    let inherited: Vec<FlagHelp> =
-        parents.iter().flat_map(|c| c.persistent).filter(|flag| !flag.hidden).map(FlagHelp::from).collect();
+    let own = command
+        .flags
+        .iter()
+        .chain(command.persistent)
+        .filter(|flag| !flag.hidden)
+        .map(FlagHelp::from);
+    let own: Vec<FlagHelp> =
+        own.chain((!help_is_hidden(path)).then(|| FlagHelp::help(&about))).collect();
+    let inherited: Vec<FlagHelp> = parents
+        .iter()
+        .flat_map(|c| c.persistent)
+        .filter(|flag| !flag.hidden)
+        .map(FlagHelp::from)
+        .collect();
     let mut text = String::new();
     if !own.is_empty() {
         text += &format!("\n\nFlags:\n{}", usages(own).trim_end());
@@ -96,7 +115,13 @@ impl<'a> FlagHelp<'a> {
 
 impl<'a> From<&'a Flag> for FlagHelp<'a> {
     fn from(flag: &'a Flag) -> Self {
-        FlagHelp { name: flag.name, short: flag.short, kind: flag.kind, default: flag.default, help: flag.help }
+        FlagHelp {
+            name: flag.name,
+            short: flag.short,
+            kind: flag.kind,
+            default: flag.default,
+            help: flag.help,
+        }
     }
 }
 
@@ -116,7 +141,8 @@ fn usages(mut flags: Vec<FlagHelp>) -> String {
     let heads: Vec<String> = flags.iter().map(head).collect();
     let width = heads.iter().map(String::len).max().unwrap_or_default();
     let rows = flags.iter().zip(&heads);
-    rows.map(|(flag, head)| format!("{head:width$}   {}{}\n", flag.help, default_text(flag))).collect()
+    rows.map(|(flag, head)| format!("{head:width$}   {}{}\n", flag.help, default_text(flag)))
+        .collect()
 }
 
 fn head(flag: &FlagHelp) -> String {

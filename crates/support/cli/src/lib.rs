@@ -1,9 +1,13 @@
 //! Table-driven command-line parsing, compatible with Go's cobra and pflag.
 //!
-//! Scripts depend on how `etcdctl` and `etcdutl` parse arguments. Flags may appear anywhere before `--`, and a unique prefix selects a command. A parent command given an unknown subcommand prints its help and succeeds. An invalid flag prints the usage to stderr and exits with code 1. No general-purpose parser behaves exactly this way, and the rules are short.
+//! Scripts depend on how `etcdctl` and `etcdutl` parse arguments. Flags may appear anywhere before
+//! `--`, and a unique prefix selects a command. A parent command given an unknown subcommand prints
+//! its help and succeeds. An invalid flag prints the usage to stderr and exits with code 1. No
+//! general-purpose parser behaves exactly this way, and the rules are short.
 //!
 //! * [`Command`] and [`Flag`] are constant tables, and [`Program`] is a tree of them.
-//! * `flags` parses arguments into [`Parsed`], `help` renders help, and [`run`] finds and runs the command.
+//! * `flags` parses arguments into [`Parsed`], `help` renders help, and [`run`] finds and runs the
+//!   command.
 //! * `out` handles all output to stdout and stderr.
 //! * [`completion`] implements shell completion.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")]
@@ -17,7 +21,7 @@ mod out;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, flag_usages_and_help, usage};
-pub use out::{Out, print, print_line, eprint_line, eprint};
+pub use out::{Out, eprint, eprint_line, print, print_line};
 
 use std::ffi::{OsStr, OsString};
 
@@ -89,7 +93,9 @@ pub struct Program {
     pub help_footer: &'static str,
     /// Whether and how a usage error is printed again after the usage text.
     pub repeats_errors: RepeatError,
-    /// Removed commands and flags with their replacements, shown as a hint after an unknown command or flag error. A flag that had several meanings is qualified by its command: `role grant-permission --path`.
+    /// Removed commands and flags with their replacements, shown as a hint after an unknown command
+    /// or flag error. A flag that had several meanings is qualified by its command:
+    /// `role grant-permission --path`.
     pub removed: &'static [(&'static str, &'static str)],
 }
 
@@ -168,9 +174,14 @@ impl Call {
         &self.parsed.args
     }
 
-    /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is missing.
+    /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is
+    /// missing.
     pub fn arg(&self, index: usize) -> String {
-        self.parsed.args.get(index).map(|arg| String::from_utf8_lossy(arg).into_owned()).unwrap_or_default()
+        self.parsed
+            .args
+            .get(index)
+            .map(|arg| String::from_utf8_lossy(arg).into_owned())
+            .unwrap_or_default()
     }
 }
 
@@ -179,7 +190,8 @@ pub fn run(program: &'static Program, args: Vec<OsString>) -> u8 {
     run_with(program, args, || ())
 }
 
-/// Like [`run`], but calls `before_error` when the command has failed, before its `Error:` line is printed.
+/// Like [`run`], but calls `before_error` when the command has failed, before its `Error:` line is
+/// printed.
 pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error: fn()) -> u8 {
     if let Some(with_descriptions) = args.first().and_then(|arg| completion_mode(arg)) {
         args.remove(0);
@@ -221,7 +233,10 @@ fn completion_mode(arg: &OsStr) -> Option<bool> {
 }
 
 /// Returns the command path that `args` select and the number of positional arguments after it.
-pub(crate) fn completion_context(program: &'static Program, args: Vec<OsString>) -> (Vec<&'static Command>, usize) {
+pub(crate) fn completion_context(
+    program: &'static Program,
+    args: Vec<OsString>,
+) -> (Vec<&'static Command>, usize) {
     let (path, rest) = find(program, args);
     let positional = flags::without_flags(&rest, &path).len();
     (path, positional)
@@ -243,7 +258,8 @@ pub fn finish(result: Result<(), Exit>) -> u8 {
 fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     let Some(command) = path.last() else { return Ok(()) };
     let count = parsed.args.len();
-    if let Some(expected) = command.exact_args.or_else(|| (!command.valid_args.is_empty()).then_some(1))
+    if let Some(expected) =
+        command.exact_args.or_else(|| (!command.valid_args.is_empty()).then_some(1))
         && count != expected
     {
         return Err(format!("accepts {expected} arg(s), received {count}"));
@@ -260,7 +276,11 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
     if let (Some(arg), false) = (parsed.args.first(), command.valid_args.is_empty()) {
         let arg = String::from_utf8_lossy(arg);
         if !command.valid_args.contains(&arg.as_ref()) {
-            return Err(format!("invalid argument {} for {:?}", gocompat::quote(&*arg), command_path(path)));
+            return Err(format!(
+                "invalid argument {} for {:?}",
+                gocompat::quote(&*arg),
+                command_path(path)
+            ));
         }
     }
     let missing: Vec<String> = flags::for_command(path)
@@ -268,7 +288,11 @@ fn check(path: &[&'static Command], parsed: &Parsed) -> Result<(), String> {
         .filter(|flag| flag.required && !parsed.is_set(flag.name))
         .map(|flag| format!("{:?}", flag.name))
         .collect();
-    if missing.is_empty() { Ok(()) } else { Err(format!("required flag(s) {} not set", missing.join(", "))) }
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("required flag(s) {} not set", missing.join(", ")))
+    }
 }
 
 /// Returns the full name of a command, such as `etcdctl lease grant`.
@@ -277,12 +301,17 @@ pub fn command_path(path: &[&Command]) -> String {
 }
 
 /// Returns the command path that `args` select, and the arguments with the command names removed.
-fn find(program: &'static Program, mut args: Vec<OsString>) -> (Vec<&'static Command>, Vec<OsString>) {
+fn find(
+    program: &'static Program,
+    mut args: Vec<OsString>,
+) -> (Vec<&'static Command>, Vec<OsString>) {
     let mut path = vec![&program.root];
     loop {
         let Some(command) = path.last().copied() else { return (path, args) };
         let positional = flags::without_flags(&args, &path);
-        let Some(next) = positional.first().and_then(|arg| child(command, arg)) else { return (path, args) };
+        let Some(next) = positional.first().and_then(|arg| child(command, arg)) else {
+            return (path, args);
+        };
         if let Some(index) = flags::first_positional(&args, &path) {
             args.remove(index);
         }
@@ -290,12 +319,16 @@ fn find(program: &'static Program, mut args: Vec<OsString>) -> (Vec<&'static Com
     }
 }
 
-/// Finds a subcommand by exact name or unique prefix. Hidden and oxetcd-only commands need their full name, so that every prefix resolves as it does in the Go tool.
+/// Finds a subcommand by exact name or unique prefix. Hidden and oxetcd-only commands need their
+/// full name, so that every prefix resolves as it does in the Go tool.
 fn child(command: &'static Command, arg: &str) -> Option<&'static Command> {
     if let Some(exact) = command.commands.iter().find(|c| c.name() == arg) {
         return Some(exact);
     }
-    let mut matches = command.commands.iter().filter(|c| !c.hidden && !c.is_extension && c.name().starts_with(arg));
+    let mut matches = command
+        .commands
+        .iter()
+        .filter(|c| !c.hidden && !c.is_extension && c.name().starts_with(arg));
     matches.next().filter(|_| matches.next().is_none() && !arg.is_empty())
 }
 
@@ -313,7 +346,9 @@ fn hint_removed(program: &Program, path: &[&Command], args: &[&str]) {
 /// Extracts the flag from one of pflag's unknown flag errors.
 fn unknown_flag(text: &str) -> Option<String> {
     let short = text.strip_prefix("unknown shorthand flag: '").and_then(|rest| rest.chars().next());
-    text.strip_prefix("unknown flag: ").map(str::to_owned).or(short.map(|short| format!("-{short}")))
+    text.strip_prefix("unknown flag: ")
+        .map(str::to_owned)
+        .or(short.map(|short| format!("-{short}")))
 }
 
 fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u8 {
@@ -328,7 +363,9 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
         .iter()
         .filter(|c| !c.hidden && !c.is_extension)
         .map(Command::name)
-        .filter(|name| distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase()))
+        .filter(|name| {
+            distance(arg, name) <= SUGGESTED_DISTANCE || name.starts_with(&arg.to_lowercase())
+        })
         .collect();
     if !suggestions.is_empty() {
         text += "\n\nDid you mean this?\n";
@@ -336,7 +373,8 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
     }
     eprint_line(format!("Error: {text}\nRun '{root} --help' for usage."));
     program.repeats_errors.print(&text);
-    // Also check the flags, because an unknown flag may have consumed the command name as its value.
+    // Also check the flags, because an unknown flag may have consumed the command name as its
+    // value.
     let flags = args.iter().filter_map(|arg| arg.to_str()).filter(|arg| arg.starts_with('-'));
     hint_removed(program, &[], &[arg].into_iter().chain(flags).collect::<Vec<_>>());
     1
@@ -382,10 +420,15 @@ pub fn print_help(program: &Program, path: &[&'static Command]) -> u8 {
 /// Fails if stdout cannot be written. An unknown topic is reported on stderr but is not an error.
 pub fn help_command(call: &mut Call) -> Result<(), Exit> {
     let args: Vec<OsString> = (0..call.args().len()).map(|i| OsString::from(call.arg(i))).collect();
-    let quoted: Vec<String> = (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();
+    let quoted: Vec<String> =
+        (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();
     let (path, rest) = find(call.program, args);
     if path.len() == 1 && !rest.is_empty() {
-        eprint_line(format!("Unknown help topic [{}]\n{}", quoted.join(" "), usage(call.program, &path)));
+        eprint_line(format!(
+            "Unknown help topic [{}]\n{}",
+            quoted.join(" "),
+            usage(call.program, &path)
+        ));
         return Ok(());
     }
     print(help::help(call.program, &path))

@@ -1,6 +1,9 @@
-//! Output to stdout and stderr that behaves as in Go: writes never panic, and a closed pipe (`| head`) terminates the process with SIGPIPE.
+//! Output to stdout and stderr that behaves as in Go: writes never panic, and a closed pipe
+//! (`| head`) terminates the process with SIGPIPE.
 //!
-//! Rust ignores SIGPIPE and returns an error instead, on which `println!` panics. Ignoring that error would let a command print forever with no reader. Sockets are unaffected, and the client handles their errors.
+//! Rust ignores SIGPIPE and returns an error instead, on which `println!` panics. Ignoring that
+//! error would let a command print forever with no reader. Sockets are unaffected, and the client
+//! handles their errors.
 
 use crate::Exit;
 use signal_hook::consts::SIGPIPE;
@@ -54,7 +57,8 @@ impl Out {
     /// Writes `text` followed by a newline.
     ///
     /// # Errors
-    /// Fails if stdout cannot be written, for example on a full disk. A closed pipe terminates the process instead.
+    /// Fails if stdout cannot be written, for example on a full disk. A closed pipe terminates the
+    /// process instead.
     pub fn line(&mut self, text: impl AsRef<[u8]>) -> Result<(), Exit> {
         self.text(text)?;
         self.text(b"\n")
@@ -86,7 +90,8 @@ fn failed(e: &io::Error) -> Exit {
 
 /// Terminates the process with SIGPIPE, the status that shell pipelines expect.
 fn exit_with_sigpipe() -> ! {
-    // PID 1 does not receive signals that it has no handler for, so it exits with the equivalent code.
+    // PID 1 does not receive signals that it has no handler for, so it exits with the equivalent
+    // code.
     if std::process::id() != 1 {
         // This does not return, because SIGPIPE's default action terminates the process.
         drop(emulate_default_handler(SIGPIPE));

@@ -42,7 +42,9 @@ pub fn report_bad_type(name: &str, value: &Value, expected: Kind) {
         Kind::Unit => "struct{}",
         Kind::Text => "string",
     };
-    print_line(format_args!("failpoint: {name:?} got value {value} of type {found:?} but expected type {expected:?}"));
+    print_line(format_args!(
+        "failpoint: {name:?} got value {value} of type {found:?} but expected type {expected:?}"
+    ));
 }
 
 fn sleep(point: &Point, value: &Value) {
@@ -51,7 +53,10 @@ fn sleep(point: &Point, value: &Value) {
         Value::Text(text) => {
             let time = duration::parse(text);
             if time.is_none() {
-                print_line(format_args!("failpoint: could not parse sleep({text}) on {}", point.name));
+                print_line(format_args!(
+                    "failpoint: could not parse sleep({text}) on {}",
+                    point.name
+                ));
             }
             time
         }
@@ -65,7 +70,8 @@ fn sleep(point: &Point, value: &Value) {
     }
 }
 
-/// Exits like a Go panic, with a message on stderr and exit code 2. A Rust panic would unwind only one thread and leave the others serving. As in a crash, no files are flushed.
+/// Exits like a Go panic, with a message on stderr and exit code 2. A Rust panic would unwind only
+/// one thread and leave the others serving. As in a crash, no files are flushed.
 fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
     let _guard = registry.block_panics();
     let line = match value {
@@ -78,8 +84,9 @@ fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
 
 /// Starts gdb on this process.
 fn debug() {
-    let gdb = std::env::current_exe()
-        .and_then(|program| std::process::Command::new("gdb").arg(program).arg(std::process::id().to_string()).spawn());
+    let gdb = std::env::current_exe().and_then(|program| {
+        std::process::Command::new("gdb").arg(program).arg(std::process::id().to_string()).spawn()
+    });
     match gdb {
         Ok(mut gdb) => {
             std::thread::sleep(DEBUGGER_PAUSE);

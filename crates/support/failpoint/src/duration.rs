@@ -18,7 +18,9 @@ pub fn parse(text: &str) -> Option<Duration> {
     let mut nanos = 0.0;
     while !rest.is_empty() {
         let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let unit = rest[number..].find(|c: char| c.is_ascii_digit() || c == '.').map_or(rest.len(), |n| number + n);
+        let unit = rest[number..]
+            .find(|c: char| c.is_ascii_digit() || c == '.')
+            .map_or(rest.len(), |n| number + n);
         nanos += amount(&rest[..number])? * unit_nanos(&rest[number..unit])?;
         rest = &rest[unit..];
     }

@@ -6,9 +6,11 @@
 //! GET /name/count  its execution count         DELETE /name                         → 204
 //! ```
 //!
-//! Errors use gofail's status codes and messages. A response is written to the socket before any failpoint may terminate the process (see [`Registry::block_panics`]). The request has been fully read by then, so closing the socket does not discard the response.
+//! Errors use gofail's status codes and messages. A response is written to the socket before any
+//! failpoint may terminate the process (see [`Registry::block_panics`]). The request has been fully
+//! read by then, so closing the socket does not discard the response.
 
-use crate::registry::{RegistryError, Registry, split_settings};
+use crate::registry::{Registry, RegistryError, split_settings};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
@@ -37,7 +39,8 @@ pub fn serve(listener: &TcpListener, registry: &Registry) {
 
 fn serve_connection(stream: &TcpStream, registry: &Registry) -> io::Result<()> {
     stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
-    let mut reader = Reader { stream, deadline: Instant::now() + REQUEST_TIMEOUT, bytes: Vec::new() };
+    let mut reader =
+        Reader { stream, deadline: Instant::now() + REQUEST_TIMEOUT, bytes: Vec::new() };
     let request = match read_request(&mut reader) {
         Ok(request) => request,
         Err(RequestError::Io(e)) => return Err(e),
@@ -94,9 +97,16 @@ impl Response {
         let headers = match code {
             204 => String::new(),
             200 => format!("{kind}Content-Length: {}\r\n", body.len()),
-            // gofail intends to list three methods in `Allow` but overwrites the header, leaving only the last.
-            405 => format!("Allow: PUT\r\n{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n", body.len()),
-            _ => format!("{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n", body.len()),
+            // gofail intends to list three methods in `Allow` but overwrites the header, leaving
+            // only the last.
+            405 => format!(
+                "Allow: PUT\r\n{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n",
+                body.len()
+            ),
+            _ => format!(
+                "{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n",
+                body.len()
+            ),
         };
         format!("HTTP/1.1 {code} {reason}\r\n{headers}Connection: close\r\n\r\n{body}")
     }
@@ -182,7 +192,8 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, RequestError> {
     let mut head_left = HEAD_BYTES_MAX;
     let line = reader.line(&mut head_left)?;
     let mut parts = line.split(' ');
-    let (Some(method), Some(target), Some(version), None) = (parts.next(), parts.next(), parts.next(), parts.next())
+    let (Some(method), Some(target), Some(version), None) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
     else {
         return Err(bad_request());
     };
@@ -202,8 +213,12 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, RequestError> {
     Ok(Request { method: method.to_owned(), target: target.to_owned(), body })
 }
 
-/// Reads the headers. Returns the body framing and whether the client sent `Connecting: 100-continue`.
-fn read_headers(reader: &mut Reader<'_>, mut remaining: usize) -> Result<(Framing, bool), RequestError> {
+/// Reads the headers. Returns the body framing and whether the client sent
+/// `Connecting: 100-continue`.
+fn read_headers(
+    reader: &mut Reader<'_>,
+    mut remaining: usize,
+) -> Result<(Framing, bool), RequestError> {
     let (mut framing, mut expects_continue) = (Framing::Length(0), false);
     loop {
         let line = reader.line(&mut remaining)?;
@@ -291,7 +306,8 @@ impl Reader<'_> {
         String::from_utf8(line.to_vec()).map_err(|_| bad_request())
     }
 
-    /// Discards a bounded amount of input, because closing a socket with unread data resets the connection and loses the response.
+    /// Discards a bounded amount of input, because closing a socket with unread data resets the
+    /// connection and loses the response.
     fn drain(&mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)?;
         for _ in 0..DRAINS_MAX {
@@ -343,10 +359,15 @@ mod tests {
     /// Sends a request and returns the status code and body.
     fn call(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
         let length = body.len();
-        let text =
-            raw(address, &format!("{method} {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n{body}"));
+        let text = raw(
+            address,
+            &format!(
+                "{method} {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n{body}"
+            ),
+        );
         let (head, body) = text.split_once("\r\n\r\n").expect("response has no header terminator");
-        let code = head.strip_prefix("HTTP/1.1 ").and_then(|h| h.get(..3)).and_then(|c| c.parse().ok());
+        let code =
+            head.strip_prefix("HTTP/1.1 ").and_then(|h| h.get(..3)).and_then(|c| c.parse().ok());
         (code.expect("invalid status line"), body.to_owned())
     }
 
@@ -370,7 +391,10 @@ mod tests {
     #[test]
     fn multiple_failpoints_can_be_set_at_once() {
         let (address, _) = server();
-        assert_eq!(call(address, "PUT", "/failpoints", "one=sleep(\"1ms\");two=off;"), (204, String::new()));
+        assert_eq!(
+            call(address, "PUT", "/failpoints", "one=sleep(\"1ms\");two=off;"),
+            (204, String::new())
+        );
         assert_eq!(call(address, "GET", "/", ""), (200, "one=sleep(\"1ms\")\ntwo=off\n".into()));
         assert_eq!(
             call(address, "PUT", "/FailPoints", "one"),
@@ -387,8 +411,20 @@ mod tests {
         let is_off = "failpoint: failpoint is disabled";
         for (method, path, body, code, text) in [
             ("PUT", "/none", "off", 400, format!("fail to set failpoint: {no_name}\n")),
-            ("PUT", "/one", "nonsense", 400, "fail to set failpoint: failpoint: could not parse terms\n".into()),
-            ("PUT", "/one", "", 400, "fail to set failpoint: failpoint: could not parse terms\n".into()),
+            (
+                "PUT",
+                "/one",
+                "nonsense",
+                400,
+                "fail to set failpoint: failpoint: could not parse terms\n".into(),
+            ),
+            (
+                "PUT",
+                "/one",
+                "",
+                400,
+                "fail to set failpoint: failpoint: could not parse terms\n".into(),
+            ),
             ("PUT", "/", "off", 400, format!("fail to set failpoint: {no_name}\n")),
             ("GET", "/none", "", 404, format!("failed to GET: {no_name}\n\n")),
             ("GET", "/one", "", 404, format!("failed to GET: {is_off}\n\n")),
@@ -409,22 +445,31 @@ mod tests {
         let head = "Connection: close\r\n\r\n";
         let plain = "Content-Type: text/plain; charset=utf-8\r\n";
         let list = raw(address, "GET / HTTP/1.1\r\n\r\n");
-        assert_eq!(list, format!("HTTP/1.1 200 OK\r\n{plain}Content-Length: 10\r\n{head}one=\ntwo=\n"));
+        assert_eq!(
+            list,
+            format!("HTTP/1.1 200 OK\r\n{plain}Content-Length: 10\r\n{head}one=\ntwo=\n")
+        );
         let set = raw(address, "PUT /one HTTP/1.1\r\ncontent-length: 3\r\n\r\noff");
         assert_eq!(set, format!("HTTP/1.1 204 No Content\r\n{head}"));
         let method = raw(address, "PATCH /one HTTP/1.0\r\n\r\n");
-        let allow = format!("Allow: PUT\r\n{plain}X-Content-Type-Options: nosniff\r\nContent-Length: 19\r\n");
-        assert_eq!(method, format!("HTTP/1.1 405 Method Not Allowed\r\n{allow}{head}Method not allowed\n"));
+        let allow = format!(
+            "Allow: PUT\r\n{plain}X-Content-Type-Options: nosniff\r\nContent-Length: 19\r\n"
+        );
+        assert_eq!(
+            method,
+            format!("HTTP/1.1 405 Method Not Allowed\r\n{allow}{head}Method not allowed\n")
+        );
     }
 
     #[test]
     fn supports_chunked_body_and_expect_continue() {
         let (address, registry) = server();
-        let chunked =
-            "PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;x=y\r\n3*\r\n3\r\noff\r\n0\r\nt: u\r\n\r\n";
+        let chunked = "PUT /one HTTP/1.1\r\nTransfer-Encoding: \
+                       chunked\r\n\r\n2;x=y\r\n3*\r\n3\r\noff\r\n0\r\nt: u\r\n\r\n";
         assert!(raw(address, chunked).starts_with("HTTP/1.1 204 "));
         assert_eq!(registry.status("one"), Ok(("3*off".into(), 0)));
-        let expecting = "PUT /one HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nprint";
+        let expecting =
+            "PUT /one HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nprint";
         assert!(raw(address, expecting).starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 "));
     }
 
@@ -436,8 +481,18 @@ mod tests {
             (format!("GET /{long}"), 431),
             (format!("GET / HTTP/1.1\r\na: {long}"), 431),
             (format!("PUT /one HTTP/1.1\r\nContent-Length: {}\r\n\r\n", BODY_BYTES_MAX + 1), 413),
-            (format!("PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n", BODY_BYTES_MAX + 1), 413),
-            ("PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nfffffffffffffffff\r\n".into(), 400),
+            (
+                format!(
+                    "PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n",
+                    BODY_BYTES_MAX + 1
+                ),
+                413,
+            ),
+            (
+                "PUT /one HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nfffffffffffffffff\r\n"
+                    .into(),
+                400,
+            ),
             ("PUT /one HTTP/1.1\r\nTransfer-Encoding: gzip\r\n\r\n".into(), 400),
             ("PUT /one HTTP/1.1\r\nContent-Length: -1\r\n\r\n".into(), 400),
             ("GET /one\r\n".into(), 400),
@@ -454,7 +509,9 @@ mod tests {
     fn truncated_request_has_no_effect() {
         let (address, _) = server();
         let mut stream = TcpStream::connect(address).expect("failed to connect");
-        stream.write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff").expect("failed to send the request");
+        stream
+            .write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff")
+            .expect("failed to send the request");
         stream.shutdown(Shutdown::Both).expect("failed to shut down the socket");
         assert_eq!(call(address, "GET", "/one", "").0, 404);
     }

@@ -1,6 +1,8 @@
 //! Failpoints: named locations in the code where a test can make the member crash, sleep or fail.
 //!
-//! The external interface matches etcd's `gofail` v0.2.0 (term syntax, environment variables, HTTP API and names), so that etcd's own robustness tests can drive this server. It requires the cargo feature `failpoints`. Without it, [`point!`] expands to nothing.
+//! The external interface matches etcd's `gofail` v0.2.0 (term syntax, environment variables, HTTP
+//! API and names), so that etcd's own robustness tests can drive this server. It requires the cargo
+//! feature `failpoints`. Without it, [`point!`] expands to nothing.
 //!
 //! ```text
 //! GOFAIL_FAILPOINTS ─┐                    ┌── point!("raftBeforeSave")      in the server code
@@ -35,7 +37,9 @@ pub use term::Value;
 #[cfg(feature = "mutants")]
 pub mod mutant;
 
-/// Evaluates to whether the named mutant (a deliberately injected bug) is enabled. Always `false` unless the calling crate enables its `mutants` feature, which must enable the same feature of this crate.
+/// Evaluates to whether the named mutant (a deliberately injected bug) is enabled. Always `false`
+/// unless the calling crate enables its `mutants` feature, which must enable the same feature of
+/// this crate.
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {{
@@ -47,9 +51,12 @@ macro_rules! mutant {
     }};
 }
 
-/// Declares a failpoint. `point!("name")` may pause or terminate the process. `point!("name", |v| expression)` also runs the expression, which may `return`, when a `return` term yields a value of the failpoint's type.
+/// Declares a failpoint. `point!("name")` may pause or terminate the process.
+/// `point!("name", |v| expression)` also runs the expression, which may `return`, when a `return`
+/// term yields a value of the failpoint's type.
 ///
-/// Expands to nothing unless the calling crate enables its `failpoints` feature, which must enable the same feature of this crate.
+/// Expands to nothing unless the calling crate enables its `failpoints` feature, which must enable
+/// the same feature of this crate.
 #[macro_export]
 macro_rules! point {
     ($name:literal) => {

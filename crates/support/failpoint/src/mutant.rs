@@ -1,6 +1,8 @@
 //! Mutants: deliberate bugs that can be enabled to verify that the simulator detects them.
 //!
-//! Each mutant reproduces a past bug from Go etcd or oxetcd, written as `if mutant!("name") { … }` where the bug would occur. At most one is enabled per thread. Without the cargo feature `mutants`, the macro is `false` and the code is compiled out.
+//! Each mutant reproduces a past bug from Go etcd or oxetcd, written as `if mutant!("name") { … }`
+//! where the bug would occur. At most one is enabled per thread. Without the cargo feature
+//! `mutants`, the macro is `false` and the code is compiled out.
 
 use std::cell::Cell;
 
@@ -10,38 +12,63 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("ackBeforeSync", "entries are acknowledged before they are durable"),
     ("voteTwice", "a member votes for several candidates in one term"),
     ("voteForShorterLog", "a member votes for a candidate with a less up-to-date log"),
-    ("commitOlderTerms", "a leader commits entries of older terms by counting (Raft paper, figure 8)"),
+    (
+        "commitOlderTerms",
+        "a leader commits entries of older terms by counting (Raft paper, figure 8)",
+    ),
     ("quorumOneShort", "the quorum size is one too small"),
     ("readWithoutQuorum", "a leader confirms reads without a quorum"),
-    ("readBeforeFirstCommit", "a leader confirms reads before it has committed anything in its term"),
+    (
+        "readBeforeFirstCommit",
+        "a leader confirms reads before it has committed anything in its term",
+    ),
     ("applyBeforeDurable", "entries are applied before they are durable in the local WAL"),
     ("logSyncSkipped", "the WAL is not synced"),
-    ("syncBeforeSnapshotSkipped", "a .snap file is written before the WAL that it depends on is synced"),
+    (
+        "syncBeforeSnapshotSkipped",
+        "a .snap file is written before the WAL that it depends on is synced",
+    ),
     ("readAtOnce", "a linearizable read skips ReadIndex"),
     ("readsReleasedEarly", "a confirmed read does not wait until its index is applied"),
     ("revokeGuardForgotten", "a deposed leader revokes leases"),
     ("renewalUnconfirmed", "a deposed leader renews leases"),
-    ("olderSnapshotRecorded", "a local raft snapshot is recorded after a newer one from the leader"),
+    (
+        "olderSnapshotRecorded",
+        "a local raft snapshot is recorded after a newer one from the leader",
+    ),
     ("databaseWaitsForCheckpoint", "installing a database snapshot deadlocks with a backend flush"),
-    ("databaseNotWaitedFor", "entries that follow a database snapshot are applied to the old database"),
-    ("commitNotRaised", "the commit index is not raised to cover the entries already in the backend"),
+    (
+        "databaseNotWaitedFor",
+        "entries that follow a database snapshot are applied to the old database",
+    ),
+    (
+        "commitNotRaised",
+        "the commit index is not raised to cover the entries already in the backend",
+    ),
     ("proposalDoubled", "a proposal is appended to the raft log twice"),
     ("prevValueStale", "an event has the wrong previous value"),
     ("gapForgotten", "a watch hub does not replay the changes that it missed"),
     ("eventsDoubled", "watchers of a hub that missed changes get the last revision twice"),
     ("leaseExpiresAtElection", "a new leader expires leases without extending their TTLs"),
-    ("compactedServed", "a read at a compacted revision returns incomplete data instead of an error"),
+    (
+        "compactedServed",
+        "a read at a compacted revision returns incomplete data instead of an error",
+    ),
     ("leaseNotDetached", "deleted keys stay attached to their leases"),
     ("permissionForgotten", "a delete returns previous values to a user without read permission"),
     ("permissionOfNestedTxnSkipped", "permissions are not checked in nested transactions"),
     ("authRevisionIgnored", "a token issued at an older auth revision is accepted"),
     ("watchPermissionForgotten", "watches skip the permission check"),
     ("rootCheckForgotten", "any user may perform operations that require the root role"),
-    ("forwardedKeysUnchecked", "lease keys returned by the leader are authorized only against the locally known keys"),
+    (
+        "forwardedKeysUnchecked",
+        "lease keys returned by the leader are authorized only against the locally known keys",
+    ),
     ("downgradeJudgedAtOnce", "a downgrade is validated without consulting the leader"),
     (
         "countedWhenSent",
-        "entries count as replicated once sent, so writes are acknowledged before a quorum has them",
+        "entries count as replicated once sent, so writes are acknowledged before a quorum has \
+         them",
     ),
     ("readContextReused", "the response to an older ReadIndex request confirms newer reads"),
     ("progressEarly", "an unsynced watcher gets a progress notification before its events"),
@@ -52,14 +79,20 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("snapNameSyncSkipped", "the directory is not synced after creating a .snap file"),
     ("pagesSyncSkipped", "data pages are not synced before the meta page that references them"),
     ("metaSyncSkipped", "a meta page is not synced"),
-    ("defragmentNameSyncSkipped", "the directory is not synced after renaming a defragmented database"),
+    (
+        "defragmentNameSyncSkipped",
+        "the directory is not synced after renaming a defragmented database",
+    ),
     ("imageSyncSkipped", "a received database snapshot is not synced"),
     ("newLogSyncSkipped", "the header of a new WAL is not synced"),
     ("newLogNameSyncSkipped", "the directory is not synced after creating the first WAL segment"),
     ("snapshotRecordSyncSkipped", "the WAL's snapshot record is not synced"),
     ("purgeSyncSkipped", "the directory is not synced after each purged WAL segment"),
     ("openedLogSyncSkipped", "WAL data written before a crash is not synced on restart"),
-    ("tailRewriteSkipped", "the WAL tail left by a failed sync is synced on restart without being rewritten"),
+    (
+        "tailRewriteSkipped",
+        "the WAL tail left by a failed sync is synced on restart without being rewritten",
+    ),
     ("openedLogNamesSyncSkipped", "the WAL directory is not synced on restart after a crash"),
     ("newPagesSyncSkipped", "a new backend's tree is not synced before its meta pages"),
     ("openedPagesSyncSkipped", "backend data written before a crash is not synced on restart"),
@@ -68,15 +101,28 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("outboxUnbounded", "watch events for a slow client are queued without limit"),
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
-    ("readAtRestWithPeers", "an idle leader serves linearizable reads without a quorum, as if it were the only member"),
-    ("soleVoterIsAnother", "a removed leader serves linearizable reads locally because a single voter remains"),
-    ("openedPagesNameSyncSkipped", "the backend's directory is not synced on restart after a crash"),
+    (
+        "readAtRestWithPeers",
+        "an idle leader serves linearizable reads without a quorum, as if it were the only member",
+    ),
+    (
+        "soleVoterIsAnother",
+        "a removed leader serves linearizable reads locally because a single voter remains",
+    ),
+    (
+        "openedPagesNameSyncSkipped",
+        "the backend's directory is not synced on restart after a crash",
+    ),
 ];
 
-/// Mutants that fail only under certain thread interleavings. The interleaving checker covers them, because the simulator is single-threaded.
+/// Mutants that fail only under certain thread interleavings. The interleaving checker covers them,
+/// because the simulator is single-threaded.
 pub const INTERLEAVED: &[(&str, &str)] = &[
     ("viewCountedLate", "a read view captures its pages before it is registered as a reader"),
-    ("publishedBeforeDurable", "the pages of a backend flush become visible to reads before they are written"),
+    (
+        "publishedBeforeDurable",
+        "the pages of a backend flush become visible to reads before they are written",
+    ),
 ];
 
 thread_local! {

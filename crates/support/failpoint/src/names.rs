@@ -135,7 +135,8 @@ mod tests {
     fn every_failpoint_is_documented() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/failpoints.md");
         let document = std::fs::read_to_string(path).expect("failed to read docs/failpoints.md");
-        let missing: Vec<_> = POINTS.iter().filter(|p| !document.contains(&format!("`{}`", p.name))).collect();
+        let missing: Vec<_> =
+            POINTS.iter().filter(|p| !document.contains(&format!("`{}`", p.name))).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
 }

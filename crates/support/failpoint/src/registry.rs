@@ -1,6 +1,8 @@
 //! The registry of failpoints and their configured terms.
 //!
-//! Lock order: `panic_lock` (held while an HTTP request is handled), a slot, the slot's terms, `rng`. As in gofail, the terms stay locked while their action runs, so other threads that hit a sleeping failpoint wait too.
+//! Lock order: `panic_lock` (held while an HTTP request is handled), a slot, the slot's terms,
+//! `rng`. As in gofail, the terms stay locked while their action runs, so other threads that hit a
+//! sleeping failpoint wait too.
 
 use crate::act;
 use crate::names::{Kind, Point};
@@ -47,27 +49,41 @@ struct Armed {
 }
 
 impl Registry {
-    /// Creates a registry with all failpoints disabled. `seed` seeds the random numbers for percentage terms.
+    /// Creates a registry with all failpoints disabled. `seed` seeds the random numbers for
+    /// percentage terms.
     pub fn new(points: &'static [Point], seed: u64) -> Registry {
-        let slots = points.iter().map(|point| (point.name, Slot { point, armed: RwLock::new(None) })).collect();
+        let slots = points
+            .iter()
+            .map(|point| (point.name, Slot { point, armed: RwLock::new(None) }))
+            .collect();
         Registry { slots, rng: Mutex::new(seed), panic_lock: Mutex::new(()) }
     }
 
-    /// Looks up a failpoint by its bare name or, as before gofail 0.1.0, by its package-qualified name.
+    /// Looks up a failpoint by its bare name or, as before gofail 0.1.0, by its package-qualified
+    /// name.
     fn slot(&self, name: &str) -> Result<&Slot, RegistryError> {
-        let (package, bare) = name.rsplit_once('/').map_or((None, name), |(package, bare)| (Some(package), bare));
+        let (package, bare) =
+            name.rsplit_once('/').map_or((None, name), |(package, bare)| (Some(package), bare));
         let slot = self.slots.get(bare).ok_or(RegistryError::Unknown)?;
-        if package.is_none_or(|p| p == slot.point.package) { Ok(slot) } else { Err(RegistryError::Unknown) }
+        if package.is_none_or(|p| p == slot.point.package) {
+            Ok(slot)
+        } else {
+            Err(RegistryError::Unknown)
+        }
     }
 
     /// Sets a failpoint's terms and resets its count.
     pub fn enable(&self, name: &str, text: &str) -> Result<(), RegistryError> {
         let slot = self.slot(name)?;
         let Some(terms) = Terms::parse(text) else {
-            act::print_line(format_args!("failed to enable \"{name}={text}\" ({})", RegistryError::BadTerm));
+            act::print_line(format_args!(
+                "failed to enable \"{name}={text}\" ({})",
+                RegistryError::BadTerm
+            ));
             return Err(RegistryError::BadTerm);
         };
-        let armed = Armed { text: text.to_owned(), count: AtomicU64::new(0), terms: Mutex::new(terms) };
+        let armed =
+            Armed { text: text.to_owned(), count: AtomicU64::new(0), terms: Mutex::new(terms) };
         *slot.armed.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(armed));
         Ok(())
     }
@@ -84,7 +100,8 @@ impl Registry {
         Ok((armed.text.clone(), armed.count.load(Ordering::Relaxed)))
     }
 
-    /// Returns a `name=term` line for each failpoint, sorted by name. The term is empty if the failpoint is disabled.
+    /// Returns a `name=term` line for each failpoint, sorted by name. The term is empty if the
+    /// failpoint is disabled.
     pub fn listing(&self) -> String {
         let line = |(name, slot): (&&str, &Slot)| {
             let text = slot.armed().map(|a| a.text.clone()).unwrap_or_default();
@@ -93,7 +110,8 @@ impl Registry {
         self.slots.iter().map(line).collect()
     }
 
-    /// Evaluates a failpoint and performs its action. Returns the value of a `return` action if it has the expected type.
+    /// Evaluates a failpoint and performs its action. Returns the value of a `return` action if it
+    /// has the expected type.
     pub fn hit(&self, name: &str) -> Option<Value> {
         let slot = self.slot(name).ok()?;
         let armed = slot.armed()?;
@@ -135,7 +153,8 @@ impl Slot {
 /// Splits `name=term;name=term`. If a name repeats, the last term wins.
 ///
 /// # Errors
-/// Returns gofail's message for a malformed pair. A term cannot contain `;` or `=`, even inside quotes.
+/// Returns gofail's message for a malformed pair. A term cannot contain `;` or `=`, even inside
+/// quotes.
 pub fn split_settings(text: &str) -> Result<BTreeMap<&str, &str>, String> {
     let mut settings = BTreeMap::new();
     for setting in text.split(';').filter(|s| !s.is_empty()) {
@@ -208,7 +227,9 @@ mod tests {
     #[test]
     fn sleep_waits_and_ignores_invalid_durations() {
         let r = registry();
-        for (term, min_ms) in [("sleep(30)", 30), ("sleep(\"30ms\")", 30), ("sleep(\"x\")", 0), ("sleep", 0)] {
+        for (term, min_ms) in
+            [("sleep(30)", 30), ("sleep(\"30ms\")", 30), ("sleep(\"x\")", 0), ("sleep", 0)]
+        {
             r.enable("unit", term).expect("valid term");
             let started = Instant::now();
             assert_eq!(r.hit("unit"), None);
@@ -232,7 +253,10 @@ mod tests {
     #[test]
     fn settings_are_split_at_semicolons() {
         let split = |text| split_settings(text).map(|s| s.into_iter().collect::<Vec<_>>());
-        assert_eq!(split("b=panic;;a=sleep(\"2s\");"), Ok(vec![("a", "sleep(\"2s\")"), ("b", "panic")]));
+        assert_eq!(
+            split("b=panic;;a=sleep(\"2s\");"),
+            Ok(vec![("a", "sleep(\"2s\")"), ("b", "panic")])
+        );
         assert_eq!(split(""), Ok(vec![]));
         assert_eq!(split("a=off;a=print"), Ok(vec![("a", "print")]));
         assert_eq!(split("a"), Err("bad failpoint \"a\"".into()));

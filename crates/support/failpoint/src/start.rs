@@ -25,14 +25,18 @@ pub fn hit(name: &str) -> Option<Value> {
     REGISTRY.hit(name)
 }
 
-/// Enables the failpoints in `GOFAIL_FAILPOINTS` and starts the control server on `GOFAIL_HTTP`. As in gofail, unknown names are skipped and invalid terms are only printed. With port 0, the chosen address is printed to stderr.
+/// Enables the failpoints in `GOFAIL_FAILPOINTS` and starts the control server on `GOFAIL_HTTP`. As
+/// in gofail, unknown names are skipped and invalid terms are only printed. With port 0, the chosen
+/// address is printed to stderr.
 ///
 /// # Errors
-/// Fails if the failpoint list is malformed or the address cannot be bound. gofail exits with code 1 in these cases.
+/// Fails if the failpoint list is malformed or the address cannot be bound. gofail exits with code
+/// 1 in these cases.
 pub fn start() -> Result<(), String> {
     let variable = |name| std::env::var(name).ok().filter(|v| !v.is_empty());
     if let Some(text) = variable(SETTINGS) {
-        let settings = split_settings(&text).map_err(|e| format!("fail to parse failpoint: {e}"))?;
+        let settings =
+            split_settings(&text).map_err(|e| format!("fail to parse failpoint: {e}"))?;
         for (name, term) in settings {
             // `enable` has already printed any parse error.
             let _refused = REGISTRY.enable(name, term);
@@ -47,15 +51,16 @@ pub fn start() -> Result<(), String> {
 fn listen(address: &str) -> std::io::Result<()> {
     // Go takes ":port" as every interface.
     let listener = match address.strip_prefix(':') {
-        Some(port) => {
-            TcpListener::bind(format!("[::]:{port}")).or_else(|_| TcpListener::bind(format!("0.0.0.0:{port}")))
-        }
+        Some(port) => TcpListener::bind(format!("[::]:{port}"))
+            .or_else(|_| TcpListener::bind(format!("0.0.0.0:{port}"))),
         None => TcpListener::bind(address),
     }?;
     if address.ends_with(":0") {
         eprintln!("failpoint: listening on {}", listener.local_addr()?);
     }
     let registry: &'static Registry = &REGISTRY;
-    std::thread::Builder::new().name("failpoint-http".into()).spawn(move || http::serve(&listener, registry))?;
+    std::thread::Builder::new()
+        .name("failpoint-http".into())
+        .spawn(move || http::serve(&listener, registry))?;
     Ok(())
 }

@@ -8,7 +8,10 @@
 //! value    = "()" | "(" ( "text" | `text` | integer | true | false ) ")"
 //! ```
 //!
-//! Each evaluation runs the first term that its modifiers allow. A percentage allows it at random, and a count allows it until the count is exhausted. A count is decremented only if the preceding modifiers allowed the term. If no term is allowed, nothing happens. Whitespace is not permitted between tokens.
+//! Each evaluation runs the first term that its modifiers allow. A percentage allows it at random,
+//! and a count allows it until the count is exhausted. A count is decremented only if the preceding
+//! modifiers allowed the term. If no term is allowed, nothing happens. Whitespace is not permitted
+//! between tokens.
 //!
 //! gofail rejects `50%` and requires `50.0%`. This parser accepts both.
 
@@ -97,7 +100,9 @@ impl Terms {
 
     /// Returns the action of the first allowed term. `random` must return a number in `[0, 1)`.
     pub fn evaluate(&mut self, random: &mut dyn FnMut() -> f64) -> Option<Action> {
-        self.0.iter_mut().find_map(|t| t.modifiers.iter_mut().all(|m| m.allows(random)).then(|| t.action.clone()))
+        self.0.iter_mut().find_map(|t| {
+            t.modifiers.iter_mut().all(|m| m.allows(random)).then(|| t.action.clone())
+        })
     }
 }
 
@@ -116,7 +121,8 @@ impl Modifier {
 
 fn term(text: &str) -> Option<(Term, &str)> {
     let (modifiers, rest) = modifiers(text)?;
-    let (verb, rest) = VERBS.iter().find_map(|(word, verb)| Some((*verb, rest.strip_prefix(word)?)))?;
+    let (verb, rest) =
+        VERBS.iter().find_map(|(word, verb)| Some((*verb, rest.strip_prefix(word)?)))?;
     let (value, rest) = if rest.starts_with('(') { value(rest)? } else { (Value::Unit, rest) };
     Some((Term { modifiers, action: Action { verb, value } }, rest))
 }
@@ -293,7 +299,8 @@ mod tests {
         let mut samples = [0.2, 0.3, 0.25].into_iter();
         let mut random = || samples.next().expect("one random number per evaluation");
         let mut terms = Terms::parse("25%return->off").expect("valid terms");
-        let verbs: Vec<_> = (0..3).filter_map(|_| terms.evaluate(&mut random)).map(|a| a.verb).collect();
+        let verbs: Vec<_> =
+            (0..3).filter_map(|_| terms.evaluate(&mut random)).map(|a| a.verb).collect();
         assert_eq!(verbs, [Verb::Return, Verb::Off, Verb::Return]);
     }
 

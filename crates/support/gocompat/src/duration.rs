@@ -34,7 +34,8 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     i64::try_from(signed).map_err(|_| invalid())
 }
 
-/// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
+/// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the
+/// remaining input.
 fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
     let whole_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -65,7 +66,8 @@ fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), Strin
     Ok((ns, rest))
 }
 
-/// Converts fractional digits to nanoseconds. Uses floating point like Go, so that rounding is identical.
+/// Converts fractional digits to nanoseconds. Uses floating point like Go, so that rounding is
+/// identical.
 fn fraction_ns(digits: &str, unit: u128) -> u128 {
     const LIMIT: u64 = (1 << 63) - 1;
     let (mut value, mut scale) = (0u64, 1f64);
@@ -189,7 +191,10 @@ mod tests {
         for (ns, text) in cases {
             assert_eq!(format_duration(Duration::from_nanos(*ns)), *text);
         }
-        assert_eq!((format_nanoseconds(-1_000_000_000), format_nanoseconds(0)), ("-1s".into(), "0s".into()));
+        assert_eq!(
+            (format_nanoseconds(-1_000_000_000), format_nanoseconds(0)),
+            ("-1s".into(), "0s".into())
+        );
     }
 
     #[test]

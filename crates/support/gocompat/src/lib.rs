@@ -1,5 +1,6 @@
-//! Go's text formats (`strconv`, `time`, `net/url`, `encoding/json`, `encoding/csv`). Our programs accept what Go accepts
-//! and print Go's texts and errors, because operators' scripts contain such values and match on them.
+//! Go's text formats (`strconv`, `time`, `net/url`, `encoding/json`, `encoding/csv`). Our programs
+//! accept what Go accepts and print Go's texts and errors, because operators' scripts contain such
+//! values and match on them.
 
 mod duration;
 mod member_url;
@@ -12,5 +13,8 @@ pub use duration::{clamp, format_duration, format_nanoseconds, parse_duration};
 pub use member_url::{MemberUrl, Scheme};
 pub use number::{NumberError, NumberErrorKind, parse_bool, parse_int, parse_uint};
 pub use proxy::Proxies;
-pub use text::{format_bytes, is_printable_text, json_string, log_string, format_os_error, quote, quote_all, split_csv, unquote};
+pub use text::{
+    format_bytes, format_os_error, is_printable_text, json_string, log_string, quote, quote_all,
+    split_csv, unquote,
+};
 pub use url::{Url, escape_host, join_host_port, resolvable, split_host_port, without_zone};

@@ -1,4 +1,5 @@
-//! The URLs that members listen on and advertise, with the checks and error texts of etcd's `types.NewURLs`.
+//! The URLs that members listen on and advertise, with the checks and error texts of etcd's
+//! `types.NewURLs`.
 
 use crate::url::{Url, escape_host, join_host_port, split_host_port};
 use std::fmt;
@@ -50,11 +51,13 @@ impl MemberUrl {
     /// Parses one URL, ignoring whitespace around it.
     ///
     /// # Errors
-    /// Returns Go etcd's message if the scheme is unknown or an HTTP URL is not `scheme://host:port`.
+    /// Returns Go etcd's message if the scheme is unknown or an HTTP URL is not
+    /// `scheme://host:port`.
     pub fn parse(text: &str) -> Result<MemberUrl, String> {
         let text = text.trim();
         let url = Url::parse(text)?;
-        let Some(scheme) = Scheme::ALL.into_iter().find(|scheme| scheme.as_str() == url.scheme) else {
+        let Some(scheme) = Scheme::ALL.into_iter().find(|scheme| scheme.as_str() == url.scheme)
+        else {
             return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
         };
         if matches!(scheme, Scheme::Http | Scheme::Https) {
@@ -91,8 +94,13 @@ impl MemberUrl {
     ///
     /// # Errors
     /// There are no URLs, or one is invalid.
-    pub fn parse_all(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<MemberUrl>, String> {
-        let mut urls = texts.into_iter().map(|text| MemberUrl::parse(text.as_ref())).collect::<Result<Vec<_>, _>>()?;
+    pub fn parse_all(
+        texts: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<Vec<MemberUrl>, String> {
+        let mut urls = texts
+            .into_iter()
+            .map(|text| MemberUrl::parse(text.as_ref()))
+            .collect::<Result<Vec<_>, _>>()?;
         urls.sort();
         if urls.is_empty() { Err("no valid URLs given".into()) } else { Ok(urls) }
     }
@@ -127,10 +135,11 @@ impl MemberUrl {
         self.scheme.is_tls()
     }
 
-    /// Returns the socket file of a unix URL. `unix://localhost:20000` names the file `localhost:20000` in the working
-    /// directory.
+    /// Returns the socket file of a unix URL. `unix://localhost:20000` names the file
+    /// `localhost:20000` in the working directory.
     pub fn socket_path(&self) -> Option<String> {
-        matches!(self.scheme, Scheme::Unix | Scheme::Unixs).then(|| format!("{}{}", self.authority, self.path))
+        matches!(self.scheme, Scheme::Unix | Scheme::Unixs)
+            .then(|| format!("{}{}", self.authority, self.path))
     }
 
     /// Returns the same URL with another host.
@@ -159,15 +168,25 @@ mod tests {
             (Scheme::Http, "127.0.0.1", 2379, "http://127.0.0.1:2379")
         );
         let u = MemberUrl::parse("https://[::1]:0").unwrap();
-        assert_eq!((u.host.as_str(), u.port, u.is_tls(), u.authority()), ("::1", 0, true, "[::1]:0"));
+        assert_eq!(
+            (u.host.as_str(), u.port, u.is_tls(), u.authority()),
+            ("::1", 0, true, "[::1]:0")
+        );
         assert_eq!(MemberUrl::parse("http://u@127.0.0.1:1").unwrap().host, "127.0.0.1");
-        assert_eq!(MemberUrl::parse("http://127.0.0.1:1?").unwrap().as_str(), "http://127.0.0.1:1?");
+        assert_eq!(
+            MemberUrl::parse("http://127.0.0.1:1?").unwrap().as_str(),
+            "http://127.0.0.1:1?"
+        );
         assert_eq!(MemberUrl::parse("http://[fe80::1%25eth0]:1").unwrap().host, "fe80::1%eth0");
         assert_eq!(MemberUrl::parse("http://:80").unwrap().host, "");
         let u = MemberUrl::parse("http://127.0.0.1:99999").unwrap();
-        assert_eq!((u.has_port(), u.port_text(), u.as_str()), (false, Some("99999"), "http://127.0.0.1:99999"));
+        assert_eq!(
+            (u.has_port(), u.port_text(), u.as_str()),
+            (false, Some("99999"), "http://127.0.0.1:99999")
+        );
         assert!(
-            MemberUrl::parse("http://a:0").unwrap().has_port() && MemberUrl::parse("http://a:").unwrap().has_port()
+            MemberUrl::parse("http://a:0").unwrap().has_port()
+                && MemberUrl::parse("http://a:").unwrap().has_port()
         );
     }
 
@@ -183,7 +202,11 @@ mod tests {
             ("unixs://a", "a"),
             ("unix://a:1/b", "a:1/b"),
         ] {
-            assert_eq!(MemberUrl::parse(url).unwrap().socket_path().as_deref(), Some(path), "{url}");
+            assert_eq!(
+                MemberUrl::parse(url).unwrap().socket_path().as_deref(),
+                Some(path),
+                "{url}"
+            );
         }
         assert_eq!(MemberUrl::parse("http://a:1").unwrap().socket_path(), None);
     }
@@ -201,7 +224,10 @@ mod tests {
             ("http://[::1:1", "parse \"http://[::1:1\": missing ']' in host"),
             ("http://127.0.0.1:a", "parse \"http://127.0.0.1:a\": invalid port \":a\" after host"),
             (":80", "parse \":80\": missing protocol scheme"),
-            ("127.0.0.1:80", "parse \"127.0.0.1:80\": first path segment in URL cannot contain colon"),
+            (
+                "127.0.0.1:80",
+                "parse \"127.0.0.1:80\": first path segment in URL cannot contain colon",
+            ),
         ] {
             assert_eq!(MemberUrl::parse(url).unwrap_err(), text, "{url}");
         }
@@ -210,7 +236,10 @@ mod tests {
     #[test]
     fn lists_are_sorted_and_unique() {
         let urls = MemberUrl::parse_list("http://b:1,http://a:2,http://b:1").unwrap();
-        assert_eq!(urls.iter().map(MemberUrl::as_str).collect::<Vec<_>>(), ["http://a:2", "http://b:1"]);
+        assert_eq!(
+            urls.iter().map(MemberUrl::as_str).collect::<Vec<_>>(),
+            ["http://a:2", "http://b:1"]
+        );
     }
 
     #[test]
@@ -219,6 +248,9 @@ mod tests {
             MemberUrl::parse("http://localhost:2380").unwrap().with_host("10.0.0.7").as_str(),
             "http://10.0.0.7:2380"
         );
-        assert_eq!(MemberUrl::parse("https://localhost:2380").unwrap().with_host("::2").as_str(), "https://[::2]:2380");
+        assert_eq!(
+            MemberUrl::parse("https://localhost:2380").unwrap().with_host("::2").as_str(),
+            "https://[::2]:2380"
+        );
     }
 }

@@ -59,7 +59,8 @@ pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
     }
 }
 
-/// Parses an unsigned integer like Go's `strconv.ParseUint`. Base 0 accepts the prefixes `0x`, `0o`, `0b` and `0` (octal), and underscores between digits.
+/// Parses an unsigned integer like Go's `strconv.ParseUint`. Base 0 accepts the prefixes `0x`,
+/// `0o`, `0b` and `0` (octal), and underscores between digits.
 ///
 /// # Errors
 /// Fails if the text is not a number or does not fit in `bits` bits.
@@ -92,7 +93,8 @@ fn magnitude(text: &str, base: u32, bits: u32) -> Result<u64, NumberErrorKind> {
     let mut overflow = false;
     for c in digits.chars().filter(|c| base != 0 || *c != '_') {
         let digit = c.to_digit(radix).ok_or(NumberErrorKind::Syntax)?;
-        let next = value.checked_mul(u64::from(radix)).and_then(|v| v.checked_add(u64::from(digit)));
+        let next =
+            value.checked_mul(u64::from(radix)).and_then(|v| v.checked_add(u64::from(digit)));
         overflow |= next.is_none();
         value = next.unwrap_or(u64::MAX);
     }
@@ -133,7 +135,10 @@ mod tests {
         assert_eq!(parse_int("0x10", 0), Ok(16));
         assert_eq!(parse_int("-3", 0), Ok(-3));
         assert_eq!(parse_int("7d", 16), Ok(0x7d));
-        assert_eq!(parse_int("zz", 16).unwrap_err().to_string(), "strconv.ParseInt: parsing \"zz\": invalid syntax");
+        assert_eq!(
+            parse_int("zz", 16).unwrap_err().to_string(),
+            "strconv.ParseInt: parsing \"zz\": invalid syntax"
+        );
         assert_eq!(
             parse_uint("18446744073709551616", 0, 64).unwrap_err().to_string(),
             "strconv.ParseUint: parsing \"18446744073709551616\": value out of range"

@@ -1,4 +1,5 @@
-//! Proxy selection from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, by the rules of Go's `http.ProxyFromEnvironment`.
+//! Proxy selection from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, by the rules of Go's
+//! `http.ProxyFromEnvironment`.
 
 use crate::url::{Url, split_host_port, without_zone};
 use std::net::IpAddr;
@@ -26,22 +27,26 @@ impl Proxies {
         &PROXIES
     }
 
-    /// Builds settings from the values of the three variables. A proxy without a scheme is an HTTP proxy. An invalid
-    /// one is ignored, as in Go.
+    /// Builds settings from the values of the three variables. A proxy without a scheme is an HTTP
+    /// proxy. An invalid one is ignored, as in Go.
     pub fn parse(http: &str, https: &str, no_proxy: &str) -> Proxies {
         let proxy = |text: &str| {
             let with_host = |text: &str| Url::parse(text).ok().filter(|url| !url.host.is_empty());
-            with_host(text).filter(|url| !url.scheme.is_empty()).or_else(|| with_host(&format!("http://{text}")))
+            with_host(text)
+                .filter(|url| !url.scheme.is_empty())
+                .or_else(|| with_host(&format!("http://{text}")))
         };
         let exceptions = no_proxy.split(',').map(|entry| entry.trim().to_lowercase()).collect();
         Proxies { http: proxy(http), https: proxy(https), exceptions }
     }
 
-    /// Returns the proxy for a request to `authority` (`host:port`): `HTTPS_PROXY` if `https` is set, otherwise
-    /// `HTTP_PROXY`. `localhost`, loopback addresses and hosts that `NO_PROXY` matches are never proxied.
+    /// Returns the proxy for a request to `authority` (`host:port`): `HTTPS_PROXY` if `https` is
+    /// set, otherwise `HTTP_PROXY`. `localhost`, loopback addresses and hosts that `NO_PROXY`
+    /// matches are never proxied.
     pub fn select(&self, https: bool, authority: &str) -> Option<&Url> {
         let proxy = if https { self.https.as_ref() } else { self.http.as_ref() }?;
-        let (host, port) = split_host_port(authority).unwrap_or((authority, if https { "443" } else { "80" }));
+        let (host, port) =
+            split_host_port(authority).unwrap_or((authority, if https { "443" } else { "80" }));
         let ip = without_zone(host).parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
         let name = host.to_lowercase();
         let is_direct = host == "localhost"
@@ -51,9 +56,9 @@ impl Proxies {
     }
 }
 
-/// Whether a `NO_PROXY` entry covers a destination. An entry is `*`, a CIDR block, or an IP address or domain with an
-/// optional port. `example.com` covers the domain and its subdomains; `.example.com` and `*.example.com` cover only the
-/// subdomains.
+/// Whether a `NO_PROXY` entry covers a destination. An entry is `*`, a CIDR block, or an IP address
+/// or domain with an optional port. `example.com` covers the domain and its subdomains;
+/// `.example.com` and `*.example.com` cover only the subdomains.
 fn matches(entry: &str, name: &str, ip: Option<IpAddr>, port: &str) -> bool {
     if entry == "*" {
         return true;
@@ -99,7 +104,9 @@ mod tests {
 
     #[test]
     fn loopback_and_no_proxy_entries_are_dialed_directly() {
-        let no_proxy = " Example.com, .sub.org,*.star.net,port.io:2379,10.1.0.0/16,192.0.2.1,[fd00::1]:1,fe80::/10,,:1";
+        let no_proxy = " Example.com, \
+                        .sub.org,*.star.net,port.io:2379,10.1.0.0/16,192.0.2.1,[fd00::1]:1,fe80::/\
+                        10,,:1";
         let proxies = Proxies::parse("", "p:1", no_proxy);
         for direct in [
             "localhost:1",
@@ -118,8 +125,15 @@ mod tests {
         ] {
             assert_eq!(proxies.select(true, direct), None, "{direct}");
         }
-        for proxied in ["badexample.com:1", "sub.org:1", "star.net:1", "port.io:1", "10.2.0.1:1", "[fd00::1]:2", "a:1"]
-        {
+        for proxied in [
+            "badexample.com:1",
+            "sub.org:1",
+            "star.net:1",
+            "port.io:1",
+            "10.2.0.1:1",
+            "[fd00::1]:2",
+            "a:1",
+        ] {
             assert!(proxies.select(true, proxied).is_some(), "{proxied}");
         }
         assert_eq!(Proxies::parse("", "p:1", "a,*").select(true, "b:1"), None);

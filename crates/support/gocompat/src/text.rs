@@ -1,4 +1,5 @@
-//! String quoting and formatting, compatible with Go's `strconv`, `encoding/json` and `encoding/csv`.
+//! String quoting and formatting, compatible with Go's `strconv`, `encoding/json` and
+//! `encoding/csv`.
 
 use std::fmt::Write as _;
 
@@ -41,7 +42,9 @@ pub fn is_printable_text(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| text.chars().all(is_printable))
 }
 
-/// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use, separator and unassigned characters are not. Rust's `escape_debug` applies the same rule after a string's first character, but with a newer Unicode version (see docs/COMPAT.md).
+/// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use,
+/// separator and unassigned characters are not. Rust's `escape_debug` applies the same rule after a
+/// string's first character, but with a newer Unicode version (see docs/COMPAT.md).
 fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
@@ -49,14 +52,17 @@ fn is_printable(c: char) -> bool {
     String::from_iter([' ', c]).escape_debug().nth(1) == Some(c)
 }
 
-/// Unquotes a double-quoted or backquoted string like Go's `strconv.Unquote`. Returns `None` for any other input.
+/// Unquotes a double-quoted or backquoted string like Go's `strconv.Unquote`. Returns `None` for
+/// any other input.
 pub fn unquote(text: &[u8]) -> Option<Vec<u8>> {
     let (quote, inner) = match text {
         [q, inner @ .., end] if q == end => (*q, inner),
         _ => return None,
     };
     match quote {
-        b'`' if !inner.contains(&b'`') => Some(inner.iter().copied().filter(|b| *b != b'\r').collect()),
+        b'`' if !inner.contains(&b'`') => {
+            Some(inner.iter().copied().filter(|b| *b != b'\r').collect())
+        }
         b'"' => {
             let mut out = Vec::new();
             let mut rest = inner;
@@ -111,7 +117,9 @@ fn unescape<'a>(rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
 
 fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     let (digits, after) = text.split_at_checked(digits)?;
-    let digits = std::str::from_utf8(digits).ok().filter(|d| d.bytes().all(|b| b.is_ascii_alphanumeric()))?;
+    let digits = std::str::from_utf8(digits)
+        .ok()
+        .filter(|d| d.bytes().all(|b| b.is_ascii_alphanumeric()))?;
     Some((u32::from_str_radix(digits, radix).ok()?, after))
 }
 
@@ -130,10 +138,15 @@ pub fn format_bytes(bytes: u64) -> String {
     let exponent = (bytes as f64).log(1000.0).floor();
     let value = (bytes as f64 / 1000f64.powf(exponent) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS.get(exponent as usize).copied().unwrap_or("EB");
-    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{} {unit}", value.round_ties_even()) }
+    if value < 10.0 {
+        format!("{value:.1} {unit}")
+    } else {
+        format!("{} {unit}", value.round_ties_even())
+    }
 }
 
-/// Splits one line of comma-separated values like Go's `encoding/csv`. Quoted items may contain commas.
+/// Splits one line of comma-separated values like Go's `encoding/csv`. Quoted items may contain
+/// commas.
 ///
 /// # Errors
 /// Fails on a misplaced or unclosed quote.
@@ -149,7 +162,9 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
             let item = &rest[..end];
             if let Some(at) = item.find('"') {
                 let column = text.len() - rest.len() + at + 1;
-                return Err(format!("parse error on line 1, column {column}: bare \" in non-quoted field"));
+                return Err(format!(
+                    "parse error on line 1, column {column}: bare \" in non-quoted field"
+                ));
             }
             items.push(item.to_owned());
             match rest.get(end + 1..) {
@@ -161,7 +176,8 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
         let mut item = String::new();
         let mut inner = quoted;
         let after = loop {
-            let unclosed = "parse error on line 1, column 1: extraneous or missing \" in quoted-field";
+            let unclosed =
+                "parse error on line 1, column 1: extraneous or missing \" in quoted-field";
             let (before, after) = inner.split_once('"').ok_or(unclosed)?;
             item += before;
             match after.strip_prefix('"') {
@@ -176,12 +192,17 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
         match after.strip_prefix(',') {
             Some(next) => rest = next,
             None if after.is_empty() => return Ok(items),
-            None => return Err("parse error on line 1, column 1: extraneous or missing \" in quoted-field".into()),
+            None => {
+                return Err("parse error on line 1, column 1: extraneous or missing \" in \
+                            quoted-field"
+                    .into());
+            }
         }
     }
 }
 
-/// Encodes a JSON string like Go's `encoding/json`, which also escapes `<`, `>`, `&`, U+2028 and U+2029.
+/// Encodes a JSON string like Go's `encoding/json`, which also escapes `<`, `>`, `&`, U+2028 and
+/// U+2029.
 pub fn json_string(text: &str) -> String {
     json(text, &['<', '>', '&', '\u{2028}', '\u{2029}'])
 }
@@ -202,7 +223,9 @@ fn json(text: &str, also_escaped: &[char]) -> String {
             '\t' => write!(out, "\\t"),
             '\u{8}' => write!(out, "\\b"),
             '\u{c}' => write!(out, "\\f"),
-            c if (c as u32) < 0x20 || also_escaped.contains(&c) => write!(out, "\\u{:04x}", c as u32),
+            c if (c as u32) < 0x20 || also_escaped.contains(&c) => {
+                write!(out, "\\u{:04x}", c as u32)
+            }
             c => write!(out, "{c}"),
         };
     }
@@ -210,12 +233,16 @@ fn json(text: &str, also_escaped: &[char]) -> String {
     out
 }
 
-/// Formats an OS error as Go does: libc's message with a lowercase first letter. Other errors are formatted unchanged.
+/// Formats an OS error as Go does: libc's message with a lowercase first letter. Other errors are
+/// formatted unchanged.
 pub fn format_os_error(e: &std::io::Error) -> String {
     let text = e.to_string();
     let Some((plain, _)) = text.split_once(" (os error") else { return text };
     let mut chars = plain.chars();
-    chars.next().map(|first| first.to_lowercase().collect::<String>() + chars.as_str()).unwrap_or_default()
+    chars
+        .next()
+        .map(|first| first.to_lowercase().collect::<String>() + chars.as_str())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -224,7 +251,9 @@ mod tests {
 
     #[test]
     fn combining_marks_are_printable_and_unassigned_are_not() {
-        for (text, printable) in [("\u{3922e}", false), ("\u{378}", false), ("\u{a0}", false), ("\u{301}é'", true)] {
+        for (text, printable) in
+            [("\u{3922e}", false), ("\u{378}", false), ("\u{a0}", false), ("\u{301}é'", true)]
+        {
             assert_eq!(is_printable_text(text.as_bytes()), printable, "{text:?}");
         }
     }

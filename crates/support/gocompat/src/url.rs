@@ -1,7 +1,7 @@
 //! URL parsing with the rules and error texts of Go's `net/url`.
 //!
-//! The WHATWG rules of the `url` crate do not fit: they reject IPv6 zones and drop default ports, and member IDs are
-//! hashes of URLs as Go prints them.
+//! The WHATWG rules of the `url` crate do not fit: they reject IPv6 zones and drop default ports,
+//! and member IDs are hashes of URLs as Go prints them.
 
 use crate::quote;
 use std::fmt::{self, Write as _};
@@ -16,7 +16,8 @@ pub struct Url {
     pub opaque: String,
     /// User name and password, percent-decoded.
     pub user: Option<(Vec<u8>, Option<Vec<u8>>)>,
-    /// `host` or `host:port`, percent-decoded. An IPv6 address keeps its brackets and its zone: `[fe80::1%eth0]:2380`.
+    /// `host` or `host:port`, percent-decoded. An IPv6 address keeps its brackets and its zone:
+    /// `[fe80::1%eth0]:2380`.
     pub host: String,
     /// The percent-decoded path.
     pub path: String,
@@ -40,7 +41,8 @@ impl Url {
     /// Returns Go's message: `parse "TEXT": REASON`.
     pub fn parse(text: &str) -> Result<Url, String> {
         let (main, fragment) = text.split_once('#').unwrap_or((text, ""));
-        let mut url = parse_reference(main).map_err(|reason| format!("parse {}: {reason}", quote(main)))?;
+        let mut url =
+            parse_reference(main).map_err(|reason| format!("parse {}: {reason}", quote(main)))?;
         if !fragment.is_empty() {
             let decoded = unescape(fragment, Component::Fragment);
             let decoded = decoded.map_err(|reason| format!("parse {}: {reason}", quote(text)))?;
@@ -50,7 +52,8 @@ impl Url {
         Ok(url)
     }
 
-    /// Returns the host without brackets, and the port, which may be empty (Go's `Hostname` and `ServerState`).
+    /// Returns the host without brackets, and the port, which may be empty (Go's `Hostname` and
+    /// `ServerState`).
     pub fn host_and_port(&self) -> (&str, &str) {
         let has_port = |(_, port): &(&str, &str)| port.bytes().all(|b| b.is_ascii_digit());
         let (host, port) = self.host.rsplit_once(':').filter(has_port).unwrap_or((&self.host, ""));
@@ -64,7 +67,8 @@ impl fmt::Display for Url {
     }
 }
 
-/// Splits `host:port`, `[host]:port` or `:port` (Go's `net.SplitHostPort`). Returns `None` for anything else.
+/// Splits `host:port`, `[host]:port` or `:port` (Go's `net.SplitHostPort`). Returns `None` for
+/// anything else.
 pub fn split_host_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => rest.split_once("]:")?,
@@ -79,19 +83,29 @@ pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Removes the zone from an IPv6 address such as `fe80::1%eth0`. Other hosts are returned unchanged.
+/// Removes the zone from an IPv6 address such as `fe80::1%eth0`. Other hosts are returned
+/// unchanged.
 pub fn without_zone(host: &str) -> &str {
-    host.split_once('%').map(|(address, _)| address).filter(|address| address.contains(':')).unwrap_or(host)
+    host.split_once('%')
+        .map(|(address, _)| address)
+        .filter(|address| address.contains(':'))
+        .unwrap_or(host)
 }
 
-/// Returns `host` in the form that the system resolver accepts. Go allows a zone on any IPv6 address, but it has an
-/// effect only on link-local ones, and glibc rejects an interface name on the others.
+/// Returns `host` in the form that the system resolver accepts. Go allows a zone on any IPv6
+/// address, but it has an effect only on link-local ones, and glibc rejects an interface name on
+/// the others.
 pub fn resolvable(host: &str) -> &str {
     let address = without_zone(host);
-    if address.parse::<Ipv6Addr>().is_ok_and(|ip| !ip.is_unicast_link_local()) { address } else { host }
+    if address.parse::<Ipv6Addr>().is_ok_and(|ip| !ip.is_unicast_link_local()) {
+        address
+    } else {
+        host
+    }
 }
 
-/// Percent-encodes `host` or `host:port` for use in a URL: `[fe80::1%eth0]:1` becomes `[fe80::1%25eth0]:1`.
+/// Percent-encodes `host` or `host:port` for use in a URL: `[fe80::1%eth0]:1` becomes
+/// `[fe80::1%25eth0]:1`.
 pub fn escape_host(host: &str) -> String {
     escape(host.as_bytes(), Component::Host)
 }
@@ -115,7 +129,9 @@ fn parse_reference(text: &str) -> Result<Url, String> {
         return Err("first path segment in URL cannot contain colon".into());
     }
     let mut path = rest;
-    if let Some(after) = rest.strip_prefix("//").filter(|after| !scheme.is_empty() || !after.starts_with('/')) {
+    if let Some(after) =
+        rest.strip_prefix("//").filter(|after| !scheme.is_empty() || !after.starts_with('/'))
+    {
         let authority;
         (authority, path) = after.split_at(after.find('/').unwrap_or(after.len()));
         if !after.is_empty() {
@@ -144,13 +160,15 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
 
 /// Fills in the user and the host of `url`, and appends them to its text.
 fn parse_authority(url: &mut Url, authority: &str) -> Result<(), String> {
-    let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+    let (user, host) =
+        authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
     let host = parse_host(&url.scheme, host)?;
     if let Some(user) = user {
         if !user.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b)) {
             return Err("net/url: invalid userinfo".into());
         }
-        let (name, password) = user.split_once(':').map_or((user, None), |(name, password)| (name, Some(password)));
+        let (name, password) =
+            user.split_once(':').map_or((user, None), |(name, password)| (name, Some(password)));
         let name = unescape(name, Component::User)?;
         let password = password.map(|password| unescape(password, Component::User)).transpose()?;
         url.text.push_str(&escape(&name, Component::User));
@@ -176,7 +194,8 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
         Some(_) => return Err("invalid IP-literal".into()),
         None => {
             // Only HTTP forbids a second colon in the host.
-            let colon = if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
+            let colon =
+                if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
             check_port(colon.map_or("", |colon| &host[colon..]))?;
             return unescape(host, Component::Host);
         }
@@ -191,9 +210,13 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
         return Err("invalid IP-literal".into());
     }
     if address_text.parse::<Ipv6Addr>().is_err() || zone == b"%" {
-        return Err(format!("invalid host: ParseAddr({}): unable to parse IP", quote([address, zone].concat())));
+        return Err(format!(
+            "invalid host: ParseAddr({}): unable to parse IP",
+            quote([address, zone].concat())
+        ));
     }
-    // Go accepts such a zone, but prints it with escapes that it then refuses to parse, so no peer could use the URL.
+    // Go accepts such a zone, but prints it with escapes that it then refuses to parse, so no peer
+    // could use the URL.
     if !zone.is_ascii() {
         return Err(format!("invalid host: the zone {} is not ASCII", quote(&zone[1..])));
     }
@@ -226,7 +249,8 @@ fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
         let sequence;
         (sequence, rest) = rest.split_at(rest.len().min(3));
         let digit = |at: usize| sequence.get(at).and_then(|digit| char::from(*digit).to_digit(16));
-        let byte = digit(1).zip(digit(2)).and_then(|(high, low)| u8::try_from(high << 4 | low).ok());
+        let byte =
+            digit(1).zip(digit(2)).and_then(|(high, low)| u8::try_from(high << 4 | low).ok());
         // Encoding must not smuggle in ASCII characters that a host cannot contain.
         let byte = byte.filter(|byte| match component {
             Component::Host => !byte.is_ascii() || *byte == b'%',
@@ -251,9 +275,11 @@ fn escape(bytes: &[u8], component: Component) -> String {
     text
 }
 
-/// Returns `original` if it is a valid encoding of a path or fragment, and the default encoding of `decoded` if not.
+/// Returns `original` if it is a valid encoding of a path or fragment, and the default encoding of
+/// `decoded` if not.
 fn reencode(original: &str, decoded: &[u8], component: Component) -> String {
-    let is_valid = original.bytes().all(|b| is_allowed(b, component) || b"!$&'()*+,;=:@[]%".contains(&b));
+    let is_valid =
+        original.bytes().all(|b| is_allowed(b, component) || b"!$&'()*+,;=:@[]%".contains(&b));
     if is_valid { original.to_owned() } else { escape(decoded, component) }
 }
 
@@ -266,7 +292,12 @@ mod tests {
     fn urls_are_decoded_and_printed_as_in_go() {
         for (text, host, path, printed) in [
             ("HTTP://A.b:80", "A.b:80", "", "http://A.b:80"),
-            ("http://[fe80::1%25eth0]:2380", "[fe80::1%eth0]:2380", "", "http://[fe80::1%25eth0]:2380"),
+            (
+                "http://[fe80::1%25eth0]:2380",
+                "[fe80::1%eth0]:2380",
+                "",
+                "http://[fe80::1%25eth0]:2380",
+            ),
             ("http://[fe80::1%25%65th0]", "[fe80::1%eth0]", "", "http://[fe80::1%25eth0]"),
             ("http://u%41:p@ss@a:1?#", "a:1", "", "http://uA:p%40ss@a:1?"),
             ("http://é:1", "é:1", "", "http://%C3%A9:1"),
@@ -279,7 +310,10 @@ mod tests {
             ("///a", "", "///a", "///a"),
         ] {
             let url = Url::parse(text).unwrap();
-            assert_eq!((url.host.as_str(), url.path.as_str(), url.to_string().as_str()), (host, path, printed));
+            assert_eq!(
+                (url.host.as_str(), url.path.as_str(), url.to_string().as_str()),
+                (host, path, printed)
+            );
         }
     }
 
@@ -326,7 +360,10 @@ mod tests {
 
     #[test]
     fn only_link_local_addresses_keep_their_zone_for_the_resolver() {
-        assert_eq!(["fe80::1%eth0", "::1%lo", "a%b"].map(resolvable), ["fe80::1%eth0", "::1", "a%b"]);
+        assert_eq!(
+            ["fe80::1%eth0", "::1%lo", "a%b"].map(resolvable),
+            ["fe80::1%eth0", "::1", "a%b"]
+        );
     }
 
     #[test]

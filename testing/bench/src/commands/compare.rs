@@ -1,14 +1,14 @@
 //! The `compare` and `floors` commands, and the internal `floor-server` command.
 
-use super::{CommandResult, CommandError};
+use super::{CommandError, CommandResult};
 use crate::affinity;
+use crate::args::ParsedArgs;
 use crate::compare::Comparison;
 use crate::compare::measure::RowRunner;
 use crate::compare::rows::{ALL, Kind, Row, Sizes};
 use crate::compare::seeds::Seeds;
 use crate::compare::server::{Certs, ServerEnv, ServerSpec};
 use crate::floors::{self, Floors};
-use crate::args::ParsedArgs;
 use cli::{Flag, Kind as FlagKind};
 use std::fs::File;
 use std::io::Write;
@@ -16,34 +16,100 @@ use std::path::{Path, PathBuf};
 
 pub const COMPARE: &[Flag] = &[
     Flag::new("a", FlagKind::Text, "", "first server, as name=COMMAND (COMMAND may include flags)"),
-    Flag::new("b", FlagKind::Text, "", "second server, as name=COMMAND (COMMAND may include flags)"),
-    Flag::new("rows", FlagKind::List, "put-1,put-64,put-1000,range-s-1000,range-l-1000", "benchmarks (table rows) to run, or 'all'"),
-    Flag::new("pairs", FlagKind::Uint, "5", "number of runs per server and benchmark, alternating between the servers"),
+    Flag::new(
+        "b",
+        FlagKind::Text,
+        "",
+        "second server, as name=COMMAND (COMMAND may include flags)",
+    ),
+    Flag::new(
+        "rows",
+        FlagKind::List,
+        "put-1,put-64,put-1000,range-s-1000,range-l-1000",
+        "benchmarks (table rows) to run, or 'all'",
+    ),
+    Flag::new(
+        "pairs",
+        FlagKind::Uint,
+        "5",
+        "number of runs per server and benchmark, alternating between the servers",
+    ),
     Flag::new("run", FlagKind::Duration, "5s", "duration of each measured run"),
-    Flag::new("warmup", FlagKind::Duration, "1s", "duration of the warm-up load before each measured run"),
-    Flag::new("round", FlagKind::Duration, "1s", "interval at which a run alternates between puts with and without watchers"),
-    Flag::new("members", FlagKind::Uint, "1", "number of members per cluster, all pinned to --server-core"),
+    Flag::new(
+        "warmup",
+        FlagKind::Duration,
+        "1s",
+        "duration of the warm-up load before each measured run",
+    ),
+    Flag::new(
+        "round",
+        FlagKind::Duration,
+        "1s",
+        "interval at which a run alternates between puts with and without watchers",
+    ),
+    Flag::new(
+        "members",
+        FlagKind::Uint,
+        "1",
+        "number of members per cluster, all pinned to --server-core",
+    ),
     Flag::new(
         "certs",
         FlagKind::Text,
         "",
-        "directory of certificates for 127.0.0.1 from contrib/tls-setup; enables mutual TLS for clients and peers (default: plaintext)",
+        "directory of certificates for 127.0.0.1 from contrib/tls-setup; enables mutual TLS for \
+         clients and peers (default: plaintext)",
     ),
-    Flag::new("key-space-size", FlagKind::Int, "100000", "number of keys preloaded before the runs"),
+    Flag::new(
+        "key-space-size",
+        FlagKind::Int,
+        "100000",
+        "number of keys preloaded before the runs",
+    ),
     Flag::new("val-size", FlagKind::Int, "256", "value size in bytes"),
-    Flag::new("load-keys", FlagKind::Int, "1000000", "number of keys written by the 'load' benchmark"),
-    Flag::new("behind", FlagKind::Int, "500000", "number of revisions that the watcher in open-put-watch must catch up on"),
-    Flag::new("compacted", FlagKind::Int, "1000000", "number of revisions that open-put-compact compacts"),
+    Flag::new(
+        "load-keys",
+        FlagKind::Int,
+        "1000000",
+        "number of keys written by the 'load' benchmark",
+    ),
+    Flag::new(
+        "behind",
+        FlagKind::Int,
+        "500000",
+        "number of revisions that the watcher in open-put-watch must catch up on",
+    ),
+    Flag::new(
+        "compacted",
+        FlagKind::Int,
+        "1000000",
+        "number of revisions that open-put-compact compacts",
+    ),
     Flag::new("watchers", FlagKind::Int, "1000", "number of watchers in the watch benchmarks"),
-    Flag::new("watch-put-clients", FlagKind::Uint, "64", "number of put clients in the watch-*-max benchmarks"),
-    Flag::new("open-clients", FlagKind::Uint, "1000", "number of clients in the open-loop benchmarks"),
+    Flag::new(
+        "watch-put-clients",
+        FlagKind::Uint,
+        "64",
+        "number of put clients in the watch-*-max benchmarks",
+    ),
+    Flag::new(
+        "open-clients",
+        FlagKind::Uint,
+        "1000",
+        "number of clients in the open-loop benchmarks",
+    ),
     Flag::new(
         "open-rate",
         FlagKind::Int,
         "0",
         "puts per second in the open-loop benchmarks (0: half of the slower server's peak rate)",
     ),
-    Flag::new("floors", FlagKind::Bool, "true", "first measure the baseline cost of HTTP/2, gRPC and group commit"),
+    Flag::new(
+        "floors",
+        FlagKind::Bool,
+        "true",
+        "first measure the baseline cost of HTTP/2, gRPC and group commit",
+    ),
 ];
 
 pub const FLOORS: &[Flag] = &[
@@ -53,22 +119,40 @@ pub const FLOORS: &[Flag] = &[
 
 /// Flags shared by `compare` and `floors`.
 pub const SHARED: &[Flag] = &[
-    Flag::new("dir", FlagKind::Text, "", "directory for server data, which should be on a real disk (default: the system temporary directory)"),
+    Flag::new(
+        "dir",
+        FlagKind::Text,
+        "",
+        "directory for server data, which should be on a real disk (default: the system temporary \
+         directory)",
+    ),
     Flag::new("json", FlagKind::Text, "", "file to append results to, as one JSON object per run"),
-    Flag::new("server-core", FlagKind::Int, "0", "CPU core to pin the servers to, or -1 for no pinning"),
-    Flag::new("load-core", FlagKind::Int, "1", "CPU core to pin the load generator to, or -1 for no pinning"),
+    Flag::new(
+        "server-core",
+        FlagKind::Int,
+        "0",
+        "CPU core to pin the servers to, or -1 for no pinning",
+    ),
+    Flag::new(
+        "load-core",
+        FlagKind::Int,
+        "1",
+        "CPU core to pin the load generator to, or -1 for no pinning",
+    ),
     Flag::new(
         "awake",
         FlagKind::Bool,
         "false",
-        "disable CPU idle states, so that wake-up time does not inflate tail latency (requires root)",
+        "disable CPU idle states, so that wake-up time does not inflate tail latency (requires \
+         root)",
     ),
 ];
 
 /// Runs the `compare` command.
 pub fn compare(parsed: &ParsedArgs) -> CommandResult {
     let server_spec = |name: &str| {
-        ServerSpec::parse(parsed.text(name)).ok_or_else(|| CommandError::Usage(format!("--{name} must be name=COMMAND")))
+        ServerSpec::parse(parsed.text(name))
+            .ok_or_else(|| CommandError::Usage(format!("--{name} must be name=COMMAND")))
     };
     let (a, b) = (server_spec("a")?, server_spec("b")?);
     let sizes = sizes(parsed);
@@ -81,7 +165,11 @@ pub fn compare(parsed: &ParsedArgs) -> CommandResult {
     let env = ServerEnv { dir: dir(parsed), core: core(parsed, "server-core"), members, certs };
     let _awake = prepare_process(parsed)?;
     let mut json = open_json_output(parsed)?;
-    let floors = if parsed.is_true("floors") { measure_floors(&rows, &env, parsed, &mut json)? } else { Floors::default() };
+    let floors = if parsed.is_true("floors") {
+        measure_floors(&rows, &env, parsed, &mut json)?
+    } else {
+        Floors::default()
+    };
     let measure = RowRunner {
         sizes,
         env,
@@ -91,24 +179,34 @@ pub fn compare(parsed: &ParsedArgs) -> CommandResult {
         open_rate: parsed.int("open-rate") as f64,
         seeds: Seeds::default(),
     };
-    let mut comparison = Comparison { a, b, rows, pairs: parsed.size("pairs").max(1), measure, floors, json };
+    let mut comparison =
+        Comparison { a, b, rows, pairs: parsed.size("pairs").max(1), measure, floors, json };
     Ok(comparison.run(&mut std::io::stdout())?)
 }
 
 /// Runs the `floors` command.
 pub fn floors(parsed: &ParsedArgs) -> CommandResult {
-    let clients =
-        parsed.list("floor-clients").iter().map(|text| text.parse().map_err(|_| format!("invalid client count in --floor-clients: {text}")));
+    let clients = parsed.list("floor-clients").iter().map(|text| {
+        text.parse().map_err(|_| format!("invalid client count in --floor-clients: {text}"))
+    });
     let clients = clients.collect::<Result<Vec<usize>, _>>()?;
     let _awake = prepare_process(parsed)?;
-    let floors = floors::measure(&clients, true, &dir(parsed), core(parsed, "server-core"), parsed.duration("run"))?;
+    let floors = floors::measure(
+        &clients,
+        true,
+        &dir(parsed),
+        core(parsed, "server-core"),
+        parsed.duration("run"),
+    )?;
     out!("{}", floors.table());
     write_floors(&floors, &mut open_json_output(parsed)?)
 }
 
 /// Runs the `floor-server` command.
 pub fn floor_server(parsed: &ParsedArgs) -> CommandResult {
-    let kind = parsed.args.first().ok_or_else(|| CommandError::Usage("floor-server requires an argument: http2 or grpc".to_owned()))?;
+    let kind = parsed.args.first().ok_or_else(|| {
+        CommandError::Usage("floor-server requires an argument: http2 or grpc".to_owned())
+    })?;
     affinity::raise_file_limit();
     Ok(floors::serve(kind)?)
 }
@@ -128,9 +226,12 @@ fn sizes(parsed: &ParsedArgs) -> Sizes {
 
 fn rows(parsed: &ParsedArgs, sizes: &Sizes) -> Result<Vec<Row>, CommandError> {
     let selected = parsed.list("rows").iter().map(String::as_str);
-    let names: Vec<&str> = selected.flat_map(|name| if name == "all" { ALL.to_vec() } else { vec![name] }).collect();
-    let row =
-        |name: &str| Row::parse(name, sizes).ok_or_else(|| format!("unknown row {name:?}; available rows: {}", ALL.join(", ")));
+    let names: Vec<&str> =
+        selected.flat_map(|name| if name == "all" { ALL.to_vec() } else { vec![name] }).collect();
+    let row = |name: &str| {
+        Row::parse(name, sizes)
+            .ok_or_else(|| format!("unknown row {name:?}; available rows: {}", ALL.join(", ")))
+    };
     Ok(names.into_iter().map(row).collect::<Result<_, _>>()?)
 }
 
@@ -145,7 +246,8 @@ fn core(parsed: &ParsedArgs, name: &str) -> Option<usize> {
     usize::try_from(parsed.int(name)).ok()
 }
 
-/// Raises the open file limit and pins the load generator. With `--awake`, returns the file that keeps CPUs out of idle states while it is open.
+/// Raises the open file limit and pins the load generator. With `--awake`, returns the file that
+/// keeps CPUs out of idle states while it is open.
 fn prepare_process(parsed: &ParsedArgs) -> Result<Option<File>, CommandError> {
     affinity::raise_file_limit();
     core(parsed, "load-core").map(affinity::pin).transpose()?;
@@ -159,7 +261,12 @@ fn open_json_output(parsed: &ParsedArgs) -> Result<Option<File>, CommandError> {
     }
 }
 
-fn measure_floors(rows: &[Row], env: &ServerEnv, parsed: &ParsedArgs, json: &mut Option<File>) -> Result<Floors, CommandError> {
+fn measure_floors(
+    rows: &[Row],
+    env: &ServerEnv,
+    parsed: &ParsedArgs,
+    json: &mut Option<File>,
+) -> Result<Floors, CommandError> {
     let mut clients: Vec<usize> = rows.iter().map(|row| row.clients).collect();
     clients.extend(rows.iter().any(Row::is_paced).then_some(1));
     clients.sort_unstable();

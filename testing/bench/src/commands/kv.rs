@@ -1,12 +1,14 @@
 //! The `put`, `range`, `txn-put` and `txn-mixed` commands.
 
-use super::{CommandResult, CommandError, Session};
-use crate::control::Control;
+use super::{CommandError, CommandResult, Session};
 use crate::args::ParsedArgs;
+use crate::control::Control;
 use crate::keys::{self, Random};
 use crate::runner::Outcome;
 use crate::wire::{Rpc, Target};
-use crate::workloads::kv::{KeySpace, MixedRead, Put, READS, Range, RangeMode, TxnMixed, TxnPut, WRITES};
+use crate::workloads::kv::{
+    KeySpace, MixedRead, Put, READS, Range, RangeMode, TxnMixed, TxnPut, WRITES,
+};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use cli::{Flag, Kind};
@@ -32,7 +34,8 @@ pub const PUT: &[Flag] = &[
         "compact-index-delta",
         Kind::Int,
         "1000",
-        "Delta between current revision and compact revision (e.g. current revision 10000, compact at 9000)",
+        "Delta between current revision and compact revision (e.g. current revision 10000, \
+         compact at 9000)",
     ),
     Flag::new("check-hashkv", Kind::Bool, "false", "'true' to check hashkv"),
 ];
@@ -41,7 +44,12 @@ pub const RANGE: &[Flag] = &[
     Flag::new("rate", Kind::Int, "0", "Maximum range requests per second (0 is no limit)"),
     Flag::new("total", Kind::Int, "10000", "Total number of range requests"),
     Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)"),
-    Flag::new("limit", Kind::Int, "0", "Maximum number of results to return from range request (0 is no limit)"),
+    Flag::new(
+        "limit",
+        Kind::Int,
+        "0",
+        "Maximum number of results to return from range request (0 is no limit)",
+    ),
     Flag::new("count-only", Kind::Bool, "false", "Only returns the count of keys"),
     Flag::new("keys-only", Kind::Bool, "false", "Only returns the keys"),
     Flag::new("stream", Kind::Bool, "false", "Use RangeStream instead of unary Range"),
@@ -67,7 +75,8 @@ pub const MIXED: &[Flag] = &[
         "end-key",
         Kind::Text,
         "",
-        "Read operation range end key. By default, we do full range query with the default limit of 1000.",
+        "Read operation range end key. By default, we do full range query with the default limit \
+         of 1000.",
     ),
     Flag::new("limit", Kind::Int, "1000", "Read operation range result limit"),
     Flag::new("key-space-size", Kind::Int, "1", "Maximum possible keys"),
@@ -79,7 +88,11 @@ pub const MIXED: &[Flag] = &[
 pub fn put(parsed: &ParsedArgs) -> CommandResult {
     let space = key_space(parsed, parsed.is_true("sequential-keys"))?;
     let session = Session::start(parsed)?;
-    compact_in_background(&session, parsed.duration("compact-interval"), parsed.int("compact-index-delta"));
+    compact_in_background(
+        &session,
+        parsed.duration("compact-interval"),
+        parsed.int("compact-index-delta"),
+    );
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, Put { space, value: value(parsed) })?;
     print_report(&session, "put", &outcome)?;
@@ -109,13 +122,15 @@ pub fn txn_put(parsed: &ParsedArgs) -> CommandResult {
     let ops = parsed.count("txn-ops");
     if ops > space.size {
         return Err(CommandError::Failed(format!(
-            "expected --txn-ops no larger than --key-space-size, got txn-ops({ops}) key-space-size({})",
+            "expected --txn-ops no larger than --key-space-size, got txn-ops({ops}) \
+             key-space-size({})",
             space.size
         )));
     }
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;
-    let outcome = session.run(parsed.count("total"), pace, TxnPut { space, value: value(parsed), ops })?;
+    let outcome =
+        session.run(parsed.count("total"), pace, TxnPut { space, value: value(parsed), ops })?;
     print_report(&session, "txn-put", &outcome)
 }
 
@@ -139,7 +154,8 @@ pub fn mixed(parsed: &ParsedArgs) -> CommandResult {
     Ok(())
 }
 
-/// Builds the read request of `txn-mixed`. It covers all keys, because etcd's `benchmark` tool ignores the key argument and `--end-key`.
+/// Builds the read request of `txn-mixed`. It covers all keys, because etcd's `benchmark` tool
+/// ignores the key argument and `--end-key`.
 fn mixed_range(parsed: &ParsedArgs) -> Result<pb::RangeRequest, CommandError> {
     let all = Bytes::from_static(&[0]);
     Ok(pb::RangeRequest {
@@ -167,9 +183,13 @@ fn value(parsed: &ParsedArgs) -> Bytes {
 
 fn key_space(parsed: &ParsedArgs, sequential: bool) -> Result<KeySpace, CommandError> {
     let size = key_space_size(parsed)?;
-    let space = KeySpace { key_size: parsed.size("key-size"), size, sequential, go_compatible: true };
+    let space =
+        KeySpace { key_size: parsed.size("key-size"), size, sequential, go_compatible: true };
     if !keys::fits(space.key_size, space.size) {
-        return Err(CommandError::Failed(format!("--key-size of {} bytes is too small for {size} distinct keys", space.key_size)));
+        return Err(CommandError::Failed(format!(
+            "--key-size of {} bytes is too small for {size} distinct keys",
+            space.key_size
+        )));
     }
     Ok(space)
 }
@@ -177,7 +197,9 @@ fn key_space(parsed: &ParsedArgs, sequential: bool) -> Result<KeySpace, CommandE
 /// Returns `--key-space-size`, or an error if it is not positive.
 pub fn key_space_size(parsed: &ParsedArgs) -> Result<u64, CommandError> {
     match parsed.int("key-space-size") {
-        size if size <= 0 => Err(CommandError::Failed(format!("expected positive --key-space-size, got ({size})"))),
+        size if size <= 0 => {
+            Err(CommandError::Failed(format!("expected positive --key-space-size, got ({size})")))
+        }
         size => Ok(size.unsigned_abs()),
     }
 }
@@ -190,7 +212,8 @@ fn serializable(parsed: &ParsedArgs) -> Result<bool, CommandError> {
     }
 }
 
-/// Builds the Range request from the arguments. Validation and flag precedence follow etcd's `benchmark` tool.
+/// Builds the Range request from the arguments. Validation and flag precedence follow etcd's
+/// `benchmark` tool.
 fn range_request(parsed: &ParsedArgs) -> Result<pb::RangeRequest, CommandError> {
     let fail = |text: &str| Err(CommandError::Failed(text.to_owned()));
     let (prefix, limit) = (parsed.is_true("prefix"), parsed.int("limit").max(0));
@@ -219,7 +242,8 @@ fn range_request(parsed: &ParsedArgs) -> Result<pb::RangeRequest, CommandError> 
     })
 }
 
-/// Starts a thread that compacts every `interval` until the process exits. Does nothing if `interval` is zero.
+/// Starts a thread that compacts every `interval` until the process exits. Does nothing if
+/// `interval` is zero.
 fn compact_in_background(session: &Session<'_>, interval: Duration, delta: i64) {
     if interval.is_zero() {
         return;
@@ -249,7 +273,8 @@ fn print_hash(session: &Session<'_>) -> CommandResult {
     let took = start.elapsed();
     let size = u64::try_from(control.status()?.db_size).unwrap_or_default();
     outln!(
-        "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {}\n\tTime taken to get hashkv: {}\n\tDB size: {}",
+        "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {}\n\tTime taken to get hashkv: {}\n\tDB \
+         size: {}",
         hash.hash,
         session.parsed.text("endpoints"),
         gocompat::format_duration(took),
@@ -285,7 +310,13 @@ mod tests {
         for (line, (key, end, limit)) in table {
             assert_eq!(range_of(line), Ok((key.into(), end.into(), limit)), "{line}");
         }
-        for line in ["", "a b c", "a --paginate --limit 1", "a --keys-only --count-only", "a --consistency x"] {
+        for line in [
+            "",
+            "a b c",
+            "a --paginate --limit 1",
+            "a --keys-only --count-only",
+            "a --consistency x",
+        ] {
             assert!(range_of(line).is_err(), "{line}");
         }
     }

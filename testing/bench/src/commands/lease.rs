@@ -7,7 +7,12 @@ use cli::{Flag, Kind};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("total", Kind::Int, "10000", "Total number of lease keepalive requests"),
-    Flag::new("rate", Kind::Int, "0", "Maximum keepalives per second (0 is no limit) (oxetcd only)"),
+    Flag::new(
+        "rate",
+        Kind::Int,
+        "0",
+        "Maximum keepalives per second (0 is no limit) (oxetcd only)",
+    ),
 ];
 
 /// Runs the `lease-keepalive` command.

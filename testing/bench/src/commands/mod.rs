@@ -1,4 +1,5 @@
-//! The command line: the commands and flags of etcd's `benchmark` tool, plus `compare`, `floors`, open-loop mode and process usage reporting.
+//! The command line: the commands and flags of etcd's `benchmark` tool, plus `compare`, `floors`,
+//! open-loop mode and process usage reporting.
 
 mod compare;
 mod kv;
@@ -26,9 +27,24 @@ const GLOBALS: &[Flag] = &[
     Flag::new("sample", Kind::Bool, "false", "'true' to sample requests for every second"),
     Flag::new("cert", Kind::Text, "", "identify HTTPS client using this SSL certificate file"),
     Flag::new("key", Kind::Text, "", "identify HTTPS client using this SSL key file"),
-    Flag::new("cacert", Kind::Text, "", "verify certificates of HTTPS-enabled servers using this CA bundle"),
-    Flag::new("insecure-skip-tls-verify", Kind::Bool, "false", "skip server certificate verification"),
-    Flag::new("user", Kind::Text, "", "provide username[:password] and prompt if password is not supplied."),
+    Flag::new(
+        "cacert",
+        Kind::Text,
+        "",
+        "verify certificates of HTTPS-enabled servers using this CA bundle",
+    ),
+    Flag::new(
+        "insecure-skip-tls-verify",
+        Kind::Bool,
+        "false",
+        "skip server certificate verification",
+    ),
+    Flag::new(
+        "user",
+        Kind::Text,
+        "",
+        "provide username[:password] and prompt if password is not supplied.",
+    ),
     Flag::new("dial-timeout", Kind::Duration, "0s", "dial timeout for client connections"),
     Flag::new(
         "auto-sync-interval",
@@ -36,18 +52,39 @@ const GLOBALS: &[Flag] = &[
         "0s",
         "AutoSyncInterval is the interval to update endpoints with its latest members",
     ),
-    Flag::new("report-perfdash", Kind::Bool, "false", "Generate benchmark report in perfdash format"),
+    Flag::new(
+        "report-perfdash",
+        Kind::Bool,
+        "false",
+        "Generate benchmark report in perfdash format",
+    ),
     Flag::new("target-leader", Kind::Bool, "false", "connect only to the leader"),
-    Flag::new("duration", Kind::Duration, "0s", "run for this long, ignoring the total request count (oxetcd only)"),
+    Flag::new(
+        "duration",
+        Kind::Duration,
+        "0s",
+        "run for this long, ignoring the total request count (oxetcd only)",
+    ),
     Flag::new(
         "open-loop",
         Kind::Bool,
         "false",
-        "send at --rate regardless of responses, and measure latency from the scheduled send time (oxetcd only)",
+        "send at --rate regardless of responses, and measure latency from the scheduled send time \
+         (oxetcd only)",
     ),
     Flag::new("threads", Kind::Uint, "1", "number of load generator threads (oxetcd only)"),
-    Flag::new("pin", Kind::Int, "-1", "CPU core to pin the load generator to, or -1 for no pinning (oxetcd only)"),
-    Flag::new("server-pid", Kind::List, "", "IDs of server processes whose CPU time and memory are reported (oxetcd only)"),
+    Flag::new(
+        "pin",
+        Kind::Int,
+        "-1",
+        "CPU core to pin the load generator to, or -1 for no pinning (oxetcd only)",
+    ),
+    Flag::new(
+        "server-pid",
+        Kind::List,
+        "",
+        "IDs of server processes whose CPU time and memory are reported (oxetcd only)",
+    ),
 ];
 
 /// The usage line, description and flags of a subcommand.
@@ -118,8 +155,10 @@ fn entries() -> Vec<Entry> {
         command: Command { usage: name, about, flags, globals: GLOBALS },
         run,
     };
-    let extension =
-        |usage, about, flags, run| Entry { command: Command { usage, about, flags, globals: compare::SHARED }, run };
+    let extension = |usage, about, flags, run| Entry {
+        command: Command { usage, about, flags, globals: compare::SHARED },
+        run,
+    };
     vec![
         extension(
             "compare [flags]",
@@ -127,10 +166,25 @@ fn entries() -> Vec<Entry> {
             compare::COMPARE,
             compare::compare,
         ),
-        extension("floors [flags]", "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd", compare::FLOORS, compare::floors),
-        extension("floor-server http2|grpc", "Run the minimal server that the floors command measures, until terminated", &[], compare::floor_server),
+        extension(
+            "floors [flags]",
+            "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd",
+            compare::FLOORS,
+            compare::floors,
+        ),
+        extension(
+            "floor-server http2|grpc",
+            "Run the minimal server that the floors command measures, until terminated",
+            &[],
+            compare::floor_server,
+        ),
         load("lease-keepalive [flags]", "Benchmark lease keepalive", lease::FLAGS, lease::run),
-        load("mvcc put [flags]", "Benchmark put performance of storage, without a server", mvcc::FLAGS, mvcc::run),
+        load(
+            "mvcc put [flags]",
+            "Benchmark put performance of storage, without a server",
+            mvcc::FLAGS,
+            mvcc::run,
+        ),
         load("put [flags]", "Benchmark put", kv::PUT, kv::put),
         load("range key [end-range] [flags]", "Benchmark range", kv::RANGE, kv::range),
         load("stm [flags]", "Benchmark STM", stm::FLAGS, stm::run),
@@ -152,7 +206,8 @@ fn entries() -> Vec<Entry> {
     ]
 }
 
-/// Builds the command tree for shell completion. It is leaked, because the process exits after printing the completions.
+/// Builds the command tree for shell completion. It is leaked, because the process exits after
+/// printing the completions.
 fn completions() -> &'static Program {
     let to_cobra = |entry: Entry| cli::Command {
         usage: entry.command.usage,
@@ -168,8 +223,15 @@ fn completions() -> &'static Program {
         ..cli::Command::EMPTY
     };
     let commands = entries().into_iter().map(to_cobra).chain([script]).collect::<Vec<_>>().leak();
-    let root = cli::Command { usage: PROGRAM, persistent: GLOBALS, commands, ..cli::Command::EMPTY };
-    Box::leak(Box::new(Program { root, groups: &[], help_footer: "", repeats_errors: RepeatError::Line, removed: &[] }))
+    let root =
+        cli::Command { usage: PROGRAM, persistent: GLOBALS, commands, ..cli::Command::EMPTY };
+    Box::leak(Box::new(Program {
+        root,
+        groups: &[],
+        help_footer: "",
+        repeats_errors: RepeatError::Line,
+        removed: &[],
+    }))
 }
 
 /// Runs the tool with the given command-line arguments and returns the exit code.
@@ -203,13 +265,20 @@ fn find<'a>(args: &[String], entries: &'a [Entry]) -> Option<(usize, &'a Entry)>
             continue;
         }
         match arg.strip_prefix("--") {
-            // The subcommand's flags are not known yet. Like cobra, assume that any flag other than a global boolean takes a value.
+            // The subcommand's flags are not known yet. Like cobra, assume that any flag other than
+            // a global boolean takes a value.
             Some(text) if !text.contains('=') => {
-                skip = text != "help" && !GLOBALS.iter().any(|flag| flag.name == text && flag.kind == Kind::Bool);
+                skip = text != "help"
+                    && !GLOBALS.iter().any(|flag| flag.name == text && flag.kind == Kind::Bool);
             }
             Some(_) => {}
             None if arg.starts_with('-') => {}
-            None => return entries.iter().find(|entry| entry.command.name() == arg).map(|entry| (index, entry)),
+            None => {
+                return entries
+                    .iter()
+                    .find(|entry| entry.command.name() == arg)
+                    .map(|entry| (index, entry));
+            }
         }
     }
     None
@@ -231,9 +300,9 @@ fn without_command(args: &[String], root: &Command, entries: &[Entry]) -> ExitCo
 }
 
 fn overview(root: &Command, entries: &[Entry]) -> String {
-    let mut text =
-        "A load generator for the etcd API. It runs the workloads of etcd's benchmark tool and compares servers.\n\nAvailable Commands:\n"
-            .to_owned();
+    let mut text = "A load generator for the etcd API. It runs the workloads of etcd's benchmark \
+                    tool and compares servers.\n\nAvailable Commands:\n"
+        .to_owned();
     let named = entries.iter().map(|entry| (entry.command.name(), entry.command.about));
     for (name, about) in named.chain([("completion", COMPLETION_ABOUT)]) {
         text.push_str(&format!("  {name:15} {}\n", about.lines().next().unwrap_or_default()));

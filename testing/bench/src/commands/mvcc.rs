@@ -1,8 +1,10 @@
 //! The `mvcc put` command, which benchmarks the store in-process, without a server.
 //!
-//! As in a member, entries are applied in memory and then flushed to the backend. A flush happens after `--batch-limit` puts or `--batch-interval` milliseconds. The put that triggers it waits for it, as in Go etcd.
+//! As in a member, entries are applied in memory and then flushed to the backend. A flush happens
+//! after `--batch-limit` puts or `--batch-interval` milliseconds. The put that triggers it waits
+//! for it, as in Go etcd.
 
-use super::{CommandResult, CommandError};
+use super::{CommandError, CommandResult};
 use crate::args::ParsedArgs;
 use crate::keys::Random;
 use crate::report::Report;
@@ -45,7 +47,11 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     if heap_profile.is_some() {
         heap::start().map_err(CommandError::Failed)?;
     }
-    let sampling = cpu_profile.as_ref().map(|_| CpuProfiler::start()).transpose().map_err(CommandError::Failed)?;
+    let sampling = cpu_profile
+        .as_ref()
+        .map(|_| CpuProfiler::start())
+        .transpose()
+        .map_err(CommandError::Failed)?;
     let ops = if parsed.is_true("txn") { parsed.size("txn-ops") } else { 1 };
     let entries = entries(parsed, ops);
     let mut engine = Engine::open(parsed)?;
@@ -60,29 +66,46 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
     let report = Report::new(&samples, start.elapsed(), parsed.is_true("precise"));
     out!("{}", Report { weight: ops as f64, ..report }.text());
     if let (Some(mut file), Some(sampling)) = (cpu_profile, sampling) {
-        file.write_all(&sampling.finish().map_err(CommandError::Failed)?.into_profile().into_bytes())?;
+        file.write_all(
+            &sampling.finish().map_err(CommandError::Failed)?.into_profile().into_bytes(),
+        )?;
     }
     if let Some(mut file) = heap_profile {
-        file.write_all(&Heap::now().map_err(CommandError::Failed)?.profile(DefaultSampleType::InUse).into_bytes())?;
+        file.write_all(
+            &Heap::now()
+                .map_err(CommandError::Failed)?
+                .profile(DefaultSampleType::InUse)
+                .into_bytes(),
+        )?;
     }
     Ok(())
 }
 
 fn create_profile_file(path: &str, kind: &str) -> Result<Option<File>, CommandError> {
-    let failed = |e| CommandError::Failed(format!("Failed to create a file for storing {kind} profile result:  {e}"));
+    let failed = |e| {
+        CommandError::Failed(format!(
+            "Failed to create a file for storing {kind} profile result:  {e}"
+        ))
+    };
     if path.is_empty() { Ok(None) } else { File::create(path).map(Some).map_err(failed) }
 }
 
-/// Generates the raft entries to apply: puts of random keys and values, either single or grouped in transactions.
+/// Generates the raft entries to apply: puts of random keys and values, either single or grouped in
+/// transactions.
 fn entries(parsed: &ParsedArgs, ops: usize) -> Vec<Entry> {
     let (key, value) = (parsed.size("key-size"), parsed.size("value-size"));
     let mut random = Random::from_entropy();
-    let mut put = || pb::PutRequest { key: random.bytes(key), value: random.bytes(value), ..Default::default() };
+    let mut put = || pb::PutRequest {
+        key: random.bytes(key),
+        value: random.bytes(value),
+        ..Default::default()
+    };
     let mut entry = |index| {
         let header = Some(pb::RequestHeader { id: index, ..pb::RequestHeader::default() });
         let mut request = pb::InternalRaftRequest { header, ..pb::InternalRaftRequest::default() };
         if parsed.is_true("txn") {
-            let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+            let op =
+                |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
             let success = (0..ops).map(|_| op(put())).collect();
             request.txn = Some(pb::TxnRequest { success, ..pb::TxnRequest::default() });
         } else {
@@ -107,7 +130,8 @@ impl Engine {
     fn open(parsed: &ParsedArgs) -> Result<Engine, CommandError> {
         if Path::new(FILE).exists() {
             return Err(CommandError::Failed(format!(
-                "{FILE} already exists in the current directory and would be overwritten; remove it first"
+                "{FILE} already exists in the current directory and would be overwritten; remove \
+                 it first"
             )));
         }
         let store = Store::open(RealDisk::shared(), Path::new(FILE), Options::default())?;
@@ -121,8 +145,13 @@ impl Engine {
         })
     }
 
-    /// Applies an entry that contains `puts` puts, and flushes if due. The inner result reports whether the store accepted the request.
-    fn apply(&mut self, entry: &Entry, puts: usize) -> Result<Result<(), api::Error>, CommandError> {
+    /// Applies an entry that contains `puts` puts, and flushes if due. The inner result reports
+    /// whether the store accepted the request.
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        puts: usize,
+    ) -> Result<Result<(), api::Error>, CommandError> {
         let reply = self.store.apply(entry)?.reply;
         self.store.publish();
         self.unflushed += puts;

@@ -1,14 +1,14 @@
 //! Code shared by the load commands: connection settings, run plans and report output.
 
-use super::{CommandResult, CommandError};
-use crate::control::{self, Control};
+use super::{CommandError, CommandResult};
 use crate::args::ParsedArgs;
+use crate::control::{self, Control};
 use crate::pacer::Pace;
 use crate::procs::Usage;
 use crate::report::Report;
 use crate::runner::{self, Outcome, Plan, Workload};
 use crate::samples::Samples;
-use crate::wire::{DIAL_TIMEOUT, Credentials, Target, address};
+use crate::wire::{Credentials, DIAL_TIMEOUT, Target, address};
 use crate::{affinity, perfdash, progress, prompt};
 use std::io;
 use std::sync::Arc;
@@ -25,14 +25,16 @@ pub struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    /// Applies the global flags: pins the process to a core, authenticates, and selects the endpoints.
+    /// Applies the global flags: pins the process to a core, authenticates, and selects the
+    /// endpoints.
     pub fn start(parsed: &'a ParsedArgs) -> Result<Session<'a>, CommandError> {
         affinity::raise_file_limit();
         if let Ok(core) = usize::try_from(parsed.int("pin")) {
             affinity::pin(core)?;
         }
-        let pids =
-            parsed.list("server-pid").iter().map(|pid| pid.parse::<u32>().map_err(|_| format!("invalid process ID in --server-pid: {pid}")));
+        let pids = parsed.list("server-pid").iter().map(|pid| {
+            pid.parse::<u32>().map_err(|_| format!("invalid process ID in --server-pid: {pid}"))
+        });
         let servers = pids.collect::<Result<Vec<_>, _>>()?;
         Usage::of_all(&servers).map_err(|error| format!("--server-pid: {error}"))?;
         let mut target = target(parsed)?;
@@ -46,9 +48,18 @@ impl<'a> Session<'a> {
     }
 
     /// Runs `workload` with the numbers of connections and clients given by the flags.
-    pub fn run<W: Workload>(&self, total: u64, pace: Pace, workload: W) -> Result<Outcome, CommandError> {
+    pub fn run<W: Workload>(
+        &self,
+        total: u64,
+        pace: Pace,
+        workload: W,
+    ) -> Result<Outcome, CommandError> {
         let (plan, workload) = (self.plan(total, pace), Arc::new(workload));
-        self.with_progress(plan.total, |issued| runner::run_with_progress(&plan, &workload, issued), Cost::from_outcome)
+        self.with_progress(
+            plan.total,
+            |issued| runner::run_with_progress(&plan, &workload, issued),
+            Cost::from_outcome,
+        )
     }
 
     /// Runs `load` with a progress indicator, and then prints its resource usage to stderr.
@@ -61,13 +72,18 @@ impl<'a> Session<'a> {
         let counter = Arc::default();
         let outcome = progress::with_bar(total, &counter, || load(&counter))?;
         let cost = cost(&outcome);
-        let (requests, rate) =
-            (cost.done + cost.failed, cost.done as f64 / cost.elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
+        let (requests, rate) = (
+            cost.done + cost.failed,
+            cost.done as f64 / cost.elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
+        );
         errln!("{}", progress::line(requests, Some(requests), rate));
         match &cost.servers {
             _ if self.servers.is_empty() => {}
             Some(usage) => err!("{}", usage_text(usage, &cost)),
-            None => errln!("--server-pid: a server exited during the run, so its CPU time and memory are unavailable"),
+            None => errln!(
+                "--server-pid: a server exited during the run, so its CPU time and memory are \
+                 unavailable"
+            ),
         }
         Ok(outcome)
     }
@@ -93,10 +109,13 @@ impl<'a> Session<'a> {
         Some(self.parsed.duration("duration")).filter(|duration| !duration.is_zero())
     }
 
-    /// Returns the pacing for `rate` requests per second: open loop with `--open-loop`, and a token bucket otherwise. Zero means unlimited.
+    /// Returns the pacing for `rate` requests per second: open loop with `--open-loop`, and a token
+    /// bucket otherwise. Zero means unlimited.
     pub fn pace(&self, rate: u64, burst: u64) -> Result<Pace, CommandError> {
         match (rate, self.parsed.is_true("open-loop")) {
-            (0, true) => Err(CommandError::Failed("--open-loop requires a nonzero request rate".to_owned())),
+            (0, true) => {
+                Err(CommandError::Failed("--open-loop requires a nonzero request rate".to_owned()))
+            }
             (0, false) => Ok(Pace::Unlimited),
             (rate, true) => Ok(Pace::OpenLoop { rate: rate as f64 }),
             (rate, false) => Ok(Pace::TokenBucket { rate: rate as f64, burst }),
@@ -155,7 +174,8 @@ fn target(parsed: &ParsedArgs) -> Result<Target, CommandError> {
     })
 }
 
-/// Returns the TLS configuration, if any. Like clientv3, uses TLS if the first endpoint has the `https` scheme, or has no scheme while certificate files are given.
+/// Returns the TLS configuration, if any. Like clientv3, uses TLS if the first endpoint has the
+/// `https` scheme, or has no scheme while certificate files are given.
 fn tls_config(parsed: &ParsedArgs) -> Result<Option<Arc<tls::Client>>, CommandError> {
     let settings = tls::Settings {
         cert: parsed.text("cert").to_owned(),
@@ -164,9 +184,13 @@ fn tls_config(parsed: &ParsedArgs) -> Result<Option<Arc<tls::Client>>, CommandEr
         skip_verify: parsed.is_true("insecure-skip-tls-verify"),
         ..tls::Settings::default()
     };
-    let has_files = [&settings.cert, &settings.key, &settings.trusted_ca].iter().any(|file| !file.is_empty());
+    let has_files =
+        [&settings.cert, &settings.key, &settings.trusted_ca].iter().any(|file| !file.is_empty());
     let endpoints = parsed.list("endpoints");
-    let scheme = endpoints.first().and_then(|endpoint| endpoint.trim().split_once("://")).map(|(scheme, _)| scheme);
+    let scheme = endpoints
+        .first()
+        .and_then(|endpoint| endpoint.trim().split_once("://"))
+        .map(|(scheme, _)| scheme);
     if !scheme.map_or(has_files, |scheme| scheme == "https") {
         return Ok(None);
     }
@@ -190,7 +214,9 @@ fn leader(target: &Target) -> Result<Target, CommandError> {
     let is_leader = |target: &Target| {
         // Treat an unreachable endpoint as not being the leader.
         let status = Control::open(target).and_then(|mut control| control.status());
-        status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
+        status.is_ok_and(|status| {
+            status.header.is_some_and(|header| header.member_id == status.leader)
+        })
     };
     Ok(target.per_endpoint().find(is_leader).ok_or("none of the endpoints is the leader")?)
 }
@@ -200,8 +226,9 @@ fn usage_text([before, after]: &[Usage; 2], cost: &Cost) -> String {
     let server = after.cpu.saturating_sub(before.cpu);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     format!(
-        "Server CPU: {:.2} s, {:.1} µs per request; load tool: {:.2} s, {:.1} µs per request\n\
-         Server memory, MiB (before → after): RssAnon {:.1} → {:.1}, VmRSS {:.1} → {:.1}, VmHWM {:.1} → {:.1}\n",
+        "Server CPU: {:.2} s, {:.1} µs per request; load tool: {:.2} s, {:.1} µs per \
+         request\nServer memory, MiB (before → after): RssAnon {:.1} → {:.1}, VmRSS {:.1} → \
+         {:.1}, VmHWM {:.1} → {:.1}\n",
         server.as_secs_f64(),
         per_op(server),
         cost.own_cpu.as_secs_f64(),

@@ -1,6 +1,6 @@
 //! The `stm` command, which benchmarks software transactional memory.
 
-use super::{CommandResult, CommandError, Session};
+use super::{CommandError, CommandResult, Session};
 use crate::args::ParsedArgs;
 use crate::workloads::lock::Locker;
 use crate::workloads::stm::{Isolation, Stm};
@@ -39,19 +39,25 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
 }
 
 fn workload(parsed: &ParsedArgs) -> Result<Stm, CommandError> {
-    let (keys, percent, per_txn) = (parsed.int("keys"), parsed.int("txn-wr-percent"), parsed.int("keys-per-txn"));
+    let (keys, percent, per_txn) =
+        (parsed.int("keys"), parsed.int("txn-wr-percent"), parsed.int("keys-per-txn"));
     if keys <= 0 {
         return Err(CommandError::Failed(format!("expected positive --keys, got ({keys})")));
     }
     if !(0..=100).contains(&percent) {
-        return Err(CommandError::Failed(format!("expected [0, 100] --txn-wr-percent, got ({percent})")));
+        return Err(CommandError::Failed(format!(
+            "expected [0, 100] --txn-wr-percent, got ({percent})"
+        )));
     }
     if !(0..=keys).contains(&per_txn) {
-        return Err(CommandError::Failed(format!("expected --keys-per-txn between 0 and {keys}, got ({per_txn})")));
+        return Err(CommandError::Failed(format!(
+            "expected --keys-per-txn between 0 and {keys}, got ({per_txn})"
+        )));
     }
     let (isolation, locker) = (parsed.text("isolation"), parsed.text("stm-locker"));
     Ok(Stm {
-        isolation: Isolation::parse(isolation).ok_or_else(|| format!("unexpected isolation {isolation:?}"))?,
+        isolation: Isolation::parse(isolation)
+            .ok_or_else(|| format!("unexpected isolation {isolation:?}"))?,
         locker: Locker::parse(locker).ok_or_else(|| format!("unexpected stm locker {locker:?}"))?,
         keys: parsed.count("keys"),
         keys_per_txn: parsed.count("keys-per-txn"),

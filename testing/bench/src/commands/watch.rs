@@ -1,11 +1,13 @@
 //! The `watch`, `watch-latency` and `watch-get` commands.
 //!
-//! The `watch` command of etcd's `benchmark` tool reports only how long it takes to process an event that has already arrived. This tool measures event latency from when the put was sent. The report format and the counts are the same.
+//! The `watch` command of etcd's `benchmark` tool reports only how long it takes to process an
+//! event that has already arrived. This tool measures event latency from when the put was sent. The
+//! report format and the counts are the same.
 
 use super::session::Cost;
-use super::{CommandResult, CommandError, Session};
-use crate::control::Control;
+use super::{CommandError, CommandResult, Session};
 use crate::args::ParsedArgs;
+use crate::control::Control;
 use crate::keys::{KeyEncoder, Random};
 use crate::pacer::Pace;
 use crate::wire::Rpc;
@@ -60,7 +62,10 @@ pub fn watch(parsed: &ParsedArgs) -> CommandResult {
     };
     let (streams, conns) = (plan.streams, plan.conns);
     if streams / STREAMS_PER_CONN + 1 > conns {
-        errln!("{streams} streams on {conns} connections may exceed the server's limit of streams per connection; use more connections");
+        errln!(
+            "{streams} streams on {conns} connections may exceed the server's limit of streams \
+             per connection; use more connections"
+        );
     }
     let outcome = run(&session, &plan)?;
     session.perfdash("watch-make", &outcome.creation)?;
@@ -80,7 +85,8 @@ pub fn latency(parsed: &ParsedArgs) -> CommandResult {
         watchers_per_stream: parsed.size("watchers-per-stream"),
         prev_kv: parsed.is_true("prevkv"),
         value_size: parsed.size("val-size"),
-        // etcd's `benchmark` tool allows a burst of one second of puts for this command, and a burst of one for all others.
+        // etcd's `benchmark` tool allows a burst of one second of puts for this command, and a
+        // burst of one for all others.
         pace: session.pace(rate, rate.max(1))?,
         origin: LatencyOrigin::Acknowledged,
         ..plan(&session)
@@ -107,18 +113,27 @@ pub fn get(parsed: &ParsedArgs) -> CommandResult {
         sample: parsed.is_true("sample"),
         servers: session.servers.clone(),
     };
-    let outcome = session.with_progress(None, |counter| watch_get::run(&workload, counter), Cost::from_outcome)?;
+    let outcome = session.with_progress(
+        None,
+        |counter| watch_get::run(&workload, counter),
+        Cost::from_outcome,
+    )?;
     session.perfdash("watch-get", &outcome.series[0])?;
     out!("Get during watch summary:\n{}", session.report(&outcome.series[0], outcome.elapsed));
     Ok(())
 }
 
-/// Writes the events that the watchers of `watch-get` replay, and returns the revision of the first one.
+/// Writes the events that the watchers of `watch-get` replay, and returns the revision of the first
+/// one.
 fn put_events(session: &Session<'_>, events: u64) -> Result<i64, CommandError> {
     let mut control = Control::open(&session.target)?;
     let mut first = 0;
     for number in 0..events {
-        let put = pb::PutRequest { key: watch_get::KEY.into(), value: number.to_string().into(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: watch_get::KEY.into(),
+            value: number.to_string().into(),
+            ..Default::default()
+        };
         let response: pb::PutResponse = control.call(Rpc::Put, &put)?;
         let revision = response.header.map_or(0, |header| header.revision);
         first = if number == 0 { revision } else { first };
@@ -148,7 +163,8 @@ fn plan(session: &Session<'_>) -> Plan {
     }
 }
 
-/// Returns the number of connections to spread streams over. It is capped by `--clients`, because etcd's `benchmark` tool assigns streams to clients, which have one connection each.
+/// Returns the number of connections to spread streams over. It is capped by `--clients`, because
+/// etcd's `benchmark` tool assigns streams to clients, which have one connection each.
 fn conns(parsed: &ParsedArgs) -> usize {
     parsed.size("conns").min(parsed.size("clients")).max(1)
 }
@@ -170,9 +186,12 @@ fn watched_keys(parsed: &ParsedArgs) -> Result<Vec<Bytes>, CommandError> {
     let mut random = Random::from_entropy();
     let mut keys = Vec::new();
     for number in 0..parsed.count("watched-key-total").max(1) {
-        let number = if parsed.is_true("sequential-keys") { number % space } else { random.below(space) };
+        let number =
+            if parsed.is_true("sequential-keys") { number % space } else { random.below(space) };
         let key = encoder.key(i64::try_from(number).unwrap_or(i64::MAX));
-        keys.push(Bytes::copy_from_slice(key.ok_or_else(|| format!("--key-size of {size} bytes is too small for key number {number}"))?));
+        keys.push(Bytes::copy_from_slice(key.ok_or_else(|| {
+            format!("--key-size of {size} bytes is too small for key number {number}")
+        })?));
     }
     Ok(watch::distinct(keys))
 }

@@ -1,4 +1,5 @@
-//! Background workloads that run concurrently with an open-loop put load, to measure their effect on tail latency.
+//! Background workloads that run concurrently with an open-loop put load, to measure their effect
+//! on tail latency.
 
 use crate::conn::Conn;
 use crate::control::Control;
@@ -25,7 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A background workload that competes with the measured puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackgroundLoad {
-    /// Watchers on all keys that start `behind` revisions in the past and catch up, one after another.
+    /// Watchers on all keys that start `behind` revisions in the past and catch up, one after
+    /// another.
     Watch {
         behind: u64,
     },
@@ -60,7 +62,9 @@ pub struct BackgroundStats {
     pub count: u64,
 }
 
-/// Spawns a thread that runs `workload` as soon as `issued` shows that the measured load has started. A compaction runs to completion, and other workloads run for `duration`. Sets `finished` at the end.
+/// Spawns a thread that runs `workload` as soon as `issued` shows that the measured load has
+/// started. A compaction runs to completion, and other workloads run for `duration`. Sets
+/// `finished` at the end.
 pub fn start(
     workload: BackgroundLoad,
     target: &Target,
@@ -70,7 +74,8 @@ pub fn start(
 ) -> JoinHandle<Result<BackgroundStats, Failure>> {
     let (target, issued, finished) = (target.clone(), issued.clone(), finished.clone());
     std::thread::spawn(move || {
-        // This thread shares a core with the load generator and must not delay the measured requests.
+        // This thread shares a core with the load generator and must not delay the measured
+        // requests.
         crate::affinity::set_idle_priority();
         while issued.load(Ordering::Relaxed) == 0 {
             std::thread::sleep(POLL_INTERVAL);
@@ -87,20 +92,28 @@ fn run(workload: BackgroundLoad, target: &Target, duration: Duration) -> Result<
         BackgroundLoad::Watch { behind } => {
             let revision = Control::open(target)?.revision()?;
             let behind = i64::try_from(behind).unwrap_or(i64::MAX);
-            repeat_for(duration, |deadline| catch_up(target, (revision - behind).max(1), revision, deadline))
+            repeat_for(duration, |deadline| {
+                catch_up(target, (revision - behind).max(1), revision, deadline)
+            })
         }
         BackgroundLoad::Compact { .. } => {
             let mut control = Control::open(target)?;
             let revision = control.revision()?;
             control.compact(revision, true).map(|()| 1)
         }
-        BackgroundLoad::Defragment => repeat_for(duration, |_| Control::open(target)?.defragment().map(|()| 1)),
+        BackgroundLoad::Defragment => {
+            repeat_for(duration, |_| Control::open(target)?.defragment().map(|()| 1))
+        }
         BackgroundLoad::List { keys, distinct } => list(target, Lists { keys, distinct }, duration),
     }
 }
 
-/// Repeats `run_once` for `duration`, because a short background operation would barely affect the run's percentiles.
-fn repeat_for(duration: Duration, mut run_once: impl FnMut(Instant) -> Result<u64, Failure>) -> Result<u64, Failure> {
+/// Repeats `run_once` for `duration`, because a short background operation would barely affect the
+/// run's percentiles.
+fn repeat_for(
+    duration: Duration,
+    mut run_once: impl FnMut(Instant) -> Result<u64, Failure>,
+) -> Result<u64, Failure> {
     let deadline = Instant::now() + duration;
     let mut count = run_once(deadline)?;
     while Instant::now() < deadline {
@@ -109,7 +122,8 @@ fn repeat_for(duration: Duration, mut run_once: impl FnMut(Instant) -> Result<u6
     Ok(count)
 }
 
-/// Watches from revision `start` to `newest`, checks the event order, and returns the number of events. Stops at `deadline`, because some servers take minutes.
+/// Watches from revision `start` to `newest`, checks the event order, and returns the number of
+/// events. Stops at `deadline`, because some servers take minutes.
 fn catch_up(target: &Target, start: i64, newest: i64, deadline: Instant) -> Result<u64, Failure> {
     let runtime = runtime().map_err(|error| Failure::Transport(error.to_string()))?;
     let read = async {
@@ -127,7 +141,10 @@ fn catch_up(target: &Target, start: i64, newest: i64, deadline: Instant) -> Resu
                 events += 1;
             });
             if summary.ok_or_else(malformed)?.canceled || !ordered {
-                return Err(Failure::InvalidResponse("watch was canceled or delivered events out of order while catching up".to_owned()));
+                return Err(Failure::InvalidResponse(
+                    "watch was canceled or delivered events out of order while catching up"
+                        .to_owned(),
+                ));
             }
         }
         Ok(events)
@@ -137,38 +154,56 @@ fn catch_up(target: &Target, start: i64, newest: i64, deadline: Instant) -> Resu
 
 fn watch_all_request(start_revision: i64) -> Bytes {
     let all = Bytes::from_static(&[0]);
-    let create = pb::WatchCreateRequest { key: all.clone(), range_end: all, start_revision, ..Default::default() };
+    let create = pb::WatchCreateRequest {
+        key: all.clone(),
+        range_end: all,
+        start_revision,
+        ..Default::default()
+    };
     watch::framed(create)
 }
 
-/// A workload that lists all keys and counts them as they arrive. Buffering twenty responses would cost the load generator 600 MB of newly allocated memory.
+/// A workload that lists all keys and counts them as they arrive. Buffering twenty responses would
+/// cost the load generator 600 MB of newly allocated memory.
 struct Lists {
     keys: u64,
     distinct: bool,
 }
 
 impl Lists {
-    /// Lists all keys once and validates the response. `newest` is the revision of this client's previous list.
+    /// Lists all keys once and validates the response. `newest` is the revision of this client's
+    /// previous list.
     async fn list(&self, newest: &mut i64, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
         let all = Bytes::from_static(&[0]);
         // A limit above the key count makes the request unique without changing its result.
-        let limit = if self.distinct { i64::from(i32::MAX).saturating_add_unsigned(sequence) } else { 0 };
-        let request =
-            pb::RangeRequest { key: all.clone(), range_end: all, limit, serializable: true, ..Default::default() };
+        let limit =
+            if self.distinct { i64::from(i32::MAX).saturating_add_unsigned(sequence) } else { 0 };
+        let request = pb::RangeRequest {
+            key: all.clone(),
+            range_end: all,
+            limit,
+            serializable: true,
+            ..Default::default()
+        };
         let (mut kvs, mut revision) = (0, 0);
         let count = |part: &[u8]| {
             let summary = skim::range(part).ok_or_else(malformed)?;
             (kvs, revision) = (kvs + summary.kvs, revision.max(summary.revision));
             Ok(())
         };
-        receive_unary_incrementally(conn.send_request(Rpc::Range, frame(&request)).await?, count).await?;
+        receive_unary_incrementally(conn.send_request(Rpc::Range, frame(&request)).await?, count)
+            .await?;
         if revision < *newest {
-            return Err(Failure::InvalidResponse(format!("revision went backward: {revision} after {newest}")));
+            return Err(Failure::InvalidResponse(format!(
+                "revision went backward: {revision} after {newest}"
+            )));
         }
         *newest = revision;
         match kvs == self.keys {
             true => Ok(()),
-            false => Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {}", self.keys))),
+            false => {
+                Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {}", self.keys)))
+            }
         }
     }
 }
@@ -180,7 +215,12 @@ impl Workload for Lists {
         Ok(1)
     }
 
-    async fn send_one(&self, newest: &mut i64, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        newest: &mut i64,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, self.list(newest, conn, sequence).await)
     }
 }
@@ -198,7 +238,8 @@ fn list(target: &Target, lists: Lists, duration: Duration) -> Result<u64, Failur
         sample: false,
         servers: Vec::new(),
     };
-    let outcome = runner::run(&plan, &Arc::new(lists)).map_err(|error| Failure::Transport(error.to_string()))?;
+    let outcome = runner::run(&plan, &Arc::new(lists))
+        .map_err(|error| Failure::Transport(error.to_string()))?;
     match outcome.series.first().and_then(|samples| samples.errors().keys().next()) {
         Some(error) => Err(Failure::InvalidResponse(error.clone())),
         None => Ok(outcome.succeeded()),

@@ -1,6 +1,8 @@
 //! Copies data directories while preserving their on-disk allocation.
 //!
-//! Appending to a preallocated WAL costs more than overwriting blocks that were written before, so a copy padded with zeros would make every `fdatasync` cheaper. Holes therefore stay holes, and preallocated space is preallocated again.
+//! Appending to a preallocated WAL costs more than overwriting blocks that were written before, so
+//! a copy padded with zeros would make every `fdatasync` cheaper. Holes therefore stay holes, and
+//! preallocated space is preallocated again.
 
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek, syncfs};
 use rustix::io::Errno;
@@ -12,7 +14,8 @@ use std::path::Path;
 /// Size in bytes of the blocks that `stat` counts.
 const BLOCK: u64 = 512;
 
-/// Recursively copies `from` into the empty directory `to`, and syncs the copy so that writeback does not disturb the measurement.
+/// Recursively copies `from` into the empty directory `to`, and syncs the copy so that writeback
+/// does not disturb the measurement.
 pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     copy_entries(from, to)?;
     Ok(syncfs(File::open(to)?)?)
@@ -37,7 +40,8 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let (source, copy) = (File::open(from)?, File::create(to)?);
     let metadata = source.metadata()?;
     reserve(&copy, &metadata)?;
-    // Disable readahead, because preallocated space that is in the page cache would look like data to the next copy.
+    // Disable readahead, because preallocated space that is in the page cache would look like data
+    // to the next copy.
     fadvise(&source, 0, None, Advice::Random)?;
     let mut offset = 0;
     while let Some(start) = next_data_offset(&source, offset)? {
@@ -76,8 +80,10 @@ mod tests {
     #[test]
     fn copy_preserves_data_holes_and_preallocation() -> io::Result<()> {
         const LEN: u64 = 1 << 20;
-        let (from, to) =
-            (TempDir::new(&std::env::temp_dir(), "copy-test")?, TempDir::new(&std::env::temp_dir(), "copy-test")?);
+        let (from, to) = (
+            TempDir::new(&std::env::temp_dir(), "copy-test")?,
+            TempDir::new(&std::env::temp_dir(), "copy-test")?,
+        );
         fs::create_dir(from.path().join("wal"))?;
         let mut wal = File::create(from.path().join("wal/0.wal"))?;
         // If the file system does not support `fallocate`, the WAL is sparse too.
@@ -90,10 +96,12 @@ mod tests {
         copy_dir(from.path(), to.path())?;
         for name in ["wal/0.wal", "db", "empty"] {
             let (source, copy) = (from.path().join(name), to.path().join(name));
-            let blocks = |path: &Path| fs::metadata(path).map(|metadata| metadata.blocks() * BLOCK >= LEN);
+            let blocks =
+                |path: &Path| fs::metadata(path).map(|metadata| metadata.blocks() * BLOCK >= LEN);
             assert_eq!(blocks(&source)?, blocks(&copy)?, "{name}");
             // Preallocated, unwritten space is reported as a hole until it is read.
-            let data_in_second_half = |path: &Path| File::open(path).and_then(|file| next_data_offset(&file, LEN / 2));
+            let data_in_second_half =
+                |path: &Path| File::open(path).and_then(|file| next_data_offset(&file, LEN / 2));
             assert_eq!(data_in_second_half(&source)?, None, "{name}");
             assert_eq!(data_in_second_half(&copy)?, None, "{name}");
             assert!(fs::read(&source)? == fs::read(&copy)?, "{name}");

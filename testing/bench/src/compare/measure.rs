@@ -1,9 +1,9 @@
 //! Runs one benchmark once against one server.
 
 use super::background::{self, BackgroundLoad, BackgroundStats};
-use super::rows::{REFERENCE_CLIENTS, Kind, Row, Sizes, Dataset};
+use super::rows::{Dataset, Kind, REFERENCE_CLIENTS, Row, Sizes};
 use super::seeds::Seeds;
-use super::server::{ServerEnv, RunningServer, ServerSpec};
+use super::server::{RunningServer, ServerEnv, ServerSpec};
 use crate::control::Control;
 use crate::keys::Random;
 use crate::pacer::Pace;
@@ -50,7 +50,8 @@ pub struct RowRunner {
     pub env: ServerEnv,
     pub duration: Duration,
     pub warmup: Duration,
-    /// Approximate duration of each round when a run alternates between the baseline and the loaded case.
+    /// Approximate duration of each round when a run alternates between the baseline and the loaded
+    /// case.
     pub round: Duration,
     /// Puts per second in the open-loop benchmarks.
     pub open_rate: f64,
@@ -67,7 +68,10 @@ pub struct RunStats {
 impl RunStats {
     /// Returns the result of a run that failed without producing metrics.
     pub fn from_error(error: &io::Error) -> RunStats {
-        RunStats { metrics: Vec::new(), errors: BTreeMap::from([(format!("run failed: {error}"), 1)]) }
+        RunStats {
+            metrics: Vec::new(),
+            errors: BTreeMap::from([(format!("run failed: {error}"), 1)]),
+        }
     }
 
     /// Returns the load generator's CPU time per request as a fraction of the server's.
@@ -96,7 +100,10 @@ impl RunStats {
     /// Adds the throughput and latency of the puts in a watch benchmark.
     fn add_put_stats(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
-        self.push("puts /s", distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
+        self.push(
+            "puts /s",
+            distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
+        );
         self.push("put p50 ms", distribution.percentile(50.0) * 1e3);
         self.push(PUT_P99, distribution.percentile(99.0) * 1e3);
         self.add_errors(samples);
@@ -108,11 +115,21 @@ impl RunStats {
         }
     }
 
-    /// Adds the ratio of the loaded p99 to the baseline p99 as metric `name`, and the baseline's p50, p90 and p99 as `names`.
-    fn add_baseline_ratio(&mut self, name: &'static str, loaded: &Samples, baseline: &Samples, names: [&'static str; 3]) {
+    /// Adds the ratio of the loaded p99 to the baseline p99 as metric `name`, and the baseline's
+    /// p50, p90 and p99 as `names`.
+    fn add_baseline_ratio(
+        &mut self,
+        name: &'static str,
+        loaded: &Samples,
+        baseline: &Samples,
+        names: [&'static str; 3],
+    ) {
         self.add_errors(baseline);
         if loaded.is_empty() || baseline.is_empty() {
-            self.errors.insert(format!("{name}: no request succeeded in the baseline run or in the loaded run"), 1);
+            self.errors.insert(
+                format!("{name}: no request succeeded in the baseline run or in the loaded run"),
+                1,
+            );
             return;
         }
         let baseline = baseline.distribution();
@@ -141,11 +158,13 @@ impl RunStats {
     }
 }
 
-/// Names of the metrics that are compared with the transport and disk floors or with performance targets.
+/// Names of the metrics that are compared with the transport and disk floors or with performance
+/// targets.
 pub const RATE: &str = "rate /s";
 pub const P50: &str = "p50 ms";
 pub const P99: &str = "p99 ms";
-/// Names of the metrics that compare a server with itself in the same run: with fewer clients, without background load, or without watchers.
+/// Names of the metrics that compare a server with itself in the same run: with fewer clients,
+/// without background load, or without watchers.
 pub const RATE_TO_REFERENCE: &str = "rate ÷ that of 1000 clients";
 pub const P99_TO_BASELINE: &str = "p99 ÷ undisturbed";
 pub const P99_TO_BASELINE_AFTER: &str = "p99 ÷ undisturbed after";
@@ -175,16 +194,25 @@ impl RowRunner {
             Kind::OpenLoop { background } => self.measure_open_loop(row, &server, background),
             _ => self.measure_closed_loop(row, &server),
         }?;
-        // Report steal time, summed over all CPUs. A few percent on the server or load core is enough for the hypervisor to dominate the p99.
+        // Report steal time, summed over all CPUs. A few percent on the server or load core is
+        // enough for the hypervisor to dominate the p99.
         if let Some((before, after)) = stolen.zip(procs::steal_time()) {
-            stats.push(STOLEN, 100.0 * after.saturating_sub(before).div_duration_f64(started.elapsed()));
+            stats.push(
+                STOLEN,
+                100.0 * after.saturating_sub(before).div_duration_f64(started.elapsed()),
+            );
         }
         Ok(stats)
     }
 
-    /// Measures the server's closed-loop put rate, using the client count of the open-loop benchmarks.
+    /// Measures the server's closed-loop put rate, using the client count of the open-loop
+    /// benchmarks.
     pub fn peak(&mut self, spec: &ServerSpec) -> io::Result<f64> {
-        let row = Row { name: "peak".to_owned(), kind: Kind::Put { single: false }, clients: self.sizes.open_clients };
+        let row = Row {
+            name: "peak".to_owned(),
+            kind: Kind::Put { single: false },
+            clients: self.sizes.open_clients,
+        };
         Ok(self.run(&row, spec)?.get(RATE).unwrap_or_default())
     }
 
@@ -202,7 +230,10 @@ impl RowRunner {
 
     /// Returns a closed-loop plan for `row` that also samples the resource usage of `server`.
     fn plan_for(server: &RunningServer, row: &Row) -> Plan {
-        Plan { servers: server.pids(), ..RowRunner::plan(&server.target(), row.conns(), row.clients) }
+        Plan {
+            servers: server.pids(),
+            ..RowRunner::plan(&server.target(), row.conns(), row.clients)
+        }
     }
 
     /// Returns a closed-loop plan without a rate limit or a stop condition.
@@ -223,8 +254,11 @@ impl RowRunner {
 
     /// Starts a server on a copy of the preloaded data described by `state`.
     fn seeded(&mut self, spec: &ServerSpec, state: Dataset) -> io::Result<RunningServer> {
-        let keys =
-            TxnPut { space: self.space(state.keys, true), value: self.value(), ops: PRELOAD_OPS.min(state.keys) };
+        let keys = TxnPut {
+            space: self.space(state.keys, true),
+            value: self.value(),
+            ops: PRELOAD_OPS.min(state.keys),
+        };
         let history = self.put(state.keys, false);
         let load = |server: &RunningServer| preload(&server.target(), state, keys, history);
         self.seeds.start(spec, state, &self.env, load)
@@ -233,13 +267,18 @@ impl RowRunner {
     fn run_closed(&self, row: &Row, plan: &Plan) -> io::Result<Outcome> {
         let keys = self.sizes.keys;
         match row.kind {
-            Kind::Put { single } => runner::run(plan, &Arc::new(self.put(if single { 1 } else { keys }, false))),
-            Kind::Range { serializable } => {
-                runner::run(plan, &Arc::new(Range::single_keys(self.space(keys, false), serializable)))
+            Kind::Put { single } => {
+                runner::run(plan, &Arc::new(self.put(if single { 1 } else { keys }, false)))
             }
+            Kind::Range { serializable } => runner::run(
+                plan,
+                &Arc::new(Range::single_keys(self.space(keys, false), serializable)),
+            ),
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
-            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Load => Err(io::Error::other("row is not a closed-loop benchmark")),
+            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Load => {
+                Err(io::Error::other("row is not a closed-loop benchmark"))
+            }
         }
     }
 
@@ -251,10 +290,14 @@ impl RowRunner {
 
     fn measure_closed_loop(&self, row: &Row, server: &RunningServer) -> io::Result<RunStats> {
         let plan = RowRunner::plan_for(server, row);
-        ensure_no_errors(&self.run_closed(row, &Plan { duration: Some(self.warmup), ..plan.clone() })?)?;
+        ensure_no_errors(
+            &self.run_closed(row, &Plan { duration: Some(self.warmup), ..plan.clone() })?,
+        )?;
         let plan = Plan { duration: Some(self.duration), ..plan };
         let reference = match row.clients > REFERENCE_CLIENTS {
-            true => Some(self.run_closed(row, &Plan { clients: REFERENCE_CLIENTS, ..plan.clone() })?),
+            true => {
+                Some(self.run_closed(row, &Plan { clients: REFERENCE_CLIENTS, ..plan.clone() })?)
+            }
             false => None,
         };
         let outcome = self.run_closed(row, &plan)?;
@@ -270,15 +313,27 @@ impl RowRunner {
 
     /// Returns the number of rounds in a run and the duration of each.
     fn rounds(&self) -> (u32, Duration) {
-        let rounds = (self.duration.div_duration_f64(self.round.max(ROUND_GAP)).round() as u32).max(1);
+        let rounds =
+            (self.duration.div_duration_f64(self.round.max(ROUND_GAP)).round() as u32).max(1);
         (rounds, self.duration / rounds)
     }
 
-    /// Measures open-loop puts. With a background workload, the puts run for as long as it does and are compared with a baseline taken just before. Workloads that can be stopped at any time alternate with the baseline in rounds.
-    fn measure_open_loop(&self, row: &Row, server: &RunningServer, background: Option<BackgroundLoad>) -> io::Result<RunStats> {
+    /// Measures open-loop puts. With a background workload, the puts run for as long as it does and
+    /// are compared with a baseline taken just before. Workloads that can be stopped at any time
+    /// alternate with the baseline in rounds.
+    fn measure_open_loop(
+        &self,
+        row: &Row,
+        server: &RunningServer,
+        background: Option<BackgroundLoad>,
+    ) -> io::Result<RunStats> {
         let put = Arc::new(self.put(self.sizes.keys, false));
-        let plan = Plan { pace: Pace::OpenLoop { rate: self.open_rate }, ..RowRunner::plan_for(server, row) };
-        let run_baseline = |duration| runner::run(&Plan { duration: Some(duration), ..plan.clone() }, &put);
+        let plan = Plan {
+            pace: Pace::OpenLoop { rate: self.open_rate },
+            ..RowRunner::plan_for(server, row)
+        };
+        let run_baseline =
+            |duration| runner::run(&Plan { duration: Some(duration), ..plan.clone() }, &put);
         ensure_no_errors(&run_baseline(self.warmup)?)?;
         let mut stats = RunStats::default();
         let Some(workload) = background else {
@@ -287,37 +342,59 @@ impl RowRunner {
             stats.add_usage(&baseline.servers, baseline.own_cpu, baseline.succeeded());
             return Ok(stats);
         };
-        let (rounds, round_duration) = if let BackgroundLoad::Watch { .. } = workload { self.rounds() } else { (1, self.duration) };
+        let (rounds, round_duration) = if let BackgroundLoad::Watch { .. } = workload {
+            self.rounds()
+        } else {
+            (1, self.duration)
+        };
         let (mut baseline, mut loaded) = (Samples::default(), Samples::default());
-        let (mut elapsed, mut background_stats, mut servers) = (Duration::ZERO, BackgroundStats::default(), None);
+        let (mut elapsed, mut background_stats, mut servers) =
+            (Duration::ZERO, BackgroundStats::default(), None);
         for _ in 0..rounds {
             std::thread::sleep(ROUND_GAP);
             baseline.merge(merged_samples(&run_baseline(round_duration)?));
             std::thread::sleep(ROUND_GAP);
-            let (outcome, background_result) = run_with_background(workload, round_duration, &plan, &put)?;
+            let (outcome, background_result) =
+                run_with_background(workload, round_duration, &plan, &put)?;
             loaded.merge(merged_samples(&outcome));
             (elapsed, servers) = (elapsed + outcome.elapsed, outcome.servers);
             match background_result {
-                Ok(round_stats) => background_stats = BackgroundStats { took: background_stats.took + round_stats.took, count: background_stats.count + round_stats.count },
-                Err(failure) => *stats.errors.entry(format!("background workload failed: {failure}")).or_default() += 1,
+                Ok(round_stats) => {
+                    background_stats = BackgroundStats {
+                        took: background_stats.took + round_stats.took,
+                        count: background_stats.count + round_stats.count,
+                    }
+                }
+                Err(failure) => {
+                    *stats
+                        .errors
+                        .entry(format!("background workload failed: {failure}"))
+                        .or_default() += 1
+                }
             }
         }
-        // Extend the baseline to the length of the loaded run, because a longer run is more likely to include a host stall.
+        // Extend the baseline to the length of the loaded run, because a longer run is more likely
+        // to include a host stall.
         let after = |duration| {
             std::thread::sleep(ROUND_GAP);
             run_baseline(duration).map(|outcome| merged_samples(&outcome))
         };
-        let (compacts, overtime) = (matches!(workload, BackgroundLoad::Compact { .. }), elapsed.saturating_sub(self.duration));
+        let (compacts, overtime) = (
+            matches!(workload, BackgroundLoad::Compact { .. }),
+            elapsed.saturating_sub(self.duration),
+        );
         if !compacts && overtime >= self.round {
             baseline.merge(after(overtime)?);
         }
         stats.add_rate_and_latency(&loaded, elapsed);
         stats.add_baseline_ratio(P99_TO_BASELINE, &loaded, &baseline, BASELINE);
-        // Take a second baseline after the compaction. The first one follows the copy of a large database, and a disk that is still busy with it makes the ratio look too good.
+        // Take a second baseline after the compaction. The first one follows the copy of a large
+        // database, and a disk that is still busy with it makes the ratio look too good.
         if compacts {
             stats.add_baseline_ratio(P99_TO_BASELINE_AFTER, &loaded, &after(elapsed)?, AFTER);
         }
-        // Report only memory, because the background workload's CPU time cannot be attributed to the puts.
+        // Report only memory, because the background workload's CPU time cannot be attributed to
+        // the puts.
         if let Some([_, after]) = &servers {
             stats.add_memory(after);
         }
@@ -326,9 +403,17 @@ impl RowRunner {
         Ok(stats)
     }
 
-    /// Measures a watch benchmark. If the puts have a fixed rate, rounds alternate with a baseline that has no watchers.
-    fn measure_watch(&self, row: &Row, server: &RunningServer, keys: usize, rate: Option<u64>) -> io::Result<RunStats> {
-        let (rounds, round_duration) = if rate.is_some() { self.rounds() } else { (1, self.duration) };
+    /// Measures a watch benchmark. If the puts have a fixed rate, rounds alternate with a baseline
+    /// that has no watchers.
+    fn measure_watch(
+        &self,
+        row: &Row,
+        server: &RunningServer,
+        keys: usize,
+        rate: Option<u64>,
+    ) -> io::Result<RunStats> {
+        let (rounds, round_duration) =
+            if rate.is_some() { self.rounds() } else { (1, self.duration) };
         let plan = watch::Plan {
             target: server.target(),
             conns: WATCH_CONNS,
@@ -346,7 +431,9 @@ impl RowRunner {
             servers: server.pids(),
         };
         let unwatched = watch::Plan { streams: 0, ..plan.clone() };
-        ensure_no_sample_errors(&watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts)?;
+        ensure_no_sample_errors(
+            &watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts,
+        )?;
         let mut baseline = rate.map(|_| Samples::default());
         let mut round = || {
             if let Some(baseline) = &mut baseline {
@@ -385,7 +472,9 @@ impl RowRunner {
         server.restart()?;
         stats.push(RESTART, server.first_read.as_secs_f64());
         let count_started = Instant::now();
-        let count = Control::open(&server.target()).and_then(|mut control| control.count()).map_err(runner::into_io_error)?;
+        let count = Control::open(&server.target())
+            .and_then(|mut control| control.count())
+            .map_err(runner::into_io_error)?;
         stats.push("count after restart ms", count_started.elapsed().as_secs_f64() * 1e3);
         if u64::try_from(count) != Ok(self.sizes.load_keys) {
             stats.errors.insert(format!("wrong key count after the restart: {count}"), 1);
@@ -398,7 +487,8 @@ impl RowRunner {
     }
 }
 
-/// Runs the puts in `plan` for as long as the background workload lasts, and returns the results of both.
+/// Runs the puts in `plan` for as long as the background workload lasts, and returns the results of
+/// both.
 fn run_with_background(
     workload: BackgroundLoad,
     duration: Duration,
@@ -411,7 +501,9 @@ fn run_with_background(
     let outcome = runner::run_with_progress(&plan, put, &issued);
     // Unblock the background thread even if the load failed to start, so that it can be joined.
     issued.fetch_max(1, Ordering::Relaxed);
-    let result = handle.join().unwrap_or_else(|_| Err(Failure::Transport("background thread panicked".to_owned())));
+    let result = handle
+        .join()
+        .unwrap_or_else(|_| Err(Failure::Transport("background thread panicked".to_owned())));
     Ok((outcome?, result))
 }
 
@@ -444,7 +536,9 @@ fn ensure_no_errors(outcome: &Outcome) -> io::Result<()> {
 
 fn ensure_no_sample_errors(samples: &Samples) -> io::Result<()> {
     match samples.errors().iter().next() {
-        Some((error, count)) => Err(io::Error::other(format!("{error} ({count} times) before the measurement"))),
+        Some((error, count)) => {
+            Err(io::Error::other(format!("{error} ({count} times) before the measurement")))
+        }
         None => Ok(()),
     }
 }

@@ -1,7 +1,8 @@
-//! Compares two servers. Each benchmark (a row of the result table) runs alternately against both, one server at a time, each in its own data directory.
+//! Compares two servers. Each benchmark (a row of the result table) runs alternately against both,
+//! one server at a time, each in its own data directory.
 
-pub mod copy;
 pub mod background;
+pub mod copy;
 pub mod measure;
 pub mod rows;
 pub mod seeds;
@@ -10,7 +11,7 @@ pub mod table;
 pub mod targets;
 
 use crate::floors::Floors;
-use measure::{RunStats, RowRunner};
+use measure::{RowRunner, RunStats};
 use rows::Row;
 use serde_json::json;
 use server::ServerSpec;
@@ -32,11 +33,17 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Runs all benchmarks. Writes the table to `out` row by row, so that partial results are visible during a long run.
+    /// Runs all benchmarks. Writes the table to `out` row by row, so that partial results are
+    /// visible during a long run.
     pub fn run(&mut self, out: &mut impl Write) -> io::Result<()> {
-        if self.measure.open_rate <= 0.0 && self.rows.iter().any(|row| matches!(row.kind, rows::Kind::OpenLoop { .. })) {
+        if self.measure.open_rate <= 0.0
+            && self.rows.iter().any(|row| matches!(row.kind, rows::Kind::OpenLoop { .. }))
+        {
             self.measure.open_rate = self.half_of_the_slower_peak()?;
-            errln!("open-loop rate: {:.0} /s, half of the slower server's peak", self.measure.open_rate);
+            errln!(
+                "open-loop rate: {:.0} /s, half of the slower server's peak",
+                self.measure.open_rate
+            );
         }
         write!(out, "{}", table::header(&self.a.name, &self.b.name))?;
         let mut results = Results::new();
@@ -49,7 +56,8 @@ impl Comparison {
         self.write_summary(&results, out)
     }
 
-    /// Writes the summary after the result table: the performance targets and the load generator's CPU share.
+    /// Writes the summary after the result table: the performance targets and the load generator's
+    /// CPU share.
     fn write_summary(&self, results: &Results, out: &mut impl Write) -> io::Result<()> {
         write!(out, "{}", targets::table(results, self.measure.env.members))?;
         write!(out, "{}", table::load_shares(&self.load_shares(results)))
@@ -79,9 +87,11 @@ impl Comparison {
         Ok(pairs)
     }
 
-    /// Runs one benchmark once against one server. A server failure is reported in the table and does not stop the comparison.
+    /// Runs one benchmark once against one server. A server failure is reported in the table and
+    /// does not stop the comparison.
     fn run_once(&mut self, row: &Row, pair: usize, spec: &ServerSpec) -> io::Result<RunStats> {
-        let stats = self.measure.run(row, spec).unwrap_or_else(|error| RunStats::from_error(&error));
+        let stats =
+            self.measure.run(row, spec).unwrap_or_else(|error| RunStats::from_error(&error));
         // The first metric of every benchmark is its throughput.
         let (metric, rate) = stats.metrics.first().copied().unwrap_or((measure::RATE, 0.0));
         let failed: u64 = stats.errors.values().sum();
@@ -90,8 +100,11 @@ impl Comparison {
             errln!("  {error}");
         }
         if let Some(json) = &mut self.json {
-            let metrics: serde_json::Map<_, _> =
-                stats.metrics.iter().map(|(name, value)| ((*name).to_owned(), json!(value))).collect();
+            let metrics: serde_json::Map<_, _> = stats
+                .metrics
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), json!(value)))
+                .collect();
             let line = json!({
                 "row": row.name, "pair": pair + 1, "side": spec.name, "metrics": metrics, "errors": stats.errors,
             });

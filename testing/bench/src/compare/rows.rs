@@ -74,7 +74,8 @@ pub enum Kind {
     OpenLoop {
         background: Option<BackgroundLoad>,
     },
-    /// Watchers spread over `keys` keys, with `rate` puts per second to those keys, or as many as possible if `rate` is `None`.
+    /// Watchers spread over `keys` keys, with `rate` puts per second to those keys, or as many as
+    /// possible if `rate` is `None`.
     Watch {
         keys: usize,
         rate: Option<u64>,
@@ -100,20 +101,31 @@ pub struct Row {
 }
 
 impl Row {
-    /// Parses a benchmark name such as `put-64` or `open-put-compact`. Any positive client count is accepted.
+    /// Parses a benchmark name such as `put-64` or `open-put-compact`. Any positive client count is
+    /// accepted.
     pub fn parse(name: &str, sizes: &Sizes) -> Option<Row> {
         let row = |kind, clients| Some(Row { name: name.to_owned(), kind, clients });
         if let Some(background) = name.strip_prefix("open-put") {
-            return row(Kind::OpenLoop { background: background_from_suffix(background, sizes)? }, sizes.open_clients);
+            return row(
+                Kind::OpenLoop { background: background_from_suffix(background, sizes)? },
+                sizes.open_clients,
+            );
         }
         if name == "load" {
             return row(Kind::Load, LOAD_CLIENTS);
         }
         let (start, last) = name.rsplit_once('-')?;
         if let Some(keys) = start.strip_prefix("watch-") {
-            let rate = if last == "max" { None } else { Some(last.parse().ok().filter(|rate| *rate > 0)?) };
+            let rate = if last == "max" {
+                None
+            } else {
+                Some(last.parse().ok().filter(|rate| *rate > 0)?)
+            };
             let clients = if rate.is_some() { PACED_PUT_CLIENTS } else { sizes.watch_put_clients };
-            return row(Kind::Watch { keys: keys.parse().ok().filter(|keys| *keys > 0)?, rate }, clients);
+            return row(
+                Kind::Watch { keys: keys.parse().ok().filter(|keys| *keys > 0)?, rate },
+                clients,
+            );
         }
         row(closed_loop_kind(start)?, last.parse().ok().filter(|clients| *clients > 0)?)
     }
@@ -128,7 +140,9 @@ impl Row {
         let history = match self.kind {
             Kind::OpenLoop { background } => background.map_or(0, BackgroundLoad::history),
             Kind::Put { single: false } | Kind::Range { .. } | Kind::TxnMixed => 0,
-            Kind::Put { single: true } | Kind::Lease | Kind::Watch { .. } | Kind::Load => return None,
+            Kind::Put { single: true } | Kind::Lease | Kind::Watch { .. } | Kind::Load => {
+                return None;
+            }
         };
         Some(Dataset { keys: sizes.keys, history })
     }
@@ -149,7 +163,8 @@ impl Row {
 }
 
 const CONNS_MAX: usize = 100;
-/// Benchmarks with more clients than this are also run with this client count, to show how throughput scales.
+/// Benchmarks with more clients than this are also run with this client count, to show how
+/// throughput scales.
 pub const REFERENCE_CLIENTS: usize = 1000;
 /// Number of clients in the `load` benchmark.
 pub const LOAD_CLIENTS: usize = 256;
@@ -212,7 +227,10 @@ pub mod tests {
     #[test]
     fn saturated_watch_rows_use_configured_put_clients() {
         let row = |name| Row::parse(name, &SIZES).map(|row| (row.kind, row.clients));
-        assert_eq!(row("watch-1-500"), Some((Kind::Watch { keys: 1, rate: Some(500) }, PACED_PUT_CLIENTS)));
+        assert_eq!(
+            row("watch-1-500"),
+            Some((Kind::Watch { keys: 1, rate: Some(500) }, PACED_PUT_CLIENTS))
+        );
         assert_eq!(row("watch-100-max"), Some((Kind::Watch { keys: 100, rate: None }, 32)));
     }
 

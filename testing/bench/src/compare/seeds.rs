@@ -1,9 +1,11 @@
 //! Preloaded data directories (seeds). Each is built once, and runs start from copies of it.
 //!
-//! Go etcd takes minutes to write half a million revisions, and one benchmark needs them for ten runs. A seed is the data directory of a server that was loaded and then stopped. It is deleted when the comparison ends.
+//! Go etcd takes minutes to write half a million revisions, and one benchmark needs them for ten
+//! runs. A seed is the data directory of a server that was loaded and then stopped. It is deleted
+//! when the comparison ends.
 
 use super::rows::Dataset;
-use super::server::{ServerEnv, RunningServer, ServerSpec};
+use super::server::{RunningServer, ServerEnv, ServerSpec};
 use std::io;
 use std::time::Instant;
 
@@ -21,7 +23,8 @@ struct Seed {
 pub struct Seeds(Vec<Seed>);
 
 impl Seeds {
-    /// Starts a server on a copy of the preloaded data for `state`. On first use, calls `load` on a fresh server to create that data.
+    /// Starts a server on a copy of the preloaded data for `state`. On first use, calls `load` on a
+    /// fresh server to create that data.
     pub fn start(
         &mut self,
         spec: &ServerSpec,
@@ -50,10 +53,15 @@ impl Seed {
     ) -> io::Result<Seed> {
         let Dataset { keys, history } = state;
         let started = Instant::now();
-        let mut server = RunningServer::start(spec, env, &format!("seed-{}-{keys}-{history}", spec.name))?;
+        let mut server =
+            RunningServer::start(spec, env, &format!("seed-{}-{keys}-{history}", spec.name))?;
         load(&server)?;
         server.shutdown()?;
-        errln!("preloaded {} with {keys} keys and {history} more revisions in {:.1} s", spec.name, started.elapsed().as_secs_f64());
+        errln!(
+            "preloaded {} with {keys} keys and {history} more revisions in {:.1} s",
+            spec.name,
+            started.elapsed().as_secs_f64()
+        );
         Ok(Seed { spec: spec.clone(), state, server })
     }
 }

@@ -1,4 +1,5 @@
-//! Manages the servers under comparison. Each runs in its own directory, is pinned to a core, and is stopped by PID.
+//! Manages the servers under comparison. Each runs in its own directory, is pinned to a core, and
+//! is stopped by PID.
 
 use super::copy;
 use crate::affinity;
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Maximum startup time. It is long because a server that restarts with a million keys must read them first.
+/// Maximum startup time. It is long because a server that restarts with a million keys must read
+/// them first.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that a server has to shut down before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +34,8 @@ pub struct ServerSpec {
 }
 
 impl ServerSpec {
-    /// Parses `name=COMMAND`. Without the `name=` part, the name is taken from the last path component.
+    /// Parses `name=COMMAND`. Without the `name=` part, the name is taken from the last path
+    /// component.
     pub fn parse(text: &str) -> Option<ServerSpec> {
         let (name, command) = match text.split_once('=') {
             Some((name, command)) if !name.contains(['/', ' ']) => (name.to_owned(), command),
@@ -67,7 +70,8 @@ impl Certs {
     /// # Errors
     /// Fails if a file is missing or invalid.
     pub fn open(dir: &Path) -> Result<Certs, String> {
-        // Use an absolute path, so that the servers' flags do not depend on their working directory.
+        // Use an absolute path, so that the servers' flags do not depend on their working
+        // directory.
         let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
         let path = |name: &str| dir.join(name).display().to_string();
         let settings = tls::Settings {
@@ -76,7 +80,8 @@ impl Certs {
             trusted_ca: path("ca.crt"),
             ..tls::Settings::default()
         };
-        let client = tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"]))?;
+        let client =
+            tls::CertStore::open(settings).and_then(|live| tls::Client::new(live, &["h2"]))?;
         Ok(Certs { dir, client: Arc::new(client) })
     }
 
@@ -143,28 +148,44 @@ pub struct RunningServer {
 }
 
 impl RunningServer {
-    /// Starts the server in a new directory whose name starts with `name`, and waits until it serves reads.
+    /// Starts the server in a new directory whose name starts with `name`, and waits until it
+    /// serves reads.
     pub fn start(spec: &ServerSpec, env: &ServerEnv, name: &str) -> io::Result<RunningServer> {
         let dir = TempDir::new(&env.dir, name)?;
-        let ports = (0..env.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
+        let ports =
+            (0..env.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
         RunningServer::start_in(spec, env, dir, ports)
     }
 
-    /// Starts a new server on a copy of this server's data. Call [`RunningServer::shutdown`] first. The ports are reused, because members have persisted each other's peer URLs.
+    /// Starts a new server on a copy of this server's data. Call [`RunningServer::shutdown`] first.
+    /// The ports are reused, because members have persisted each other's peer URLs.
     pub fn start_copy(&self) -> io::Result<RunningServer> {
         let dir = TempDir::new(&self.env.dir, &format!("copy-{}", self.spec.name))?;
         copy::copy_dir(self.dir.path(), dir.path())?;
         RunningServer::start_in(&self.spec, &self.env, dir, self.ports.clone())
     }
 
-    fn start_in(spec: &ServerSpec, env: &ServerEnv, dir: TempDir, ports: Vec<Ports>) -> io::Result<RunningServer> {
+    fn start_in(
+        spec: &ServerSpec,
+        env: &ServerEnv,
+        dir: TempDir,
+        ports: Vec<Ports>,
+    ) -> io::Result<RunningServer> {
         let (spec, env) = (spec.clone(), env.clone());
-        let mut server = RunningServer { spec, env, dir, ports, children: Vec::new(), first_read: Duration::ZERO };
+        let mut server = RunningServer {
+            spec,
+            env,
+            dir,
+            ports,
+            children: Vec::new(),
+            first_read: Duration::ZERO,
+        };
         server.launch()?;
         Ok(server)
     }
 
-    /// Stops the server and keeps its data until this value is dropped. Returns an error if a member had to be killed.
+    /// Stops the server and keeps its data until this value is dropped. Returns an error if a
+    /// member had to be killed.
     pub fn shutdown(&mut self) -> io::Result<()> {
         if self.stop() {
             return Ok(());
@@ -192,21 +213,38 @@ impl RunningServer {
                 self.first_read = took;
                 Ok(())
             }
-            Err(error) => Err(io::Error::other(format!("{} did not become ready: {error}\n{}", self.spec.name, self.log()))),
+            Err(error) => Err(io::Error::other(format!(
+                "{} did not become ready: {error}\n{}",
+                self.spec.name,
+                self.log()
+            ))),
         }
     }
 
     fn command(&self, member: usize) -> io::Result<Command> {
-        let (program, flags) = self.spec.command.split_first().ok_or_else(|| io::Error::other("server command is empty"))?;
+        let (program, flags) = self
+            .spec
+            .command
+            .split_first()
+            .ok_or_else(|| io::Error::other("server command is empty"))?;
         let certs = self.env.certs.as_ref();
         let scheme = if certs.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
         let Ports { client, peer } = self.ports[member];
-        let cluster: Vec<String> =
-            self.ports.iter().enumerate().map(|(i, ports)| format!("m{i}={}", url(ports.peer))).collect();
-        let log = File::options().create(true).append(true).open(self.dir.path().join(format!("m{member}.log")))?;
+        let cluster: Vec<String> = self
+            .ports
+            .iter()
+            .enumerate()
+            .map(|(i, ports)| format!("m{i}={}", url(ports.peer)))
+            .collect();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.path().join(format!("m{member}.log")))?;
         let mut command = Command::new(program);
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_"))
+        {
             command.env_remove(name);
         }
         command
@@ -245,7 +283,9 @@ impl RunningServer {
         let targets = self.ports.iter().map(|ports| self.target_at(ports.client));
         let is_leader = |target: &Target| {
             let status = Control::open(target).and_then(|mut control| control.status());
-            status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
+            status.is_ok_and(|status| {
+                status.header.is_some_and(|header| header.member_id == status.leader)
+            })
         };
         let mut targets = targets.filter(|target| self.ports.len() == 1 || is_leader(target));
         targets.next().unwrap_or_else(|| self.any_target())
@@ -295,7 +335,8 @@ pub fn terminate(child: &mut Child) -> bool {
     false
 }
 
-/// Port range for servers. Copies of a preloaded server reuse its ports minutes later, so the range lies below the ephemeral ports (32768 and up) that outgoing connections could take.
+/// Port range for servers. Copies of a preloaded server reuse its ports minutes later, so the range
+/// lies below the ephemeral ports (32768 and up) that outgoing connections could take.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
@@ -303,11 +344,13 @@ fn free_ports() -> io::Result<Ports> {
     Ok(Ports { client: free_port()?, peer: free_port()? })
 }
 
-/// Returns an unused port, which is different on each call. The search starts at an offset derived from the PID.
+/// Returns an unused port, which is different on each call. The search starts at an offset derived
+/// from the PID.
 fn free_port() -> io::Result<u16> {
     let start = std::process::id().wrapping_mul(PORT_STRIDE) as u16;
     for _ in PORTS {
-        let offset = start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
+        let offset =
+            start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
         let port = PORTS.start + offset;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return Ok(port);
@@ -316,7 +359,8 @@ fn free_port() -> io::Result<u16> {
     Err(io::Error::other("no free port"))
 }
 
-/// Distance between the first ports of processes with consecutive PIDs. It exceeds the number of ports that a typical run tries.
+/// Distance between the first ports of processes with consecutive PIDs. It exceeds the number of
+/// ports that a typical run tries.
 const PORT_STRIDE: u32 = 211;
 
 #[cfg(test)]
@@ -326,14 +370,20 @@ mod tests {
     #[test]
     fn parses_server_name_and_command() {
         let spec = |name: &str, command: &[&str]| {
-            Some(ServerSpec { name: name.to_owned(), command: command.iter().map(|word| (*word).to_owned()).collect() })
+            Some(ServerSpec {
+                name: name.to_owned(),
+                command: command.iter().map(|word| (*word).to_owned()).collect(),
+            })
         };
         assert_eq!(
             ServerSpec::parse("go=/usr/bin/etcd --snapshot-count=5"),
             spec("go", &["/usr/bin/etcd", "--snapshot-count=5"])
         );
         assert_eq!(ServerSpec::parse("/usr/bin/etcd"), spec("etcd", &["/usr/bin/etcd"]));
-        assert_eq!(ServerSpec::parse("/usr/bin/etcd --x=y"), spec("etcd --x=y", &["/usr/bin/etcd", "--x=y"]));
+        assert_eq!(
+            ServerSpec::parse("/usr/bin/etcd --x=y"),
+            spec("etcd --x=y", &["/usr/bin/etcd", "--x=y"])
+        );
         assert_eq!(ServerSpec::parse("go="), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Formats comparison results as a Markdown table of medians, ratios and ranges.
 
-use super::measure::{RunStats, P50, RATE, SERVER_CPU};
+use super::measure::{P50, RATE, RunStats, SERVER_CPU};
 use super::rows::{Kind, Row};
 use crate::floors::Floors;
 use std::fmt::Write;
@@ -14,8 +14,8 @@ pub type Results = Vec<(Row, Pairs)>;
 /// Returns the table header for the servers named `a` and `b`.
 pub fn header(a: &str, b: &str) -> String {
     format!(
-        "| row | metric | {a}: median (min–max) | {b}: median (min–max) | {a} ÷ {b}: median (min–max) | % of floor {a} / {b} |\n\
-         |---|---|---|---|---|---|\n"
+        "| row | metric | {a}: median (min–max) | {b}: median (min–max) | {a} ÷ {b}: median \
+         (min–max) | % of floor {a} / {b} |\n|---|---|---|---|---|---|\n"
     )
 }
 
@@ -23,7 +23,10 @@ pub fn header(a: &str, b: &str) -> String {
 pub fn lines(row: &Row, pairs: &Pairs, floors: &Floors) -> String {
     let mut text = String::new();
     // Take the metric names from the most complete run, because a failed run has none.
-    let metrics = pairs.iter().flat_map(|(a, b)| [&a.metrics, &b.metrics]).max_by_key(|metrics| metrics.len());
+    let metrics = pairs
+        .iter()
+        .flat_map(|(a, b)| [&a.metrics, &b.metrics])
+        .max_by_key(|metrics| metrics.len());
     for (index, (metric, _)) in metrics.into_iter().flatten().enumerate() {
         let values: Vec<(f64, f64)> =
             pairs.iter().filter_map(|(a, b)| Some((a.get(metric)?, b.get(metric)?))).collect();
@@ -39,16 +42,21 @@ fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> Str
     let a: Vec<f64> = values.iter().map(|(a, _)| *a).collect();
     let b: Vec<f64> = values.iter().map(|(_, b)| *b).collect();
     let ratios = ratios(values.iter().copied());
-    let floor = match (percent_of_floor(row, metric, &a, floors), percent_of_floor(row, metric, &b, floors)) {
+    let floor = match (
+        percent_of_floor(row, metric, &a, floors),
+        percent_of_floor(row, metric, &b, floors),
+    ) {
         (Some(a), Some(b)) => format!("{a:.0} % / {b:.0} %"),
         _ => String::new(),
     };
     format!("{} | {} | {} | {floor}", spread(&a), spread(&b), spread(&ratios))
 }
 
-/// Returns how close a metric is to its floor (the same measurement without etcd logic), in percent.
+/// Returns how close a metric is to its floor (the same measurement without etcd logic), in
+/// percent.
 ///
-/// Throughput is divided by the floor's, and the floor's CPU time is divided by the server's. For fixed-rate benchmarks, the floor latency of one uncontended put is divided by the measured p50.
+/// Throughput is divided by the floor's, and the floor's CPU time is divided by the server's. For
+/// fixed-rate benchmarks, the floor latency of one uncontended put is divided by the measured p50.
 fn percent_of_floor(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
     let floor = match row.kind {
         Kind::Watch { .. } => floors.events?,
@@ -57,7 +65,9 @@ fn percent_of_floor(row: &Row, metric: &str, values: &[f64], floors: &Floors) ->
     let value = median(values)?;
     match metric {
         RATE if !row.is_paced() => Some(100.0 * value / floor.rate),
-        P50 if row.is_paced() && value > 0.0 => Some(100.0 * floors.for_workload(1, 1.0)?.p50 / value),
+        P50 if row.is_paced() && value > 0.0 => {
+            Some(100.0 * floors.for_workload(1, 1.0)?.p50 / value)
+        }
         SERVER_CPU if value > 0.0 => Some(100.0 * floor.cpu / value),
         _ => None,
     }
@@ -69,7 +79,11 @@ fn write_errors(text: &mut String, pairs: &Pairs) {
             for (error, count) in &stats.errors {
                 // The error may contain a multi-line server log, which must fit in one table cell.
                 let error = error.trim_end().replace('\n', " · ").replace('|', "\\|");
-                let _ = writeln!(text, "| | **error** | pair {}, {server} server: {count} × {error} | | | |", pair + 1);
+                let _ = writeln!(
+                    text,
+                    "| | **error** | pair {}, {server} server: {count} × {error} | | | |",
+                    pair + 1
+                );
             }
         }
     }
@@ -90,7 +104,8 @@ pub fn spread(values: &[f64]) -> String {
     format!("{} ({}–{})", rounded(median), rounded(min), rounded(max))
 }
 
-/// Returns one sentence per server that reports the highest ratio of load generator CPU time to server CPU time.
+/// Returns one sentence per server that reports the highest ratio of load generator CPU time to
+/// server CPU time.
 pub fn load_shares(shares: &[(String, String, f64)]) -> String {
     let mut text = String::new();
     let mut servers: Vec<&String> = shares.iter().map(|(server, _, _)| server).collect();
@@ -98,10 +113,15 @@ pub fn load_shares(shares: &[(String, String, f64)]) -> String {
     servers.dedup();
     for server in servers {
         let server_shares = shares.iter().filter(|(name, _, _)| name == server);
-        if let Some((_, row, share)) = server_shares.max_by(|left, right| left.2.total_cmp(&right.2)) {
+        if let Some((_, row, share)) =
+            server_shares.max_by(|left, right| left.2.total_cmp(&right.2))
+        {
             let percent = share * 100.0;
-            let _ =
-                writeln!(text, "\nThe load tool needs at most {percent:.0} % of the CPU time of {server} (row {row}).");
+            let _ = writeln!(
+                text,
+                "\nThe load tool needs at most {percent:.0} % of the CPU time of {server} (row \
+                 {row})."
+            );
         }
     }
     text
@@ -119,7 +139,8 @@ pub fn median(values: &[f64]) -> Option<f64> {
     }
 }
 
-/// Formats `value` with about three significant digits, keeping all digits before the decimal point.
+/// Formats `value` with about three significant digits, keeping all digits before the decimal
+/// point.
 pub fn rounded(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
@@ -140,7 +161,11 @@ mod tests {
 
     #[test]
     fn ratio_is_median_of_pairwise_ratios() {
-        let row = Row { name: "range-s-64".to_owned(), kind: Kind::Range { serializable: true }, clients: 64 };
+        let row = Row {
+            name: "range-s-64".to_owned(),
+            kind: Kind::Range { serializable: true },
+            clients: 64,
+        };
         let pairs = vec![
             (run_stats(200.0, 10.0), run_stats(100.0, 40.0)),
             (run_stats(900.0, 20.0), run_stats(300.0, 40.0)),
@@ -157,13 +182,19 @@ mod tests {
 
     #[test]
     fn fixed_rate_row_uses_single_put_latency_as_floor() {
-        let row = Row { name: "open-put".to_owned(), kind: Kind::OpenLoop { background: None }, clients: 1 };
-        let stats = |p50| RunStats { metrics: vec![(RATE, 5.0), (P50, p50)], ..RunStats::default() };
+        let row = Row {
+            name: "open-put".to_owned(),
+            kind: Kind::OpenLoop { background: None },
+            clients: 1,
+        };
+        let stats =
+            |p50| RunStats { metrics: vec![(RATE, 5.0), (P50, p50)], ..RunStats::default() };
         let mut floors = Floors::default();
         floors.grpc.insert(1, Floor { rate: 10.0, p50: 0.25, ..Floor::default() });
         floors.commit.insert(1, Floor { rate: 10.0, p50: 0.75, ..Floor::default() });
         let text = lines(&row, &vec![(stats(2.0), stats(10.0))], &floors);
-        let shares: Vec<_> = text.lines().filter_map(|line| line.rsplit('|').nth(1)).map(str::trim).collect();
+        let shares: Vec<_> =
+            text.lines().filter_map(|line| line.rsplit('|').nth(1)).map(str::trim).collect();
         assert_eq!(shares, ["", "50 % / 10 %"], "{text}");
     }
 
@@ -173,7 +204,10 @@ mod tests {
         let mut with_error = run_stats(1.0, 1.0);
         with_error.errors.insert("event missing".to_owned(), 7);
         let text = lines(&row, &vec![(run_stats(1.0, 1.0), with_error)], &Floors::default());
-        assert!(text.contains("| | **error** | pair 1, second server: 7 × event missing | | | |\n"), "{text}");
+        assert!(
+            text.contains("| | **error** | pair 1, second server: 7 × event missing | | | |\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -188,9 +222,11 @@ mod tests {
     #[test]
     fn load_share_reports_worst_row() {
         let share = |server: &str, row: &str, share| (server.to_owned(), row.to_owned(), share);
-        let shares = [share("a", "put-1", 0.25), share("b", "put-1", 0.1), share("a", "put-64", 0.5)];
-        let expected = "\nThe load tool needs at most 50 % of the CPU time of a (row put-64).\n\n\
-                        The load tool needs at most 10 % of the CPU time of b (row put-1).\n";
+        let shares =
+            [share("a", "put-1", 0.25), share("b", "put-1", 0.1), share("a", "put-64", 0.5)];
+        let expected = "\nThe load tool needs at most 50 % of the CPU time of a (row \
+                        put-64).\n\nThe load tool needs at most 10 % of the CPU time of b (row \
+                        put-1).\n";
         assert_eq!(load_shares(&shares), expected);
     }
 

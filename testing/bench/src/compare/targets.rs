@@ -1,8 +1,9 @@
-//! oxetcd's performance targets, expressed as bounds on measured ratios. A ratio compares the first server either with the second one or with its own baseline from the same run.
+//! oxetcd's performance targets, expressed as bounds on measured ratios. A ratio compares the first
+//! server either with the second one or with its own baseline from the same run.
 
 use super::measure::{
-    RunStats, P50, P99, P99_TO_BASELINE, P99_TO_BASELINE_AFTER, PUT_P99_TO_BASELINE, RATE, RATE_TO_REFERENCE, RESTART, RSS_ANON,
-    RSS_ANON_RESTARTED, SERVER_CPU, STOLEN,
+    P50, P99, P99_TO_BASELINE, P99_TO_BASELINE_AFTER, PUT_P99_TO_BASELINE, RATE, RATE_TO_REFERENCE,
+    RESTART, RSS_ANON, RSS_ANON_RESTARTED, RunStats, SERVER_CPU, STOLEN,
 };
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
@@ -31,12 +32,14 @@ impl Bound {
     }
 }
 
-/// A performance target: benchmark names, a metric and a bound. A name that ends in `*` matches by prefix.
+/// A performance target: benchmark names, a metric and a bound. A name that ends in `*` matches by
+/// prefix.
 type Target = (&'static [&'static str], &'static str, Bound);
 
 const THIRD: f64 = 1.0 / 3.0;
 const HALF: f64 = 0.5;
-/// CPU steal time, in percent of a core, above which a result gets a warning. Above 1%, the hypervisor determines the p99.
+/// CPU steal time, in percent of a core, above which a result gets a warning. Above 1%, the
+/// hypervisor determines the p99.
 const STOLEN_MAX: f64 = 1.0;
 
 /// Targets for the first server's metric divided by the second server's in the same benchmark.
@@ -68,23 +71,33 @@ const AGAINST_ITSELF: &[Target] = &[
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_REFERENCE, AtLeast(0.8)),
 ];
 
-/// Targets for multi-member clusters, relative to a cluster of the same size that runs the second server.
+/// Targets for multi-member clusters, relative to a cluster of the same size that runs the second
+/// server.
 const CLUSTER_TARGETS: &[Target] = &[
     (&["put-1000"], RATE, AtLeast(2.5)),
     (&["put-1000"], SERVER_CPU, AtMost(0.4)),
     (&["put-1000"], RSS_ANON, AtMost(HALF)),
 ];
 
-/// Returns a table of the targets and measured values for the benchmarks that ran, or an empty string if none has a target.
+/// Returns a table of the targets and measured values for the benchmarks that ran, or an empty
+/// string if none has a target.
 pub fn table(results: &Results, members: usize) -> String {
     let (against_second, against_itself) =
         if members > 1 { (CLUSTER_TARGETS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
     let mut lines = String::new();
     for target in against_second {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
-            let values = pairs.iter().filter_map(|(a, b)| Some((a.get(target.1)?, b.get(target.1)?)));
+            let values =
+                pairs.iter().filter_map(|(a, b)| Some((a.get(target.1)?, b.get(target.1)?)));
             let runs: Vec<_> = pairs.iter().flat_map(|(a, b)| [a, b]).collect();
-            write_line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), &runs);
+            write_line(
+                &mut lines,
+                target,
+                &row.name,
+                "the second server's",
+                median(&ratios(values)),
+                &runs,
+            );
         }
     }
     for target in against_itself {
@@ -98,7 +111,10 @@ pub fn table(results: &Results, members: usize) -> String {
     if lines.is_empty() {
         return lines;
     }
-    format!("\n| row | metric of the first server | divided by | target | measured | |\n|---|---|---|---|---|---|\n{lines}")
+    format!(
+        "\n| row | metric of the first server | divided by | target | measured | \
+         |\n|---|---|---|---|---|---|\n{lines}"
+    )
 }
 
 fn applies_to((rows, ..): &Target, name: &str) -> bool {
@@ -108,8 +124,16 @@ fn applies_to((rows, ..): &Target, name: &str) -> bool {
     })
 }
 
-/// Appends the table line for one target. If any run had errors, the target counts as neither met nor missed.
-fn write_line(text: &mut String, (_, metric, bound): &Target, row: &str, denominator: &str, measured: Option<f64>, runs: &[&RunStats]) {
+/// Appends the table line for one target. If any run had errors, the target counts as neither met
+/// nor missed.
+fn write_line(
+    text: &mut String,
+    (_, metric, bound): &Target,
+    row: &str,
+    denominator: &str,
+    measured: Option<f64>,
+    runs: &[&RunStats],
+) {
     let status = match measured {
         _ if runs.iter().any(|run| !run.errors.is_empty()) => "**errors**",
         None => "**not measured**",
@@ -118,14 +142,22 @@ fn write_line(text: &mut String, (_, metric, bound): &Target, row: &str, denomin
     };
     let measured = measured.map_or_else(|| "–".to_owned(), rounded);
     // Writing to a String cannot fail.
-    let _ = writeln!(text, "| {row} | {metric} | {denominator} | {} | {measured} | {status}{} |", bound.text(), steal_warning(runs));
+    let _ = writeln!(
+        text,
+        "| {row} | {metric} | {denominator} | {} | {measured} | {status}{} |",
+        bound.text(),
+        steal_warning(runs)
+    );
 }
 
-/// Returns a warning if CPU steal time was high. It applies to met and missed targets alike, because stalls can skew a ratio in either direction.
+/// Returns a warning if CPU steal time was high. It applies to met and missed targets alike,
+/// because stalls can skew a ratio in either direction.
 fn steal_warning(runs: &[&RunStats]) -> String {
     let stolen: Vec<f64> = runs.iter().filter_map(|run| run.get(STOLEN)).collect();
     match median(&stolen) {
-        Some(stolen) if stolen > STOLEN_MAX => format!(", **on a busy host**: {} % of a core stolen", rounded(stolen)),
+        Some(stolen) if stolen > STOLEN_MAX => {
+            format!(", **on a busy host**: {} % of a core stolen", rounded(stolen))
+        }
         _ => String::new(),
     }
 }
@@ -150,10 +182,18 @@ mod tests {
     #[test]
     fn target_uses_median_of_pairwise_ratios() {
         let met = vec![result("put-1000", RATE, &[(9.0, 1.0), (3.0, 1.0), (2.0, 1.0)])];
-        assert_eq!(target_lines(&met)[0], "| put-1000 | rate /s | the second server's | ≥ 3.00 | 3.00 | met |");
+        assert_eq!(
+            target_lines(&met)[0],
+            "| put-1000 | rate /s | the second server's | ≥ 3.00 | 3.00 | met |"
+        );
         let missed = vec![result("range-l-64", SERVER_CPU, &[(7.0, 10.0)])];
-        let expected = "| range-l-64 | server CPU µs/op | the second server's | ≤ 0.600 | 0.700 | **missed** |";
-        assert!(target_lines(&missed).contains(&expected.to_owned()), "{:?}", target_lines(&missed));
+        let expected = "| range-l-64 | server CPU µs/op | the second server's | ≤ 0.600 | 0.700 | \
+                        **missed** |";
+        assert!(
+            target_lines(&missed).contains(&expected.to_owned()),
+            "{:?}",
+            target_lines(&missed)
+        );
     }
 
     #[test]
@@ -167,7 +207,10 @@ mod tests {
     fn row_with_errors_does_not_meet_target() {
         let mut results = vec![result("lease-64", RATE, &[(9.0, 1.0)])];
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
-        assert_eq!(target_lines(&results), ["| lease-64 | rate /s | the second server's | ≥ 2.00 | 9.00 | **errors** |"]);
+        assert_eq!(
+            target_lines(&results),
+            ["| lease-64 | rate /s | the second server's | ≥ 2.00 | 9.00 | **errors** |"]
+        );
     }
 
     #[test]
@@ -199,20 +242,31 @@ mod tests {
             let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_BASELINE, &[(ratio, 1.0); 3]);
             for ((a, b), stolen) in pairs.iter_mut().zip(stolen) {
                 a.metrics.push((STOLEN, stolen));
-                // The second server's steal time must be ignored, because this ratio involves only the first server.
+                // The second server's steal time must be ignored, because this ratio involves only
+                // the first server.
                 b.metrics.push((STOLEN, 50.0));
             }
             let found = target_lines(&vec![(row, pairs)]);
-            assert!(found.iter().any(|line| line.contains(PUT_P99_TO_BASELINE) && line.ends_with(expected)), "{found:?}");
+            assert!(
+                found
+                    .iter()
+                    .any(|line| line.contains(PUT_P99_TO_BASELINE) && line.ends_with(expected)),
+                "{found:?}"
+            );
         }
     }
 
     #[test]
     fn every_row_has_a_target() {
         let targets = || AGAINST_SECOND.iter().chain(AGAINST_ITSELF);
-        let untargeted: Vec<_> = ALL.into_iter().filter(|name| !targets().any(|target| applies_to(target, name))).collect();
+        let untargeted: Vec<_> = ALL
+            .into_iter()
+            .filter(|name| !targets().any(|target| applies_to(target, name)))
+            .collect();
         assert_eq!(untargeted, [""; 0]);
-        let unknown = targets().flat_map(|target| target.0).filter(|row| !row.ends_with('*') && !ALL.contains(row));
+        let unknown = targets()
+            .flat_map(|target| target.0)
+            .filter(|row| !row.ends_with('*') && !ALL.contains(row));
         assert_eq!(unknown.count(), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Measures group commit alone: the best throughput and latency for N writers that each wait until their record is durable.
+//! Measures group commit alone: the best throughput and latency for N writers that each wait until
+//! their record is durable.
 
 use super::Floor;
 use crate::samples::Samples;
@@ -16,7 +17,8 @@ const SEGMENT: u64 = 64 << 20;
 /// Multiplier that fills records with pseudorandom bytes, so that the disk cannot compress them.
 const FILLER: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Repeatedly writes a batch of `writers` records to a file in `dir`, with one `pwrite` and one `fdatasync` per batch.
+/// Repeatedly writes a batch of `writers` records to a file in `dir`, with one `pwrite` and one
+/// `fdatasync` per batch.
 pub fn measure(dir: &Path, writers: usize, duration: Duration) -> io::Result<Floor> {
     let path = dir.join(format!("oxetcd-bench-commit-{}", std::process::id()));
     let outcome = File::create(&path).and_then(|file| run(&file, writers.max(1), duration));
@@ -51,7 +53,8 @@ fn run(file: &File, writers: usize, duration: Duration) -> io::Result<Floor> {
     })
 }
 
-/// Fills the file with zeros, like a recycled or pre-zeroed WAL segment, so that `fdatasync` has no unwritten extents to convert.
+/// Fills the file with zeros, like a recycled or pre-zeroed WAL segment, so that `fdatasync` has no
+/// unwritten extents to convert.
 fn zero(file: &File) -> io::Result<()> {
     let zeros = vec![0; 1 << 20];
     for index in 0..SEGMENT / zeros.len() as u64 {

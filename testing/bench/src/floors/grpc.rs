@@ -1,6 +1,7 @@
-//! A minimal single-threaded gRPC server built on hyper and tonic. Put only decodes the request and encodes a response. Watch encodes and streams events as fast as the client reads them.
+//! A minimal single-threaded gRPC server built on hyper and tonic. Put only decodes the request and
+//! encodes a response. Watch encodes and streams events as fast as the client reads them.
 
-use super::{put_response, event};
+use super::{event, put_response};
 use api::pb::etcdserverpb::{PutRequest, PutResponse, WatchRequest, WatchResponse};
 use hyper::body::Incoming;
 use hyper::rt::Executor;

@@ -1,11 +1,15 @@
-//! Measures *floors*: the best performance that this machine allows for each layer, without any etcd logic.
+//! Measures *floors*: the best performance that this machine allows for each layer, without any
+//! etcd logic.
 //!
 //! * *HTTP/2*: an `h2` server responds to every request with the same bytes.
 //! * *gRPC*: a tonic server only decodes a put and encodes its response.
-//! * *gRPC events*: a tonic server sends one event per message on a few streams, as fast as the clients read.
-//! * *Group commit*: the records of all writers go to a preallocated file with one write and one `fdatasync`.
+//! * *gRPC events*: a tonic server sends one event per message on a few streams, as fast as the
+//!   clients read.
+//! * *Group commit*: the records of all writers go to a preallocated file with one write and one
+//!   `fdatasync`.
 //!
-//! Except for group commit, each runs as a separate process on the server core, under the same load generator as a real server.
+//! Except for group commit, each runs as a separate process on the server core, under the same load
+//! generator as a real server.
 
 pub mod commit;
 pub mod grpc;
@@ -36,7 +40,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, LocalSet};
 
-/// Key size in bytes of the puts sent to the minimal servers. Key and value sizes match the defaults of `compare`.
+/// Key size in bytes of the puts sent to the minimal servers. Key and value sizes match the
+/// defaults of `compare`.
 const KEY_SIZE: usize = 32;
 const VALUE_SIZE: usize = 256;
 const CONNS_MAX: usize = 100;
@@ -67,12 +72,17 @@ pub struct Floors {
 }
 
 impl Floors {
-    /// Estimates the best possible performance of a workload in which the fraction `writes` of requests waits for the disk.
+    /// Estimates the best possible performance of a workload in which the fraction `writes` of
+    /// requests waits for the disk.
     ///
-    /// The CPU times and median latencies of gRPC and group commit add up. With several clients the two overlap, so the slower one limits throughput. A single client waits for both in sequence.
+    /// The CPU times and median latencies of gRPC and group commit add up. With several clients the
+    /// two overlap, so the slower one limits throughput. A single client waits for both in
+    /// sequence.
     pub fn for_workload(&self, clients: usize, writes: f64) -> Option<Floor> {
         let grpc = self.grpc.get(&clients).copied()?;
-        let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else { return Some(grpc) };
+        let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else {
+            return Some(grpc);
+        };
         let (call, sync) = (1.0 / grpc.rate, writes / commit.rate);
         let seconds = if clients == 1 { call + sync } else { call.max(sync) };
         let (cpu, p50) = (grpc.cpu + writes * commit.cpu, grpc.p50 + writes * commit.p50);
@@ -81,23 +91,27 @@ impl Floors {
 
     /// Iterates over all measurements with their names and client counts.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, usize, &Floor)> {
-        let named =
-            [("HTTP/2 (h2, fixed response)", &self.http2), ("gRPC (tonic)", &self.grpc), ("group commit", &self.commit)];
-        let requests = named
-            .into_iter()
-            .flat_map(|(name, floors)| floors.iter().map(move |(clients, floor)| (name, *clients, floor)));
+        let named = [
+            ("HTTP/2 (h2, fixed response)", &self.http2),
+            ("gRPC (tonic)", &self.grpc),
+            ("group commit", &self.commit),
+        ];
+        let requests = named.into_iter().flat_map(|(name, floors)| {
+            floors.iter().map(move |(clients, floor)| (name, *clients, floor))
+        });
         requests.chain(self.events.iter().map(|floor| ("gRPC events (tonic)", STREAMS, floor)))
     }
 
     /// Formats the measurements as a Markdown table.
     pub fn table(&self) -> String {
-        let mut text = "| floor | clients | rate /s | p50 ms | p99 ms | server CPU µs/op | load CPU µs/op |\n\
-                        |---|---|---|---|---|---|---|\n"
+        let mut text = "| floor | clients | rate /s | p50 ms | p99 ms | server CPU µs/op | load \
+                        CPU µs/op |\n|---|---|---|---|---|---|---|\n"
             .to_owned();
         for (name, clients, floor) in self.all() {
             let Floor { rate, cpu, load_cpu, p50, p99 } = floor;
             text.push_str(&format!(
-                "| {name} | {clients} | {rate:.0} | {p50:.3} | {p99:.3} | {cpu:.2} | {load_cpu:.2} |\n"
+                "| {name} | {clients} | {rate:.0} | {p50:.3} | {p99:.3} | {cpu:.2} | \
+                 {load_cpu:.2} |\n"
             ));
         }
         text
@@ -120,10 +134,12 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of event streams, each on its own connection, as in the watch benchmarks.
 const STREAMS: usize = 10;
 
-/// Number of runs per measurement. The best one is used, because other work on the core can only make a run slower.
+/// Number of runs per measurement. The best one is used, because other work on the core can only
+/// make a run slower.
 const RUNS: u32 = 3;
 
-/// Measures the HTTP/2, gRPC and group commit floors for each client count, and the event floor if `events` is set. Each result is the best of several runs that together take `duration`.
+/// Measures the HTTP/2, gRPC and group commit floors for each client count, and the event floor if
+/// `events` is set. Each result is the best of several runs that together take `duration`.
 pub fn measure(
     clients: &[usize],
     events: bool,
@@ -136,7 +152,10 @@ pub fn measure(
     for clients in clients {
         floors.http2.insert(*clients, best(|| measure_requests("http2", *clients, core, run))?);
         floors.grpc.insert(*clients, best(|| measure_requests("grpc", *clients, core, run))?);
-        floors.commit.insert(*clients, best(|| affinity::with_affinity(core, || commit::measure(dir, *clients, run)))?);
+        floors.commit.insert(
+            *clients,
+            best(|| affinity::with_affinity(core, || commit::measure(dir, *clients, run)))?,
+        );
     }
     if events {
         floors.events = Some(best(|| measure_events(core, run))?);
@@ -155,7 +174,8 @@ fn best(run: impl Fn() -> io::Result<Floor>) -> io::Result<Floor> {
     Ok(best)
 }
 
-/// Runs a minimal `http2` or `grpc` server on a free port until the process is terminated. Prints the address as the first line on stdout.
+/// Runs a minimal `http2` or `grpc` server on a free port until the process is terminated. Prints
+/// the address as the first line on stdout.
 pub fn serve(kind: &str) -> io::Result<()> {
     let runtime = runner::runtime()?;
     let serve = async {
@@ -164,7 +184,9 @@ pub fn serve(kind: &str) -> io::Result<()> {
         match kind {
             "http2" => http2::serve(listener).await,
             "grpc" => grpc::serve(listener).await,
-            other => Err(io::Error::other(format!("unknown server kind {other:?}; expected http2 or grpc"))),
+            other => Err(io::Error::other(format!(
+                "unknown server kind {other:?}; expected http2 or grpc"
+            ))),
         }
     };
     runtime.block_on(tokio::task::LocalSet::new().run_until(serve))
@@ -179,7 +201,10 @@ impl FloorServer {
         command.args(["floor-server", kind]).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut server = FloorServer(affinity::with_affinity(core, || command.spawn())?);
         let mut address = String::new();
-        let output = server.0.stdout.take().ok_or_else(|| io::Error::other("stdout of the floor-server process is not piped"))?;
+        let output =
+            server.0.stdout.take().ok_or_else(|| {
+                io::Error::other("stdout of the floor-server process is not piped")
+            })?;
         BufReader::new(output).read_line(&mut address)?;
         Ok((server, Target::new(address.trim())))
     }
@@ -191,16 +216,26 @@ impl Drop for FloorServer {
     }
 }
 
-fn measure_requests(kind: &str, clients: usize, core: Option<usize>, duration: Duration) -> io::Result<Floor> {
+fn measure_requests(
+    kind: &str,
+    clients: usize,
+    core: Option<usize>,
+    duration: Duration,
+) -> io::Result<Floor> {
     let (server, target) = FloorServer::start(kind, core)?;
-    let plan = Plan { servers: vec![server.0.id()], ..RowRunner::plan(&target, clients.min(CONNS_MAX), clients) };
+    let plan = Plan {
+        servers: vec![server.0.id()],
+        ..RowRunner::plan(&target, clients.min(CONNS_MAX), clients)
+    };
     let put = Arc::new(FixedPut::new());
     runner::run(&Plan { duration: Some(duration / 4), ..plan.clone() }, &put)?;
     let outcome = runner::run(&Plan { duration: Some(duration), ..plan }, &put)?;
     if outcome.failed() > 0 {
         return Err(io::Error::other(format!("{:?}", outcome.series[0].errors())));
     }
-    let servers = outcome.servers.ok_or_else(|| io::Error::other("the floor-server process exited during the run"))?;
+    let servers = outcome
+        .servers
+        .ok_or_else(|| io::Error::other("the floor-server process exited during the run"))?;
     let distribution = outcome.series[0].distribution();
     Ok(Floor {
         p50: distribution.percentile(50.0) * 1e3,
@@ -211,7 +246,8 @@ fn measure_requests(kind: &str, clients: usize, core: Option<usize>, duration: D
 
 fn floor(done: u64, elapsed: Duration, [before, after]: &[Usage; 2], own_cpu: Duration) -> Floor {
     let per_op = |cpu: Duration| cpu.as_secs_f64() * 1e6 / done.max(1) as f64;
-    let (rate, cpu) = (done as f64 / elapsed.as_secs_f64(), per_op(after.cpu.saturating_sub(before.cpu)));
+    let (rate, cpu) =
+        (done as f64 / elapsed.as_secs_f64(), per_op(after.cpu.saturating_sub(before.cpu)));
     Floor { rate, cpu, load_cpu: per_op(own_cpu), ..Floor::default() }
 }
 
@@ -237,11 +273,13 @@ fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> 
         let (initial, start, own_cpu) = (received.get(), Instant::now(), procs::own_cpu());
         let before = Usage::of(server.0.id());
         tokio::time::sleep(duration).await;
-        // Wait for at least one event, because on a busy machine the server may not have been scheduled during a short run.
+        // Wait for at least one event, because on a busy machine the server may not have been
+        // scheduled during a short run.
         while received.get() == initial && start.elapsed() < FIRST_EVENT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (done, elapsed, own_cpu) = (received.get() - initial, start.elapsed(), procs::own_cpu().saturating_sub(own_cpu));
+        let (done, elapsed, own_cpu) =
+            (received.get() - initial, start.elapsed(), procs::own_cpu().saturating_sub(own_cpu));
         Ok::<_, Failure>((done, elapsed, before, own_cpu))
     };
     let outcome = runner::runtime()?.block_on(LocalSet::new().run_until(count));
@@ -252,7 +290,8 @@ fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> 
     }
 }
 
-/// The put workload for the minimal servers. It does not expect the revision to increase, because they return a fixed one.
+/// The put workload for the minimal servers. It does not expect the revision to increase, because
+/// they return a fixed one.
 struct FixedPut {
     framed: Bytes,
 }
@@ -267,7 +306,12 @@ impl FixedPut {
 
 /// Returns the fixed Put response that the minimal servers send.
 fn put_response() -> pb::PutResponse {
-    let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 1 << 20, raft_term: 2 };
+    let header = pb::ResponseHeader {
+        cluster_id: u64::MAX,
+        member_id: u64::MAX,
+        revision: 1 << 20,
+        raft_term: 2,
+    };
     pb::PutResponse { header: Some(header), prev_kv: None }
 }
 
@@ -282,7 +326,12 @@ fn event() -> pb::WatchResponse {
         lease: 0,
     };
     let event = Event { kv: Some(kv), ..Event::default() };
-    pb::WatchResponse { header: put_response().header, watch_id: 1, events: vec![event], ..pb::WatchResponse::default() }
+    pb::WatchResponse {
+        header: put_response().header,
+        watch_id: 1,
+        events: vec![event],
+        ..pb::WatchResponse::default()
+    }
 }
 
 impl Workload for FixedPut {
@@ -292,9 +341,18 @@ impl Workload for FixedPut {
         Ok(())
     }
 
-    async fn send_one(&self, _worker: &mut (), conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        _worker: &mut (),
+        conn: &mut Conn,
+        _sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         let response = conn.unary(Rpc::Put, self.framed.clone()).await;
-        (0, response.and_then(|response| skim::revision(&response).map(|_| ()).ok_or_else(malformed)))
+        (
+            0,
+            response
+                .and_then(|response| skim::revision(&response).map(|_| ()).ok_or_else(malformed)),
+        )
     }
 }
 
@@ -306,7 +364,11 @@ mod tests {
     fn rpc_and_commit_costs_overlap_only_with_multiple_clients() {
         let floor = |rate, cpu| Floor { rate, cpu, ..Floor::default() };
         let both = |floor| BTreeMap::from([(1, floor), (64, floor)]);
-        let floors = Floors { grpc: both(floor(8.0, 50.0)), commit: both(floor(4.0, 40.0)), ..Floors::default() };
+        let floors = Floors {
+            grpc: both(floor(8.0, 50.0)),
+            commit: both(floor(4.0, 40.0)),
+            ..Floors::default()
+        };
         assert_eq!(floors.for_workload(1, 0.0), Some(floor(8.0, 50.0)));
         assert_eq!(floors.for_workload(1, 0.5), Some(floor(4.0, 70.0)));
         assert_eq!(floors.for_workload(64, 1.0), Some(floor(4.0, 90.0)));

@@ -10,7 +10,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// Size in bytes of the gRPC message prefix: the compression flag and the length.
 pub(super) const PREFIX: usize = 5;
-/// Maximum number of bytes reserved based on a declared length. Beyond this, the buffer grows only as data arrives.
+/// Maximum number of bytes reserved based on a declared length. Beyond this, the buffer grows only
+/// as data arrives.
 const RESERVED_MAX: usize = 4 << 20;
 
 /// A run of complete protobuf fields from one message.
@@ -24,7 +25,8 @@ pub struct Part {
 /// Reassembles gRPC messages from HTTP/2 DATA frames, which may split them at any byte.
 #[derive(Debug, Default)]
 pub struct Deframer {
-    /// The unread part of the current DATA frame. Most messages fit in one frame and are not copied.
+    /// The unread part of the current DATA frame. Most messages fit in one frame and are not
+    /// copied.
     chunk: Bytes,
     /// The bytes received so far of a message or field that spans several frames.
     partial: BytesMut,
@@ -77,7 +79,8 @@ impl Deframer {
         }))
     }
 
-    /// Reads the next message's prefix unless a message is in progress. Returns `false` if more data is needed.
+    /// Reads the next message's prefix unless a message is in progress. Returns `false` if more
+    /// data is needed.
     fn begin_message(&mut self) -> Result<bool, Failure> {
         if self.remaining == 0 {
             let Some(len) = self.prefix()? else { return Ok(false) };
@@ -98,19 +101,27 @@ impl Deframer {
         Ok(message_len(&self.partial)?.inspect(|_| self.partial.clear()))
     }
 
-    /// Takes the current message's complete fields from the chunk. Returns `None` if there are none or a partial field is pending.
+    /// Takes the current message's complete fields from the chunk. Returns `None` if there are none
+    /// or a partial field is pending.
     fn take_complete_fields(&mut self) -> Option<Bytes> {
         if !self.partial.is_empty() {
             return None;
         }
-        let len = if self.remaining <= self.chunk.len() { self.remaining } else { skim::complete_fields_len(&self.chunk) };
+        let len = if self.remaining <= self.chunk.len() {
+            self.remaining
+        } else {
+            skim::complete_fields_len(&self.chunk)
+        };
         (len > 0 || self.remaining == 0).then(|| self.chunk.split_to(len))
     }
 
-    /// Buffers a field that spans chunks and returns it once complete. A malformed field extends to the end of its message.
+    /// Buffers a field that spans chunks and returns it once complete. A malformed field extends to
+    /// the end of its message.
     fn take_split_field(&mut self) -> Option<Bytes> {
         loop {
-            let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.remaining);
+            let wanted = skim::field_len(&self.partial)
+                .unwrap_or(self.partial.len() + 1)
+                .min(self.remaining);
             if self.partial.len() == wanted {
                 return Some(self.partial.split().freeze());
             }
@@ -121,7 +132,8 @@ impl Deframer {
         }
     }
 
-    /// Moves bytes from the current chunk into `partial` until it has `wanted` bytes or the chunk is empty.
+    /// Moves bytes from the current chunk into `partial` until it has `wanted` bytes or the chunk
+    /// is empty.
     fn gather(&mut self, wanted: usize) {
         let missing = wanted.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.reserve(wanted.min(RESERVED_MAX).saturating_sub(self.partial.len()));
@@ -144,13 +156,17 @@ mod tests {
     use super::*;
     use prost::Message as _;
 
-    /// Reassembles messages from `chunks` with `Deframer::part`, asserting that each part consists of complete fields.
+    /// Reassembles messages from `chunks` with `Deframer::part`, asserting that each part consists
+    /// of complete fields.
     fn from_parts<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> (Vec<Vec<u8>>, bool) {
-        let (mut deframer, mut messages, mut message) = (Deframer::default(), Vec::new(), Vec::new());
+        let (mut deframer, mut messages, mut message) =
+            (Deframer::default(), Vec::new(), Vec::new());
         for chunk in chunks {
             deframer.feed(Bytes::copy_from_slice(chunk));
             while let Some(part) = deframer.part().unwrap() {
-                assert!(part.is_last || skim::complete_fields_len(&part.fields) == part.fields.len());
+                assert!(
+                    part.is_last || skim::complete_fields_len(&part.fields) == part.fields.len()
+                );
                 message.extend_from_slice(&part.fields);
                 if part.is_last {
                     messages.push(std::mem::take(&mut message));
@@ -171,8 +187,10 @@ mod tests {
             ..Default::default()
         };
         let (invalid_wire_type, overlong_field) = (vec![0x08, 1, 0x0f, 1, 2], vec![0x0a, 100, 1]);
-        let messages = [put.encode_to_vec(), vec![], invalid_wire_type, overlong_field, put.encode_to_vec()];
-        let framed = |message: &Vec<u8>| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        let messages =
+            [put.encode_to_vec(), vec![], invalid_wire_type, overlong_field, put.encode_to_vec()];
+        let framed =
+            |message: &Vec<u8>| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
         let body: Vec<u8> = messages.iter().flat_map(framed).collect();
         for len in 1..=body.len() {
             assert_eq!(from_parts(body.chunks(len)), (messages.to_vec(), false), "chunks of {len}");
@@ -184,7 +202,10 @@ mod tests {
 
     #[test]
     fn message_len_requires_complete_prefix() {
-        let framed = crate::wire::frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
+        let framed = crate::wire::frame(&api::pb::etcdserverpb::RangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
         assert_eq!(message_len(&framed), Ok(Some(3)));
         assert_eq!(message_len(&framed[..4]), Ok(None));
     }
@@ -194,12 +215,19 @@ mod tests {
         let mut deframer = Deframer::default();
         deframer.feed(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff, 1]));
         assert_eq!(deframer.message(), Ok(None));
-        assert!(deframer.partial.capacity() <= 2 * RESERVED_MAX, "{} bytes", deframer.partial.capacity());
+        assert!(
+            deframer.partial.capacity() <= 2 * RESERVED_MAX,
+            "{} bytes",
+            deframer.partial.capacity()
+        );
     }
 
     #[test]
     fn message_larger_than_reservation_arrives_intact() {
-        let put = api::pb::etcdserverpb::PutRequest { value: vec![7; 3 * RESERVED_MAX].into(), ..Default::default() };
+        let put = api::pb::etcdserverpb::PutRequest {
+            value: vec![7; 3 * RESERVED_MAX].into(),
+            ..Default::default()
+        };
         let (mut deframer, mut messages) = (Deframer::default(), Vec::new());
         for chunk in crate::wire::frame(&put).chunks(16 << 10) {
             deframer.feed(Bytes::copy_from_slice(chunk));

@@ -1,6 +1,8 @@
 //! A low-overhead, single-threaded gRPC client that frames messages directly on top of `h2`.
 //!
-//! A [`Channel`] and its calls stay on the thread that opened it. Workers use channels through [`crate::conn::Conn`]. The flow-control windows are large enough never to throttle the server. A call succeeds only if its `grpc-status` is 0 and the response has the expected messages.
+//! A [`Channel`] and its calls stay on the thread that opened it. Workers use channels through
+//! [`crate::conn::Conn`]. The flow-control windows are large enough never to throttle the server. A
+//! call succeeds only if its `grpc-status` is 0 and the response has the expected messages.
 
 mod deframe;
 
@@ -28,7 +30,8 @@ const STREAM_WINDOW: u32 = 16 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Maximum accepted HTTP/2 frame size, in bytes.
 const FRAME_MAX: u32 = 1 << 20;
-/// Bytes that a connection reads before it yields to its calls. This is well below the size of an L2 cache.
+/// Bytes that a connection reads before it yields to its calls. This is well below the size of an
+/// L2 cache.
 const READ_BUDGET: usize = 128 << 10;
 /// Maximum number of streams to open before the server has announced its limit.
 const INITIAL_MAX_STREAMS: usize = 1 << 20;
@@ -72,8 +75,12 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // Like clientv3, print only the message for etcd's own errors.
-            Failure::Status { message, .. } if message.starts_with("etcdserver: ") => f.write_str(message),
-            Failure::Status { code, message } => write!(f, "rpc error: code = {} desc = {message}", code_name(*code)),
+            Failure::Status { message, .. } if message.starts_with("etcdserver: ") => {
+                f.write_str(message)
+            }
+            Failure::Status { code, message } => {
+                write!(f, "rpc error: code = {} desc = {message}", code_name(*code))
+            }
             Failure::Transport(text) => write!(f, "rpc error: code = Unavailable desc = {text}"),
             Failure::Unreachable(text) => f.write_str(text),
             Failure::InvalidResponse(text) => write!(f, "invalid response: {text}"),
@@ -233,7 +240,8 @@ pub fn address(endpoint: &str) -> String {
 /// An HTTP/2 connection to one endpoint. Clones share the connection.
 #[derive(Clone)]
 pub struct Channel {
-    /// The endpoint's address. It is allocated once per dial, so pointer equality identifies clones of one connection.
+    /// The endpoint's address. It is allocated once per dial, so pointer equality identifies clones
+    /// of one connection.
     address: Rc<str>,
     send: SendRequest<Bytes>,
     /// Prebuilt request headers, indexed by [`Rpc`].
@@ -242,8 +250,13 @@ pub struct Channel {
 
 impl Channel {
     /// Connects to `address` and spawns the connection task on the current `LocalSet`.
-    pub async fn dial(target: &Target, address: &str, token: Option<&str>) -> Result<Channel, Failure> {
-        let dial_error = |error: &dyn fmt::Display| Failure::Transport(format!("dialing {address}: {error}"));
+    pub async fn dial(
+        target: &Target,
+        address: &str,
+        token: Option<&str>,
+    ) -> Result<Channel, Failure> {
+        let dial_error =
+            |error: &dyn fmt::Display| Failure::Transport(format!("dialing {address}: {error}"));
         let connect = async {
             let socket = TcpStream::connect(address).await.map_err(|error| dial_error(&error))?;
             socket.set_nodelay(true).map_err(|error| dial_error(&error))?;
@@ -252,9 +265,12 @@ impl Channel {
             };
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            drive(tls_client.connect(host, socket).await.map_err(|reason| dial_error(&reason))?).await
+            drive(tls_client.connect(host, socket).await.map_err(|reason| dial_error(&reason))?)
+                .await
         };
-        let send = tokio::time::timeout(target.dial_timeout, connect).await.map_err(|error| dial_error(&error))??;
+        let send = tokio::time::timeout(target.dial_timeout, connect)
+            .await
+            .map_err(|error| dial_error(&error))??;
         Ok(Channel { address: address.into(), send, requests: requests(address, token)? })
     }
 
@@ -274,7 +290,8 @@ impl Channel {
         Ok(())
     }
 
-    /// Waits until the connection can open another stream. An error means that the connection is permanently unusable.
+    /// Waits until the connection can open another stream. An error means that the connection is
+    /// permanently unusable.
     pub async fn ready(&mut self) -> Result<(), Failure> {
         Ok(poll_fn(|cx| self.send.poll_ready(cx)).await?)
     }
@@ -297,12 +314,14 @@ where
         // Ignore the result, because every call on the connection receives the error.
         let _ = cork.drive(async { connection.await.map_err(io::Error::other) }).await;
     });
-    // Wait for a PING response, because the kernel accepts connections while the server is still starting, and calls would block until it is ready.
+    // Wait for a PING response, because the kernel accepts connections while the server is still
+    // starting, and calls would block until it is ready.
     pings.ping(h2::Ping::opaque()).await?;
     Ok(send)
 }
 
-/// A stream that yields after reading [`READ_BUDGET`] bytes. Otherwise, h2 reads megabytes at once from a fast server, and the data is evicted from the CPU cache before a call processes it.
+/// A stream that yields after reading [`READ_BUDGET`] bytes. Otherwise, h2 reads megabytes at once
+/// from a fast server, and the data is evicted from the CPU cache before a call processes it.
 struct YieldingStream<S> {
     stream: S,
     /// Bytes read since the last yield.
@@ -310,7 +329,11 @@ struct YieldingStream<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for YieldingStream<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.read >= READ_BUDGET {
             self.read = 0;
             cx.waker().wake_by_ref();
@@ -324,7 +347,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for YieldingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for YieldingStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -405,7 +432,8 @@ impl Duplex {
     }
 }
 
-/// The sending half of a streaming call. Dropping it without calling [`Sender::finish`] cancels the call.
+/// The sending half of a streaming call. Dropping it without calling [`Sender::finish`] cancels the
+/// call.
 #[derive(Debug)]
 pub struct Sender {
     send: SendStream<Bytes>,
@@ -423,7 +451,8 @@ impl Sender {
     }
 }
 
-/// The receiving half of a streaming call. It waits for the response headers lazily, because a server may delay them until its first message.
+/// The receiving half of a streaming call. It waits for the response headers lazily, because a
+/// server may delay them until its first message.
 #[derive(Debug)]
 pub enum Receiver {
     Waiting(Box<ResponseFuture>),
@@ -460,7 +489,8 @@ pub async fn receive_unary(response: ResponseFuture) -> Result<Bytes, Failure> {
     }
 }
 
-/// Reads a large unary response without buffering it. Calls `on_fields` with runs of complete protobuf fields as they arrive.
+/// Reads a large unary response without buffering it. Calls `on_fields` with runs of complete
+/// protobuf fields as they arrive.
 pub async fn receive_unary_incrementally(
     response: ResponseFuture,
     mut on_fields: impl FnMut(&[u8]) -> Result<(), Failure>,
@@ -508,7 +538,8 @@ impl Messages {
         self.next_by(Deframer::message).await
     }
 
-    /// Returns the next run of complete protobuf fields as soon as it arrives, so that a large message is neither buffered nor copied.
+    /// Returns the next run of complete protobuf fields as soon as it arrives, so that a large
+    /// message is neither buffered nor copied.
     pub async fn next_part(&mut self) -> Result<Option<Part>, Failure> {
         self.next_by(Deframer::part).await
     }
@@ -577,7 +608,8 @@ mod tests {
 
     #[test]
     fn failures_display_like_clientv3() {
-        let render = |code, message: &str| Failure::Status { code, message: message.to_owned() }.to_string();
+        let render =
+            |code, message: &str| Failure::Status { code, message: message.to_owned() }.to_string();
         assert_eq!(
             render(8, "etcdserver: mvcc: database space exceeded"),
             "etcdserver: mvcc: database space exceeded"
@@ -595,7 +627,8 @@ mod tests {
 
     #[test]
     fn frame_prepends_flag_and_length() {
-        let framed = frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
+        let framed =
+            frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
         assert_eq!(framed[..], [0, 0, 0, 0, 3, 0x0a, 1, b'k']);
     }
 }

@@ -1,6 +1,8 @@
 //! Put, range and transaction workloads.
 //!
-//! Every response must have an OK status, and the expected number of results where that is known. A put must return a higher revision than the worker's previous response. A read must not return a lower one, unless it is serializable and may have been served by another member.
+//! Every response must have an OK status, and the expected number of results where that is known. A
+//! put must return a higher revision than the worker's previous response. A read must not return a
+//! lower one, unless it is serializable and may have been served by another member.
 
 use crate::conn::Conn;
 use crate::keys::{KeyEncoder, Random};
@@ -20,18 +22,24 @@ pub struct KeySpace {
     pub size: u64,
     /// Whether request `i` uses key `i % size` instead of a random key.
     pub sequential: bool,
-    /// Whether to encode keys exactly like etcd's `benchmark` tool, including stale buffer bytes (see [`KeyEncoder::reusing`]).
+    /// Whether to encode keys exactly like etcd's `benchmark` tool, including stale buffer bytes
+    /// (see [`KeyEncoder::reusing`]).
     pub go_compatible: bool,
 }
 
 impl KeySpace {
     /// Returns an encoder for the keys of this key space.
     pub fn encoder(&self) -> KeyEncoder {
-        if self.go_compatible { KeyEncoder::reusing(self.key_size) } else { KeyEncoder::fresh(self.key_size) }
+        if self.go_compatible {
+            KeyEncoder::reusing(self.key_size)
+        } else {
+            KeyEncoder::fresh(self.key_size)
+        }
     }
 
     fn number(&self, sequence: u64, random: &mut Random) -> i64 {
-        let number = if self.sequential { sequence % self.size.max(1) } else { random.below(self.size) };
+        let number =
+            if self.sequential { sequence % self.size.max(1) } else { random.below(self.size) };
         i64::try_from(number).unwrap_or(i64::MAX)
     }
 }
@@ -56,17 +64,18 @@ impl KeyWorker {
     }
 
     fn encode(&mut self, number: i64) -> Result<Bytes, Failure> {
-        let key = self
-            .encoder
-            .key(number)
-            .ok_or_else(|| Failure::InvalidResponse(format!("key {number} does not fit the key size")))?;
+        let key = self.encoder.key(number).ok_or_else(|| {
+            Failure::InvalidResponse(format!("key {number} does not fit the key size"))
+        })?;
         Ok(Bytes::copy_from_slice(key))
     }
 
     fn check_write_revision(&mut self, revision: Option<i64>) -> Result<(), Failure> {
         let revision = revision.ok_or_else(malformed)?;
         if revision <= self.revision {
-            return Err(Failure::InvalidResponse("revision did not increase after a write".to_owned()));
+            return Err(Failure::InvalidResponse(
+                "revision did not increase after a write".to_owned(),
+            ));
         }
         self.revision = revision;
         Ok(())
@@ -74,7 +83,9 @@ impl KeyWorker {
 
     fn check_read_revision(&mut self, revision: i64, may_lag: bool) -> Result<(), Failure> {
         if revision == 0 || (revision < self.revision && !may_lag) {
-            return Err(Failure::InvalidResponse("read returned an older revision than an earlier response".to_owned()));
+            return Err(Failure::InvalidResponse(
+                "read returned an older revision than an earlier response".to_owned(),
+            ));
         }
         self.revision = self.revision.max(revision);
         Ok(())
@@ -100,15 +111,26 @@ impl Workload for Put {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, self.put(worker, conn, sequence).await)
     }
 }
 
 impl Put {
-    async fn put(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+    async fn put(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> Result<(), Failure> {
         let key = worker.key(&self.space, sequence)?;
-        let request = pb::PutRequest { key, value: self.value.clone(), ..pb::PutRequest::default() };
+        let request =
+            pb::PutRequest { key, value: self.value.clone(), ..pb::PutRequest::default() };
         let response = conn.unary(Rpc::Put, frame(&request)).await?;
         worker.check_write_revision(skim::revision(&response))
     }
@@ -149,16 +171,35 @@ impl Range {
     /// Creates a workload that reads single keys from `space`, all of which must exist.
     pub fn single_keys(space: KeySpace, serializable: bool) -> Range {
         let request = pb::RangeRequest { serializable, ..pb::RangeRequest::default() };
-        Range { request, mode: RangeMode::Unary, space: Some(space), expected: Some(1), framed: Bytes::new() }
+        Range {
+            request,
+            mode: RangeMode::Unary,
+            space: Some(space),
+            expected: Some(1),
+            framed: Bytes::new(),
+        }
     }
 
     fn space(&self) -> KeySpace {
-        self.space.unwrap_or(KeySpace { key_size: 8, size: 1, sequential: false, go_compatible: false })
+        self.space.unwrap_or(KeySpace {
+            key_size: 8,
+            size: 1,
+            sequential: false,
+            go_compatible: false,
+        })
     }
 
-    async fn unary(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<u64, Failure> {
+    async fn unary(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> Result<u64, Failure> {
         let framed = match &self.space {
-            Some(space) => frame(&pb::RangeRequest { key: worker.key(space, sequence)?, ..self.request.clone() }),
+            Some(space) => frame(&pb::RangeRequest {
+                key: worker.key(space, sequence)?,
+                ..self.request.clone()
+            }),
             None => self.framed.clone(),
         };
         let response = conn.unary(Rpc::Range, framed).await?;
@@ -211,17 +252,26 @@ impl Range {
         }
     }
 
-    async fn range(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+    async fn range(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> Result<(), Failure> {
         let kvs = match self.mode {
             RangeMode::Unary => self.unary(worker, conn, sequence).await?,
             RangeMode::Stream => match self.streamed(worker, conn).await {
-                Err(failure) if conn.reauthenticate(&failure).await => self.streamed(worker, conn).await?,
+                Err(failure) if conn.reauthenticate(&failure).await => {
+                    self.streamed(worker, conn).await?
+                }
                 kvs => kvs?,
             },
             RangeMode::Pages => self.pages(worker, conn).await?,
         };
         match self.expected {
-            Some(expected) if expected != kvs => Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {expected}"))),
+            Some(expected) if expected != kvs => {
+                Err(Failure::InvalidResponse(format!("got {kvs} keys, expected {expected}")))
+            }
             _ => Ok(()),
         }
     }
@@ -234,7 +284,12 @@ impl Workload for Range {
         Ok(KeyWorker::new(&self.space()))
     }
 
-    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, self.range(worker, conn, sequence).await)
     }
 }
@@ -248,7 +303,12 @@ pub struct TxnPut {
 }
 
 impl TxnPut {
-    async fn txn(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+    async fn txn(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> Result<(), Failure> {
         let mut request = pb::TxnRequest::default();
         for op in 0..self.ops {
             let number = sequence.wrapping_mul(self.ops).wrapping_add(op) % self.space.size.max(1);
@@ -258,7 +318,10 @@ impl TxnPut {
         let response = conn.unary(Rpc::Txn, frame(&request)).await?;
         let summary = skim::txn(&response).ok_or_else(malformed)?;
         if !summary.succeeded || summary.responses != self.ops {
-            return Err(Failure::InvalidResponse(format!("got {} operation responses, expected {}", summary.responses, self.ops)));
+            return Err(Failure::InvalidResponse(format!(
+                "got {} operation responses, expected {}",
+                summary.responses, self.ops
+            )));
         }
         worker.check_write_revision(Some(summary.revision))
     }
@@ -271,7 +334,12 @@ impl Workload for TxnPut {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, self.txn(worker, conn, sequence).await)
     }
 }
@@ -300,7 +368,8 @@ pub struct TxnMixed {
 /// The key range that the reads of [`TxnMixed`] request.
 #[derive(Clone, Debug)]
 pub enum MixedRead {
-    /// A fixed range, as a pre-encoded transaction. Each response must contain either `limit` keys or all keys in the range.
+    /// A fixed range, as a pre-encoded transaction. Each response must contain either `limit` keys
+    /// or all keys in the range.
     Fixed { framed: Bytes, limit: u64, serializable: bool },
     /// A random run of adjacent keys, all of which must exist.
     Window(Window),
@@ -320,7 +389,8 @@ fn read_txn(range: pb::RangeRequest) -> Bytes {
 
 /// All keys of a key space in sorted order, used to build ranges of adjacent keys.
 ///
-/// Sorting is needed because keys are little-endian varints, so consecutive key numbers are not adjacent.
+/// Sorting is needed because keys are little-endian varints, so consecutive key numbers are not
+/// adjacent.
 #[derive(Clone, Debug)]
 pub struct Window {
     /// The sorted keys, concatenated. Each is `key_size` bytes long.
@@ -336,7 +406,8 @@ impl Window {
     pub fn new(space: &KeySpace, width: usize) -> Window {
         let mut encoder = KeyEncoder::fresh(space.key_size);
         let numbers = 0..i64::try_from(space.size).unwrap_or(i64::MAX);
-        let mut keys: Vec<Vec<u8>> = numbers.filter_map(|number| encoder.key(number).map(<[u8]>::to_vec)).collect();
+        let mut keys: Vec<Vec<u8>> =
+            numbers.filter_map(|number| encoder.key(number).map(<[u8]>::to_vec)).collect();
         keys.sort_unstable();
         Window {
             sorted: keys.concat().into(),
@@ -373,26 +444,41 @@ impl TxnMixed {
     async fn read(&self, worker: &mut KeyWorker, conn: &mut Conn) -> Result<(), Failure> {
         let framed = match &self.read {
             MixedRead::Fixed { framed, .. } => framed.clone(),
-            MixedRead::Window(window) => read_txn(window.range(worker.random.below(window.positions()) as usize)),
+            MixedRead::Window(window) => {
+                read_txn(window.range(worker.random.below(window.positions()) as usize))
+            }
         };
         let response = conn.unary(Rpc::Txn, framed).await?;
         let summary = skim::txn(&response).ok_or_else(malformed)?;
         let range = summary.range.and_then(skim::range).ok_or_else(malformed)?;
         let count = range.count.unsigned_abs();
         let complete = match &self.read {
-            MixedRead::Fixed { limit, .. } => range.kvs == count || (*limit > 0 && range.kvs == *limit),
+            MixedRead::Fixed { limit, .. } => {
+                range.kvs == count || (*limit > 0 && range.kvs == *limit)
+            }
             MixedRead::Window(window) => range.kvs == window.width as u64 && range.kvs == count,
         };
         if !complete {
-            return Err(Failure::InvalidResponse(format!("got {} keys from a range with count {count}", range.kvs)));
+            return Err(Failure::InvalidResponse(format!(
+                "got {} keys from a range with count {count}",
+                range.kvs
+            )));
         }
         let serializable = matches!(self.read, MixedRead::Fixed { serializable: true, .. });
         worker.check_read_revision(summary.revision, serializable && !conn.has_single_channel())
     }
 
-    async fn write(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+    async fn write(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> Result<(), Failure> {
         let key = worker.key(&self.space, sequence)?;
-        let request = pb::TxnRequest { success: vec![put_op(key, self.value.clone())], ..pb::TxnRequest::default() };
+        let request = pb::TxnRequest {
+            success: vec![put_op(key, self.value.clone())],
+            ..pb::TxnRequest::default()
+        };
         let response = conn.unary(Rpc::Txn, frame(&request)).await?;
         worker.check_write_revision(skim::revision(&response))
     }
@@ -409,7 +495,12 @@ impl Workload for TxnMixed {
         Ok(KeyWorker::new(&self.space))
     }
 
-    async fn send_one(&self, worker: &mut KeyWorker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        worker: &mut KeyWorker,
+        conn: &mut Conn,
+        sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         if worker.random.unit() < self.ratio / (1.0 + self.ratio) {
             (READS, self.read(worker, conn).await)
         } else {
@@ -437,7 +528,9 @@ mod tests {
         for index in 0..291 {
             let range = window.range(index);
             let open_end = range.range_end == [0][..];
-            let inside = all.iter().filter(|key| **key >= range.key && (open_end || **key < range.range_end));
+            let inside = all
+                .iter()
+                .filter(|key| **key >= range.key && (open_end || **key < range.range_end));
             assert_eq!(inside.count(), 10, "at {index}");
         }
     }

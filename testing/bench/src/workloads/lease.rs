@@ -1,4 +1,5 @@
-//! The `lease-keepalive` workload. Each worker renews its own lease, opening a new stream each time like clientv3's `KeepAliveOnce`.
+//! The `lease-keepalive` workload. Each worker renews its own lease, opening a new stream each time
+//! like clientv3's `KeepAliveOnce`.
 
 use crate::conn::Conn;
 use crate::runner::Workload;
@@ -22,7 +23,12 @@ impl Workload for KeepAlive {
         Lease::grant(TTL, conn).await
     }
 
-    async fn send_one(&self, lease: &mut Lease, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        lease: &mut Lease,
+        conn: &mut Conn,
+        _sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, lease.keep_alive(conn).await)
     }
 }
@@ -49,12 +55,19 @@ impl Lease {
         let mut call = conn.stream(Rpc::LeaseKeepAlive).await?;
         call.sender.send(self.framed.clone())?;
         call.sender.finish()?;
-        let response = call.receiver.next().await?.ok_or_else(|| Failure::InvalidResponse("no message".to_owned()))?;
+        let response = call
+            .receiver
+            .next()
+            .await?
+            .ok_or_else(|| Failure::InvalidResponse("no message".to_owned()))?;
         let (id, ttl) = skim::keep_alive(&response).ok_or_else(malformed)?;
         if id != self.id || ttl != self.ttl {
-            return Err(Failure::InvalidResponse(format!("keepalive returned an unexpected lease ID {id:x} or TTL {ttl} s")));
+            return Err(Failure::InvalidResponse(format!(
+                "keepalive returned an unexpected lease ID {id:x} or TTL {ttl} s"
+            )));
         }
-        // clientv3 cancels the stream here. Reading to the end costs the server no more and lets this tool check the status.
+        // clientv3 cancels the stream here. Reading to the end costs the server no more and lets
+        // this tool check the status.
         match call.receiver.next().await? {
             None => Ok(()),
             Some(_) => Err(Failure::InvalidResponse("more than one message".to_owned())),

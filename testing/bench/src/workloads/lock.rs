@@ -1,4 +1,5 @@
-//! The optional lock around STM transactions: none, a clientv3-style mutex, or the server's Lock service.
+//! The optional lock around STM transactions: none, a clientv3-style mutex, or the server's Lock
+//! service.
 
 use crate::conn::Conn;
 use crate::wire::{Failure, Rpc};
@@ -93,7 +94,9 @@ impl Lock {
             Locker::Stm => Ok(()),
             Locker::Client => {
                 let request = pb::DeleteRangeRequest { key, ..pb::DeleteRangeRequest::default() };
-                conn.call::<_, pb::DeleteRangeResponse>(Rpc::DeleteRange, &request).await.map(|_| ())
+                conn.call::<_, pb::DeleteRangeResponse>(Rpc::DeleteRange, &request)
+                    .await
+                    .map(|_| ())
             }
             Locker::Rpc => conn
                 .call::<_, v3lockpb::UnlockResponse>(Rpc::Unlock, &v3lockpb::UnlockRequest { key })
@@ -108,7 +111,9 @@ impl Lock {
         let header = response.header.map_or(0, |header| header.revision);
         let found = response.responses.into_iter().next().and_then(|op| op.response);
         let my_revision = match found {
-            Some(Response::ResponseRange(range)) if !response.succeeded => range.kvs.first().map(|kv| kv.create_revision),
+            Some(Response::ResponseRange(range)) if !response.succeeded => {
+                range.kvs.first().map(|kv| kv.create_revision)
+            }
             _ => Some(header),
         };
         let my_revision = my_revision.ok_or_else(malformed)?;
@@ -127,9 +132,14 @@ impl Lock {
             target_union: Some(TargetUnion::CreateRevision(0)),
             ..pb::Compare::default()
         };
-        let put = pb::PutRequest { key: self.key.clone(), lease: self.lease(), ..pb::PutRequest::default() };
+        let put = pb::PutRequest {
+            key: self.key.clone(),
+            lease: self.lease(),
+            ..pb::PutRequest::default()
+        };
         let put = pb::RequestOp { request: Some(Request::RequestPut(put)) };
-        let get = range_op(pb::RangeRequest { key: self.key.clone(), ..pb::RangeRequest::default() });
+        let get =
+            range_op(pb::RangeRequest { key: self.key.clone(), ..pb::RangeRequest::default() });
         pb::TxnRequest { compare: vec![absent], success: vec![put], failure: vec![get] }
     }
 }
@@ -154,7 +164,8 @@ impl Session {
 async fn renew(lease: Lease, mut conn: Conn) {
     loop {
         tokio::time::sleep(RENEWAL).await;
-        // Ignore errors. The next renewal is still within the TTL, and lock calls report an expired lease themselves.
+        // Ignore errors. The next renewal is still within the TTL, and lock calls report an expired
+        // lease themselves.
         let _ = lease.keep_alive(&mut conn).await;
     }
 }
@@ -177,12 +188,19 @@ async fn predecessor(conn: &mut Conn, my_revision: i64) -> Result<Option<(Bytes,
 
 async fn wait_for_delete(conn: &mut Conn, key: Bytes, start_revision: i64) -> Result<(), Failure> {
     let mut call = conn.stream(Rpc::Watch).await?;
-    call.sender.send(framed(pb::WatchCreateRequest { key, start_revision, ..pb::WatchCreateRequest::default() }))?;
+    call.sender.send(framed(pb::WatchCreateRequest {
+        key,
+        start_revision,
+        ..pb::WatchCreateRequest::default()
+    }))?;
     loop {
         let response = call.receiver.next().await?.ok_or_else(malformed)?;
         let response = pb::WatchResponse::decode(response).map_err(|_| malformed())?;
         if response.canceled {
-            return Err(Failure::InvalidResponse(format!("watch canceled: {}", response.cancel_reason)));
+            return Err(Failure::InvalidResponse(format!(
+                "watch canceled: {}",
+                response.cancel_reason
+            )));
         }
         if response.events.iter().any(|event| event.r#type == EventType::Delete as i32) {
             return Ok(());

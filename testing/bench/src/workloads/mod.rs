@@ -1,4 +1,5 @@
-//! The benchmark workloads. Each module defines the requests to send and how to validate the responses.
+//! The benchmark workloads. Each module defines the requests to send and how to validate the
+//! responses.
 
 pub mod kv;
 pub mod lease;

@@ -1,6 +1,9 @@
-//! The `stm` workload: software transactional memory as in clientv3's `concurrency` package. It reads keys one at a time, commits with a transaction that succeeds only if they are unchanged, and retries on conflict.
+//! The `stm` workload: software transactional memory as in clientv3's `concurrency` package. It
+//! reads keys one at a time, commits with a transaction that succeeds only if they are unchanged,
+//! and retries on conflict.
 //!
-//! A retry reads all keys again, whereas clientv3 reuses the values fetched by the failed transaction at isolation levels `s` and `ss`.
+//! A retry reads all keys again, whereas clientv3 reuses the values fetched by the failed
+//! transaction at isolation levels `s` and `ss`.
 
 use crate::conn::Conn;
 use crate::keys::{KeyEncoder, Random};
@@ -24,7 +27,8 @@ pub enum Isolation {
     RepeatableReads,
     /// All reads use the revision of the first read.
     Serializable,
-    /// Like `Serializable`, but also conflicts if a key that it writes was modified after the first read.
+    /// Like `Serializable`, but also conflicts if a key that it writes was modified after the first
+    /// read.
     SerializableSnapshot,
 }
 
@@ -81,7 +85,12 @@ impl Workload for Stm {
         Ok(Worker { random: Random::from_entropy(), encoder: KeyEncoder::fresh(KEY_SIZE), lock })
     }
 
-    async fn send_one(&self, worker: &mut Worker, conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
+    async fn send_one(
+        &self,
+        worker: &mut Worker,
+        conn: &mut Conn,
+        _sequence: u64,
+    ) -> (usize, Result<(), Failure>) {
         (0, self.transact(worker, conn).await)
     }
 
@@ -99,7 +108,12 @@ impl Stm {
         result
     }
 
-    async fn retry_until_committed(&self, worker: &mut Worker, conn: &mut Conn, keys: &[Bytes]) -> Result<(), Failure> {
+    async fn retry_until_committed(
+        &self,
+        worker: &mut Worker,
+        conn: &mut Conn,
+        keys: &[Bytes],
+    ) -> Result<(), Failure> {
         loop {
             let reads = self.read(conn, keys).await?;
             if self.commit(worker, conn, &reads).await? {
@@ -113,8 +127,17 @@ impl Stm {
         while (numbers.len() as u64) < self.keys_per_txn.min(self.keys) {
             numbers.insert(worker.random.below(self.keys));
         }
-        let key = |number| worker.encoder.key(i64::try_from(number).unwrap_or(i64::MAX)).map(Bytes::copy_from_slice);
-        numbers.into_iter().map(key).collect::<Option<_>>().ok_or_else(|| Failure::InvalidResponse("key too long".to_owned()))
+        let key = |number| {
+            worker
+                .encoder
+                .key(i64::try_from(number).unwrap_or(i64::MAX))
+                .map(Bytes::copy_from_slice)
+        };
+        numbers
+            .into_iter()
+            .map(key)
+            .collect::<Option<_>>()
+            .ok_or_else(|| Failure::InvalidResponse("key too long".to_owned()))
     }
 
     async fn read(&self, conn: &mut Conn, keys: &[Bytes]) -> Result<ReadSet, Failure> {
@@ -137,25 +160,40 @@ impl Stm {
         Ok(reads)
     }
 
-    async fn commit(&self, worker: &mut Worker, conn: &mut Conn, reads: &ReadSet) -> Result<bool, Failure> {
+    async fn commit(
+        &self,
+        worker: &mut Worker,
+        conn: &mut Conn,
+        reads: &ReadSet,
+    ) -> Result<bool, Failure> {
         let writes = reads.seen.len() as u64 * self.write_percent / 100;
         let written = reads.seen.iter().take(usize::try_from(writes).unwrap_or(usize::MAX));
         let request = pb::TxnRequest {
             compare: self.conditions(reads, written.clone().map(|(key, _)| key)),
-            success: written.map(|(key, _)| put_op(key.clone(), worker.random.bytes(self.value_size))).collect(),
+            success: written
+                .map(|(key, _)| put_op(key.clone(), worker.random.bytes(self.value_size)))
+                .collect(),
             failure: Vec::new(),
         };
         let response = conn.unary(Rpc::Txn, frame(&request)).await?;
         Ok(skim::txn(&response).ok_or_else(malformed)?.succeeded)
     }
 
-    fn conditions<'a>(&self, reads: &ReadSet, written: impl Iterator<Item = &'a Bytes>) -> Vec<pb::Compare> {
-        let unchanged = reads.seen.iter().map(|(key, revision)| mod_revision(key, CompareResult::Equal, *revision));
+    fn conditions<'a>(
+        &self,
+        reads: &ReadSet,
+        written: impl Iterator<Item = &'a Bytes>,
+    ) -> Vec<pb::Compare> {
+        let unchanged = reads
+            .seen
+            .iter()
+            .map(|(key, revision)| mod_revision(key, CompareResult::Equal, *revision));
         match self.isolation {
             Isolation::ReadCommitted => Vec::new(),
             Isolation::RepeatableReads | Isolation::Serializable => unchanged.collect(),
             Isolation::SerializableSnapshot => {
-                let newest = written.map(|key| mod_revision(key, CompareResult::Less, reads.revision + 1));
+                let newest =
+                    written.map(|key| mod_revision(key, CompareResult::Less, reads.revision + 1));
                 unchanged.chain(newest).collect()
             }
         }

@@ -1,11 +1,16 @@
 //! The watch delivery workload. It puts to watched keys, and counts and validates every event.
 //!
-//! Each value starts with the put's sequence number, so event latency can be measured from when that put was sent (or was due, in an open loop). An event must match its watcher's key and be newer than the watcher's previous event. At the end, each watcher must have received exactly the puts to its key. As in clientv3, a broken stream is reopened and its watchers resume after their last events.
+//! Each value starts with the put's sequence number, so event latency can be measured from when
+//! that put was sent (or was due, in an open loop). An event must match its watcher's key and be
+//! newer than the watcher's previous event. At the end, each watcher must have received exactly the
+//! puts to its key. As in clientv3, a broken stream is reopened and its watchers resume after their
+//! last events.
 //!
-//! Puts and watchers use separate threads and connections, so that a put response never queues behind thousands of events.
+//! Puts and watchers use separate threads and connections, so that a put response never queues
+//! behind thousands of events.
 
 use crate::conn::Conn;
-use crate::pacer::{PreciseTimer, Pace, Pacer};
+use crate::pacer::{Pace, Pacer, PreciseTimer};
 use crate::procs::{self, Usage};
 use crate::runner::{into_io_error, runtime};
 use crate::samples::Samples;
@@ -25,7 +30,8 @@ use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-/// How long to wait for outstanding put responses after the run ends, and for the next event while some are missing.
+/// How long to wait for outstanding put responses after the run ends, and for the next event while
+/// some are missing.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval for updating the progress counter.
@@ -42,7 +48,8 @@ const PUT_CACHE_SIZE: usize = 4096;
 pub enum LatencyOrigin {
     /// Measure from when the put was sent.
     Sent,
-    /// Measure from the put's response, as `watch-latency` does. The latency is zero if the event arrives first.
+    /// Measure from the put's response, as `watch-latency` does. The latency is zero if the event
+    /// arrives first.
     Acknowledged,
 }
 
@@ -50,7 +57,8 @@ pub enum LatencyOrigin {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub target: Target,
-    /// Number of connections for the watch streams. Puts use the same number of additional connections, but at most one per client.
+    /// Number of connections for the watch streams. Puts use the same number of additional
+    /// connections, but at most one per client.
     pub conns: usize,
     pub streams: usize,
     pub watchers_per_stream: usize,
@@ -92,7 +100,8 @@ pub struct Outcome {
     /// Time from the first put to the last event.
     pub took: Duration,
     pub own_cpu: Duration,
-    /// Resource usage of the servers after all watchers were created and after the last event. `None` if a server has exited.
+    /// Resource usage of the servers after all watchers were created and after the last event.
+    /// `None` if a server has exited.
     pub servers: Option<[Usage; 2]>,
 }
 
@@ -117,7 +126,8 @@ impl Outcome {
 struct PutRecord {
     sent_at: Instant,
     acked_at: Option<Instant>,
-    /// Whether the put is counted among the expected events. That happens when its response or first event arrives.
+    /// Whether the put is counted among the expected events. That happens when its response or
+    /// first event arrives.
     counted: bool,
 }
 
@@ -146,7 +156,8 @@ struct Listener {
     creation: RefCell<Samples>,
     events: RefCell<Samples>,
     last_event: Cell<Option<Instant>>,
-    /// A direct-mapped cache of puts by sequence number, because many watchers receive an event for the same put.
+    /// A direct-mapped cache of puts by sequence number, because many watchers receive an event for
+    /// the same put.
     put_cache: RefCell<Vec<Option<(u64, PutRecord)>>>,
 }
 
@@ -180,7 +191,8 @@ pub fn run(plan: &Plan) -> io::Result<Outcome> {
     run_with_progress(plan, &AtomicU64::new(0))
 }
 
-/// Like [`run`], but stores the number of events received in `counter` so that other threads can observe progress.
+/// Like [`run`], but stores the number of events received in `counter` so that other threads can
+/// observe progress.
 pub fn run_with_progress(plan: &Plan, counter: &AtomicU64) -> io::Result<Outcome> {
     let tracker = Arc::new(PutTracker::new(plan));
     let (runtime, local) = (runtime()?, LocalSet::new());
@@ -189,9 +201,13 @@ pub fn run_with_progress(plan: &Plan, counter: &AtomicU64) -> io::Result<Outcome
     std::thread::scope(|scope| {
         let (created_tx, created) = mpsc::channel();
         let watchers = scope.spawn(|| watch_all(plan, &tracker, created_tx, counter));
-        let join_watchers = || watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watcher thread panicked")));
+        let join_watchers = || {
+            watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watcher thread panicked")))
+        };
         let Ok((creation, creation_took)) = created.recv() else {
-            return Err(join_watchers().err().unwrap_or_else(|| io::Error::other("the watcher thread exited before creating the watchers")));
+            return Err(join_watchers().err().unwrap_or_else(|| {
+                io::Error::other("the watcher thread exited before creating the watchers")
+            }));
         };
         let (cpu, before, start) = (procs::own_cpu(), Usage::of_all(&plan.servers), Instant::now());
         let all_sent = AllSent(&tracker);
@@ -212,7 +228,8 @@ pub fn run_with_progress(plan: &Plan, counter: &AtomicU64) -> io::Result<Outcome
     })
 }
 
-/// A guard that signals the watcher thread on drop that no more puts follow, even if the puts failed.
+/// A guard that signals the watcher thread on drop that no more puts follow, even if the puts
+/// failed.
 struct AllSent<'a>(&'a PutTracker);
 
 impl Drop for AllSent<'_> {
@@ -221,7 +238,8 @@ impl Drop for AllSent<'_> {
     }
 }
 
-/// Runs the watcher thread. Reports on `created` once all watchers exist, and then receives events until none are missing.
+/// Runs the watcher thread. Reports on `created` once all watchers exist, and then receives events
+/// until none are missing.
 fn watch_all(
     plan: &Plan,
     tracker: &Arc<PutTracker>,
@@ -247,7 +265,8 @@ async fn listen(
         0 => Vec::new(),
         _ => Conn::open_all(&plan.target, plan.conns.max(1)).await.map_err(into_io_error)?,
     };
-    // Open all streams concurrently, like etcd's `benchmark` tool, to measure watch creation under contention.
+    // Open all streams concurrently, like etcd's `benchmark` tool, to measure watch creation under
+    // contention.
     let mut opening = JoinSet::new();
     for number in 0..plan.streams {
         let (listener, conn) = (listener.clone(), conns[number % conns.len()].clone());
@@ -260,7 +279,8 @@ async fn listen(
         let listener = listener.clone();
         streams.spawn_local(async move { listener.receive(call, conn, &watchers).await });
     }
-    // Ignore the send error. The receiver is gone only if the puts could not start, and then no events are expected.
+    // Ignore the send error. The receiver is gone only if the puts could not start, and then no
+    // events are expected.
     let _ = created.send((listener.creation.take(), start.elapsed()));
     tokio::select! {
         () = wait_for_events(tracker, &all) => {}
@@ -273,7 +293,13 @@ async fn listen(
 
 /// Returns an encoded request to watch `key` from `start_revision`. Zero means from now.
 pub fn create(key: &Bytes, watch_id: i64, start_revision: i64, prev_kv: bool) -> Bytes {
-    let create = pb::WatchCreateRequest { key: key.clone(), watch_id, start_revision, prev_kv, ..Default::default() };
+    let create = pb::WatchCreateRequest {
+        key: key.clone(),
+        watch_id,
+        start_revision,
+        prev_kv,
+        ..Default::default()
+    };
     framed(create)
 }
 
@@ -286,12 +312,14 @@ async fn put_all(plan: &Plan, conns: &[Conn], tracker: &Arc<PutTracker>) -> io::
     let mut timer = PreciseTimer::timerfd()?;
     let start = Instant::now();
     let pacer = Rc::new(Pacer::new(plan.pace, start));
-    let (issued, latencies) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Samples::new(plan.sample))));
+    let (issued, latencies) =
+        (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Samples::new(plan.sample))));
     let mut workers = JoinSet::new();
     for id in 0..plan.put_clients.max(1) {
         let conn = conns[id % conns.len()].clone();
         let (tracker, issued, latencies) = (tracker.clone(), issued.clone(), latencies.clone());
-        let putter = Putter { tracker, issued, latencies, puts: plan.puts, value_size: plan.value_size };
+        let putter =
+            Putter { tracker, issued, latencies, puts: plan.puts, value_size: plan.value_size };
         workers.spawn_local(putter.run(conn, pacer.clone()));
     }
     let end = plan.duration.map(|duration| start + duration);
@@ -376,7 +404,11 @@ async fn wait_for_events(tracker: &PutTracker, all: &[Watchers]) {
 impl PutTracker {
     fn new(plan: &Plan) -> PutTracker {
         let log = PutLog { sent: Vec::new(), applied_per_key: vec![0; plan.keys.len()] };
-        PutTracker { keys: plan.keys.clone(), log: Mutex::new(log), all_sent: AtomicBool::new(false) }
+        PutTracker {
+            keys: plan.keys.clone(),
+            log: Mutex::new(log),
+            all_sent: AtomicBool::new(false),
+        }
     }
 
     fn lock_log(&self) -> MutexGuard<'_, PutLog> {
@@ -407,13 +439,15 @@ impl PutTracker {
     /// Returns the number of expected events that the watchers have not received.
     fn missing(&self, all: &[Watchers]) -> u64 {
         let log = self.lock_log();
-        let missing = |watcher: &Watcher| log.applied_per_key[watcher.key].saturating_sub(watcher.seen);
+        let missing =
+            |watcher: &Watcher| log.applied_per_key[watcher.key].saturating_sub(watcher.seen);
         all.iter().map(|watchers| watchers.borrow().iter().map(missing).sum::<u64>()).sum()
     }
 }
 
 impl PutLog {
-    /// Marks put `number` as applied, so that all watchers of its key expect an event. Either the response or an event proves this, because a response can be lost with its connection.
+    /// Marks put `number` as applied, so that all watchers of its key expect an event. Either the
+    /// response or an event proves this, because a response can be lost with its connection.
     fn mark_applied(&mut self, number: u64, key: usize) -> Option<PutRecord> {
         let sent = self.sent.get_mut(number as usize)?.as_mut()?;
         self.applied_per_key[key] += u64::from(!sent.counted);
@@ -437,7 +471,11 @@ impl Listener {
     }
 
     /// Opens a watch stream and creates its watchers one at a time.
-    async fn open(&self, number: usize, mut conn: Conn) -> Result<(Duplex, Conn, Watchers), Failure> {
+    async fn open(
+        &self,
+        number: usize,
+        mut conn: Conn,
+    ) -> Result<(Duplex, Conn, Watchers), Failure> {
         let mut call = conn.stream(Rpc::Watch).await?;
         let mut watchers = Vec::new();
         for index in 0..self.watchers_per_stream {
@@ -481,7 +519,8 @@ impl Listener {
                 Ok(None) => break Failure::InvalidResponse("the watch stream ended".to_owned()),
                 Err(failure) => break failure,
             };
-            if let Err(failure) = self.read(&part.fields, &mut response, &mut watchers.borrow_mut()) {
+            if let Err(failure) = self.read(&part.fields, &mut response, &mut watchers.borrow_mut())
+            {
                 self.fail(failure.to_string());
             }
             if part.is_last {
@@ -501,7 +540,12 @@ impl Listener {
         let mut call = conn.stream(Rpc::Watch).await?;
         for (index, watcher) in watchers.borrow().iter().enumerate() {
             let key = &self.tracker.keys[watcher.key];
-            call.sender.send(create(key, index as i64 + 1, watcher.last_revision + 1, self.prev_kv))?;
+            call.sender.send(create(
+                key,
+                index as i64 + 1,
+                watcher.last_revision + 1,
+                self.prev_kv,
+            ))?;
         }
         Ok(call)
     }
@@ -519,7 +563,12 @@ impl Listener {
     }
 
     /// Parses and validates the next protobuf fields of a watch response.
-    fn read(&self, fields: &[u8], response: &mut PartialResponse, watchers: &mut [Watcher]) -> Result<(), Failure> {
+    fn read(
+        &self,
+        fields: &[u8],
+        response: &mut PartialResponse,
+        watchers: &mut [Watcher],
+    ) -> Result<(), Failure> {
         let mut checked = Ok(());
         let summary = skim::watch(fields, |summary, pair| {
             let index = usize::try_from(summary.watch_id.max(response.watch_id) - 1).ok();
@@ -535,12 +584,16 @@ impl Listener {
         let summary = summary.ok_or_else(malformed)?;
         response.watch_id = summary.watch_id.max(response.watch_id);
         if summary.canceled {
-            return Err(Failure::InvalidResponse(format!("watch canceled: {}", String::from_utf8_lossy(summary.cancel_reason))));
+            return Err(Failure::InvalidResponse(format!(
+                "watch canceled: {}",
+                String::from_utf8_lossy(summary.cancel_reason)
+            )));
         }
         checked
     }
 
-    /// Records event latencies once a response is complete, because a real client sees no event before then.
+    /// Records event latencies once a response is complete, because a real client sees no event
+    /// before then.
     fn deliver(&self, response: &mut PartialResponse) {
         response.watch_id = 0;
         if response.origins.is_empty() {
@@ -553,29 +606,41 @@ impl Listener {
         self.last_event.set(Some(now));
     }
 
-    /// Validates an event and returns the instant to measure its latency from, or `None` if that is a put response that has not arrived yet.
-    fn check_event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>) -> Result<Option<Instant>, Failure> {
+    /// Validates an event and returns the instant to measure its latency from, or `None` if that is
+    /// a put response that has not arrived yet.
+    fn check_event(
+        &self,
+        watcher: &mut Watcher,
+        pair: &skim::Pair<'_>,
+    ) -> Result<Option<Instant>, Failure> {
         if pair.key != self.tracker.keys[watcher.key] {
-            return Err(Failure::InvalidResponse("event for a key that the watcher does not watch".to_owned()));
+            return Err(Failure::InvalidResponse(
+                "event for a key that the watcher does not watch".to_owned(),
+            ));
         }
         if pair.mod_revision <= watcher.last_revision {
             return Err(Failure::InvalidResponse("event out of revision order".to_owned()));
         }
         watcher.last_revision = pair.mod_revision;
         watcher.seen += 1;
-        let number = pair.value.first_chunk::<SEQUENCE_BYTES>().map(|bytes| u64::from_le_bytes(*bytes));
+        let number =
+            pair.value.first_chunk::<SEQUENCE_BYTES>().map(|bytes| u64::from_le_bytes(*bytes));
         let sent = number.and_then(|number| self.lookup_put(number, watcher.key));
-        let sent = sent.ok_or_else(|| Failure::InvalidResponse("event does not match any put that was sent".to_owned()))?;
+        let sent = sent.ok_or_else(|| {
+            Failure::InvalidResponse("event does not match any put that was sent".to_owned())
+        })?;
         Ok(match self.origin {
             LatencyOrigin::Sent => Some(sent.sent_at),
             LatencyOrigin::Acknowledged => sent.acked_at,
         })
     }
 
-    /// Looks up the put that caused an event. Uses a cache to avoid the shared lock, because puts need it and this low-priority thread may be descheduled while holding it.
+    /// Looks up the put that caused an event. Uses a cache to avoid the shared lock, because puts
+    /// need it and this low-priority thread may be descheduled while holding it.
     fn lookup_put(&self, number: u64, key: usize) -> Option<PutRecord> {
         let slot = &mut self.put_cache.borrow_mut()[number as usize % PUT_CACHE_SIZE];
-        let is_usable = |sent: &PutRecord| self.origin == LatencyOrigin::Sent || sent.acked_at.is_some();
+        let is_usable =
+            |sent: &PutRecord| self.origin == LatencyOrigin::Sent || sent.acked_at.is_some();
         if slot.is_none_or(|(cached_number, sent)| cached_number != number || !is_usable(&sent)) {
             *slot = self.tracker.lock_log().mark_applied(number, key).map(|sent| (number, sent));
         }
@@ -596,10 +661,16 @@ mod tests {
     #[test]
     fn merge_excludes_server_cpu_between_rounds() {
         let round = |from_ms, until_ms| {
-            let usage = |ms| Usage { cpu: Duration::from_millis(ms), rss_anon: ms, vm_rss: 0, vm_hwm: 0 };
+            let usage =
+                |ms| Usage { cpu: Duration::from_millis(ms), rss_anon: ms, vm_rss: 0, vm_hwm: 0 };
             let mut events = Samples::default();
             events.add(POLL_INTERVAL);
-            Outcome { events, took: PROGRESS_INTERVAL, servers: Some([usage(from_ms), usage(until_ms)]), ..Outcome::default() }
+            Outcome {
+                events,
+                took: PROGRESS_INTERVAL,
+                servers: Some([usage(from_ms), usage(until_ms)]),
+                ..Outcome::default()
+            }
         };
         let mut all = round(10, 30);
         all.merge(round(100, 150));

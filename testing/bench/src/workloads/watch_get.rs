@@ -22,7 +22,8 @@ pub const KEY: &str = "watchkey";
 #[derive(Clone, Debug)]
 pub struct WatchGet {
     pub target: Target,
-    /// Number of watcher connections. Stream `i` uses connection `i % conns`, and the gets use a separate one.
+    /// Number of watcher connections. Stream `i` uses connection `i % conns`, and the gets use a
+    /// separate one.
     pub conns: usize,
     pub streams: usize,
     pub watchers: usize,
@@ -35,7 +36,8 @@ pub struct WatchGet {
     pub servers: Vec<u32>,
 }
 
-/// Measures gets until all watchers have received their events. Stores the number of completed gets in `counter`.
+/// Measures gets until all watchers have received their events. Stores the number of completed gets
+/// in `counter`.
 pub fn run(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome> {
     let runtime = runtime()?;
     let local = LocalSet::new();
@@ -43,13 +45,15 @@ pub fn run(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome> {
 }
 
 async fn measure(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome> {
-    let conns = Conn::open_all(&workload.target, workload.conns.max(1)).await.map_err(into_io_error)?;
+    let conns =
+        Conn::open_all(&workload.target, workload.conns.max(1)).await.map_err(into_io_error)?;
     let gets = Conn::open(&workload.target).await.map_err(into_io_error)?;
     let mut streams = JoinSet::new();
     let before = Usage::of_all(&workload.servers).ok();
     let (cpu, start) = (procs::own_cpu(), Instant::now());
     for number in 0..workload.streams {
-        let watchers = workload.watchers / workload.streams + usize::from(number < workload.watchers % workload.streams);
+        let watchers = workload.watchers / workload.streams
+            + usize::from(number < workload.watchers % workload.streams);
         let conn = conns[number % conns.len()].clone();
         streams.spawn_local(catch_up(conn, watchers, workload.events, workload.first_revision));
     }
@@ -71,7 +75,11 @@ async fn measure(workload: &WatchGet, counter: &AtomicU64) -> io::Result<Outcome
 
 /// Reads one key repeatedly. Returns only when no endpoint is reachable.
 async fn get(mut conn: Conn, samples: &mut Samples, counter: &AtomicU64) -> Failure {
-    let get = frame(&pb::RangeRequest { key: "abc".into(), serializable: true, ..pb::RangeRequest::default() });
+    let get = frame(&pb::RangeRequest {
+        key: "abc".into(),
+        serializable: true,
+        ..pb::RangeRequest::default()
+    });
     loop {
         let start = Instant::now();
         match conn.unary(Rpc::Range, get.clone()).await {
@@ -83,7 +91,12 @@ async fn get(mut conn: Conn, samples: &mut Samples, counter: &AtomicU64) -> Fail
     }
 }
 
-async fn catch_up(mut conn: Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
+async fn catch_up(
+    mut conn: Conn,
+    watchers: usize,
+    events: u64,
+    first_revision: i64,
+) -> Result<(), Failure> {
     loop {
         match replay_history(&mut conn, watchers, events, first_revision).await {
             // Restart from the first revision, because progress is not tracked per watcher.
@@ -95,7 +108,12 @@ async fn catch_up(mut conn: Conn, watchers: usize, events: u64, first_revision: 
     }
 }
 
-async fn replay_history(conn: &mut Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
+async fn replay_history(
+    conn: &mut Conn,
+    watchers: usize,
+    events: u64,
+    first_revision: i64,
+) -> Result<(), Failure> {
     let mut call = conn.stream(Rpc::Watch).await?;
     let key = Bytes::from_static(KEY.as_bytes());
     for watcher in 0..watchers {
@@ -107,7 +125,10 @@ async fn replay_history(conn: &mut Conn, watchers: usize, events: u64, first_rev
         let mut received = 0;
         let summary = skim::watch(&response, |_, _| received += 1).ok_or_else(malformed)?;
         if summary.canceled {
-            return Err(Failure::InvalidResponse(format!("watch canceled: {}", String::from_utf8_lossy(summary.cancel_reason))));
+            return Err(Failure::InvalidResponse(format!(
+                "watch canceled: {}",
+                String::from_utf8_lossy(summary.cancel_reason)
+            )));
         }
         missing = missing.saturating_sub(received);
     }

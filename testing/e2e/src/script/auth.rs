@@ -1,7 +1,8 @@
-//! Authorization scripts: every RPC of every service for each kind of caller, and key ranges against range permissions.
+//! Authorization scripts: every RPC of every service for each kind of caller, and key ranges
+//! against range permissions.
 
-use crate::request::{self, Op as _};
 use crate::record::{ScriptSession, format_status};
+use crate::request::{self, Op as _};
 use api::pb::authpb::{Permission, UserAddOptions, permission::Type};
 use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
 use bytes::Bytes;
@@ -16,7 +17,8 @@ const PROTO_FILES: [&str; 4] = [
     include_str!("../../../../proto/health.proto"),
 ];
 
-/// Fixture lease IDs, in order: attached to a key under `k/`, to a root-only key, and to no key; used for a lock, and for an election campaign.
+/// Fixture lease IDs, in order: attached to a key under `k/`, to a root-only key, and to no key;
+/// used for a lock, and for an election campaign.
 const SHARED: i64 = 1001;
 const SECRET: i64 = 1002;
 const EMPTY: i64 = 1003;
@@ -66,7 +68,12 @@ pub fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
 }
 
 /// Sends a setup request without recording it, and panics if it fails.
-async fn setup_call(session: &ScriptSession, token: &str, path: &'static str, request: &impl Message) -> Bytes {
+async fn setup_call(
+    session: &ScriptSession,
+    token: &str,
+    path: &'static str,
+    request: &impl Message,
+) -> Bytes {
     let metadata = [("token", token)];
     let metadata = if token.is_empty() { &[][..] } else { &metadata };
     let response = session.wire.bytes(path, request.encode_to_vec().into(), metadata).await;
@@ -92,7 +99,10 @@ pub fn grant_role_request(user: &str, role: &str) -> pb::AuthUserGrantRoleReques
     pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() }
 }
 
-pub fn grant_permission_request(name: &str, perm: Permission) -> pb::AuthRoleGrantPermissionRequest {
+pub fn grant_permission_request(
+    name: &str,
+    perm: Permission,
+) -> pb::AuthRoleGrantPermissionRequest {
     pb::AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(perm) }
 }
 
@@ -100,10 +110,13 @@ pub fn grant_permission_request(name: &str, perm: Permission) -> pb::AuthRoleGra
 pub async fn log_in(session: &ScriptSession, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
     let response = setup_call(session, "", AUTHENTICATE, &request).await;
-    pb::AuthenticateResponse::decode(response).expect("failed to decode the Authenticate response").token
+    pb::AuthenticateResponse::decode(response)
+        .expect("failed to decode the Authenticate response")
+        .token
 }
 
-/// Creates the users `root`, `nobody`, `reader` and `writer`. The last two may respectively read and write keys under `k/`. Does not enable auth.
+/// Creates the users `root`, `nobody`, `reader` and `writer`. The last two may respectively read
+/// and write keys under `k/`. Does not enable auth.
 pub async fn create_users(session: &ScriptSession) {
     for name in ["root", "nobody", "reader", "writer"] {
         setup_call(session, "", USER_ADD, &user(name)).await;
@@ -114,13 +127,26 @@ pub async fn create_users(session: &ScriptSession) {
     for name in ["root", "reader", "writer"] {
         setup_call(session, "", GRANT_ROLE, &grant_role_request(name, name)).await;
     }
-    setup_call(session, "", GRANT_PERMISSION, &grant_permission_request("reader", permission(Type::Read, "k/", "k0"))).await;
-    setup_call(session, "", GRANT_PERMISSION, &grant_permission_request("writer", permission(Type::Write, "k/", "k0"))).await;
+    setup_call(
+        session,
+        "",
+        GRANT_PERMISSION,
+        &grant_permission_request("reader", permission(Type::Read, "k/", "k0")),
+    )
+    .await;
+    setup_call(
+        session,
+        "",
+        GRANT_PERMISSION,
+        &grant_permission_request("writer", permission(Type::Write, "k/", "k0")),
+    )
+    .await;
 }
 
 /// Builds a grant for a lease that expires one minute after the lease with the previous ID.
 ///
-/// Leases are listed by remaining TTL, and Go etcd reads the clock for each comparison. On a busy machine, leases that expire together would be listed in an unpredictable order.
+/// Leases are listed by remaining TTL, and Go etcd reads the clock for each comparison. On a busy
+/// machine, leases that expire together would be listed in an unpredictable order.
 fn staggered_grant(id: i64) -> pb::LeaseGrantRequest {
     request::grant(id, 60 * id)
 }
@@ -131,18 +157,38 @@ async fn set_up_fixture(session: &ScriptSession) {
     }
     for n in 0..6 {
         setup_call(session, "", request::GRANT, &staggered_grant(REVOCABLE + n)).await;
-        setup_call(session, "", request::PUT, &pb::PutRequest { lease: REVOCABLE + n, ..request::put(&format!("k/doomed{n}"), "v") }).await;
+        setup_call(
+            session,
+            "",
+            request::PUT,
+            &pb::PutRequest { lease: REVOCABLE + n, ..request::put(&format!("k/doomed{n}"), "v") },
+        )
+        .await;
     }
-    setup_call(session, "", request::PUT, &pb::PutRequest { lease: SHARED, ..request::put("k/shared", "v") }).await;
-    setup_call(session, "", request::PUT, &pb::PutRequest { lease: SECRET, ..request::put("secret", "v") }).await;
+    setup_call(
+        session,
+        "",
+        request::PUT,
+        &pb::PutRequest { lease: SHARED, ..request::put("k/shared", "v") },
+    )
+    .await;
+    setup_call(
+        session,
+        "",
+        request::PUT,
+        &pb::PutRequest { lease: SECRET, ..request::put("secret", "v") },
+    )
+    .await;
     // Elect a leader, because an authorized Observe call would otherwise block.
-    let campaign = elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
+    let campaign =
+        elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
     setup_call(session, "", "/v3electionpb.Election/Campaign", &campaign).await;
     create_users(session).await;
     setup_call(session, "", ENABLE, &pb::AuthEnableRequest {}).await;
 }
 
-/// Returns all RPCs for caller `n`. The names and IDs that they modify include `n`, so that callers do not interfere.
+/// Returns all RPCs for caller `n`. The names and IDs that they modify include `n`, so that callers
+/// do not interfere.
 fn calls(n: usize) -> Vec<Call> {
     let number = i64::try_from(n).expect("caller index should fit in i64");
     [keys(n), leases(number), members(), maintenance(), management(n), recipes(), health()].concat()
@@ -155,7 +201,11 @@ fn keys(n: usize) -> Vec<Call> {
         let put = request::put(key, &n.to_string());
         let reads = request::txn(vec![request::present(key)], vec![request::get(key).op()], vec![]);
         let writes = request::txn(vec![], vec![put.clone().op()], vec![]);
-        let nested = request::txn(vec![], vec![request::txn(vec![], vec![], vec![writes.clone().op()]).op()], vec![]);
+        let nested = request::txn(
+            vec![],
+            vec![request::txn(vec![], vec![], vec![writes.clone().op()]).op()],
+            vec![],
+        );
         calls.extend([
             call(request::RANGE, &request::get(key)),
             call(request::RANGE, &serializable),
@@ -169,9 +219,19 @@ fn keys(n: usize) -> Vec<Call> {
             call(request::TXN, &writes),
             call(request::TXN, &nested),
             call(request::DELETE, &request::delete(&format!("{key}{n}"), "")),
-            call(request::DELETE, &pb::DeleteRangeRequest { prev_kv: true, ..request::delete(&format!("{key}{n}"), "") }),
+            call(
+                request::DELETE,
+                &pb::DeleteRangeRequest {
+                    prev_kv: true,
+                    ..request::delete(&format!("{key}{n}"), "")
+                },
+            ),
             stream(request::WATCH, &request::create(request::watch(key, "")), RecordMode::First),
-            stream(request::WATCH, &request::create(request::watch(key, request::FROM)), RecordMode::First),
+            stream(
+                request::WATCH,
+                &request::create(request::watch(key, request::FROM)),
+                RecordMode::First,
+            ),
         ]);
     }
     calls.extend([
@@ -181,7 +241,10 @@ fn keys(n: usize) -> Vec<Call> {
         call(request::COMPACT, &pb::CompactionRequest { revision: 2 + n as i64, physical: false }),
         stream(
             request::WATCH,
-            &request::create(pb::WatchCreateRequest { start_revision: -1, ..request::watch("k", "") }),
+            &request::create(pb::WatchCreateRequest {
+                start_revision: -1,
+                ..request::watch("k", "")
+            }),
             RecordMode::First,
         ),
     ]);
@@ -209,10 +272,19 @@ fn leases(n: i64) -> Vec<Call> {
 fn members() -> Vec<Call> {
     let peer_ur_ls = || vec!["http://127.0.0.1:1".to_owned()];
     vec![
-        outcome(request::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: peer_ur_ls(), is_learner: true }),
-        outcome(request::MEMBER_ADD, &pb::MemberAddRequest { peer_ur_ls: vec!["nonsense".into()], is_learner: true }),
+        outcome(
+            request::MEMBER_ADD,
+            &pb::MemberAddRequest { peer_ur_ls: peer_ur_ls(), is_learner: true },
+        ),
+        outcome(
+            request::MEMBER_ADD,
+            &pb::MemberAddRequest { peer_ur_ls: vec!["nonsense".into()], is_learner: true },
+        ),
         outcome(request::MEMBER_REMOVE, &pb::MemberRemoveRequest { id: 7 }),
-        outcome("/etcdserverpb.Cluster/MemberUpdate", &pb::MemberUpdateRequest { id: 7, peer_ur_ls: peer_ur_ls() }),
+        outcome(
+            "/etcdserverpb.Cluster/MemberUpdate",
+            &pb::MemberUpdateRequest { id: 7, peer_ur_ls: peer_ur_ls() },
+        ),
         outcome("/etcdserverpb.Cluster/MemberPromote", &pb::MemberPromoteRequest { id: 7 }),
         outcome(request::MEMBER_LIST, &pb::MemberListRequest { linearizable: false }),
         outcome(request::MEMBER_LIST, &pb::MemberListRequest { linearizable: true }),
@@ -220,8 +292,11 @@ fn members() -> Vec<Call> {
 }
 
 fn maintenance() -> Vec<Call> {
-    let alarm =
-        |action: pb::alarm_request::AlarmAction| pb::AlarmRequest { action: action as i32, member_id: 7, alarm: 1 };
+    let alarm = |action: pb::alarm_request::AlarmAction| pb::AlarmRequest {
+        action: action as i32,
+        member_id: 7,
+        alarm: 1,
+    };
     use pb::alarm_request::AlarmAction::{Deactivate, Get};
     vec![
         call(request::ALARM, &alarm(Get)),
@@ -250,10 +325,17 @@ fn management(n: usize) -> Vec<Call> {
         options: Some(UserAddOptions { no_password: true }),
         ..Default::default()
     };
-    let get_user = |name: &str| call("/etcdserverpb.Auth/UserGet", &pb::AuthUserGetRequest { name: name.into() });
-    let get_role = |role: &str| call("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: role.into() });
+    let get_user = |name: &str| {
+        call("/etcdserverpb.Auth/UserGet", &pb::AuthUserGetRequest { name: name.into() })
+    };
+    let get_role = |role: &str| {
+        call("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: role.into() })
+    };
     let login = |name: &str, password: &str| {
-        outcome(AUTHENTICATE, &pb::AuthenticateRequest { name: name.into(), password: password.into() })
+        outcome(
+            AUTHENTICATE,
+            &pb::AuthenticateRequest { name: name.into(), password: password.into() },
+        )
     };
     let mut calls = vec![
         call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}),
@@ -274,12 +356,27 @@ fn management(n: usize) -> Vec<Call> {
         login(&name, ""),
         call(ROLE_ADD, &role(&role_name)),
         call(ROLE_ADD, &role("")),
-        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Readwrite, "x", "y"))),
-        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "y", "x"))),
+        call(
+            GRANT_PERMISSION,
+            &grant_permission_request(&role_name, permission(Type::Readwrite, "x", "y")),
+        ),
+        call(
+            GRANT_PERMISSION,
+            &grant_permission_request(&role_name, permission(Type::Read, "y", "x")),
+        ),
         // etcd #15619: a permission with an empty key.
-        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "", ""))),
-        call(GRANT_PERMISSION, &grant_permission_request(&role_name, permission(Type::Read, "", "\0"))),
-        call(GRANT_PERMISSION, &pb::AuthRoleGrantPermissionRequest { name: role_name.clone(), perm: None }),
+        call(
+            GRANT_PERMISSION,
+            &grant_permission_request(&role_name, permission(Type::Read, "", "")),
+        ),
+        call(
+            GRANT_PERMISSION,
+            &grant_permission_request(&role_name, permission(Type::Read, "", "\0")),
+        ),
+        call(
+            GRANT_PERMISSION,
+            &pb::AuthRoleGrantPermissionRequest { name: role_name.clone(), perm: None },
+        ),
         call(GRANT_ROLE, &grant_role_request(&name, &role_name)),
         call(GRANT_ROLE, &grant_role_request(&name, "unheard of")),
         get_user(&name),
@@ -311,7 +408,12 @@ fn management(n: usize) -> Vec<Call> {
 
 fn recipes() -> Vec<Call> {
     let (name, value) = (bytes("k/election"), bytes("v"));
-    let leader = elect::LeaderKey { name: name.clone(), key: bytes("k/election/3ed"), rev: 1, lease: CAMPAIGN };
+    let leader = elect::LeaderKey {
+        name: name.clone(),
+        key: bytes("k/election/3ed"),
+        rev: 1,
+        lease: CAMPAIGN,
+    };
     vec![
         outcome("/v3lockpb.Lock/Lock", &lock::LockRequest { name: bytes("k/lock"), lease: LOCK }),
         outcome("/v3lockpb.Lock/Unlock", &lock::UnlockRequest { key: bytes("k/lock/3ec") }),
@@ -319,9 +421,16 @@ fn recipes() -> Vec<Call> {
             "/v3electionpb.Election/Campaign",
             &elect::CampaignRequest { name: name.clone(), lease: CAMPAIGN, value: value.clone() },
         ),
-        outcome("/v3electionpb.Election/Proclaim", &elect::ProclaimRequest { leader: Some(leader.clone()), value }),
+        outcome(
+            "/v3electionpb.Election/Proclaim",
+            &elect::ProclaimRequest { leader: Some(leader.clone()), value },
+        ),
         outcome("/v3electionpb.Election/Leader", &elect::LeaderRequest { name: name.clone() }),
-        stream("/v3electionpb.Election/Observe", &elect::LeaderRequest { name: name.clone() }, RecordMode::First),
+        stream(
+            "/v3electionpb.Election/Observe",
+            &elect::LeaderRequest { name: name.clone() },
+            RecordMode::First,
+        ),
         outcome("/v3electionpb.Election/Resign", &elect::ResignRequest { leader: Some(leader) }),
     ]
 }
@@ -329,13 +438,24 @@ fn recipes() -> Vec<Call> {
 /// Returns the gRPC health service calls, which require no authentication.
 fn health() -> Vec<Call> {
     vec![
-        outcome("/grpc.health.v1.Health/Check", &api::pb::grpc_health_v1::HealthCheckRequest::default()),
-        outcome("/grpc.health.v1.Health/List", &api::pb::grpc_health_v1::HealthListRequest::default()),
-        stream("/grpc.health.v1.Health/Watch", &api::pb::grpc_health_v1::HealthCheckRequest::default(), RecordMode::First),
+        outcome(
+            "/grpc.health.v1.Health/Check",
+            &api::pb::grpc_health_v1::HealthCheckRequest::default(),
+        ),
+        outcome(
+            "/grpc.health.v1.Health/List",
+            &api::pb::grpc_health_v1::HealthListRequest::default(),
+        ),
+        stream(
+            "/grpc.health.v1.Health/Watch",
+            &api::pb::grpc_health_v1::HealthCheckRequest::default(),
+            RecordMode::First,
+        ),
     ]
 }
 
-/// Path of AuthDisable. Each caller sends it last, and root goes last, because its call disables auth.
+/// Path of AuthDisable. Each caller sends it last, and root goes last, because its call disables
+/// auth.
 pub const DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
 
 /// Returns the `/package.Service/Method` path of every RPC in the proto files.
@@ -344,8 +464,10 @@ fn all_paths() -> Vec<String> {
     for file in PROTO_FILES {
         let (mut package, mut service) = ("", "");
         for line in file.lines().map(str::trim) {
-            let word =
-                |start: &str| line.strip_prefix(start).map(|rest| rest.split([' ', ';', '(']).next().unwrap_or(""));
+            let word = |start: &str| {
+                line.strip_prefix(start)
+                    .map(|rest| rest.split([' ', ';', '(']).next().unwrap_or(""))
+            };
             package = word("package ").unwrap_or(package);
             service = word("service ").unwrap_or(service);
             paths.extend(word("rpc ").map(|method| format!("/{package}.{service}/{method}")));
@@ -357,12 +479,16 @@ fn all_paths() -> Vec<String> {
 /// Sends every RPC as every kind of caller, and records the responses.
 pub async fn permission_matrix(session: &mut ScriptSession) {
     let covered: Vec<&str> = calls(0).iter().map(|(path, ..)| *path).chain([DISABLE]).collect();
-    let missing: Vec<String> = all_paths().into_iter().filter(|path| !covered.contains(&path.as_str())).collect();
+    let missing: Vec<String> =
+        all_paths().into_iter().filter(|path| !covered.contains(&path.as_str())).collect();
     assert!(missing.is_empty(), "RPCs missing from the permission matrix: {missing:?}");
     set_up_fixture(session).await;
-    for (n, name) in ["no token", "bad token", "nobody", "reader", "writer", "root"].into_iter().enumerate() {
+    for (n, name) in
+        ["no token", "bad token", "nobody", "reader", "writer", "root"].into_iter().enumerate()
+    {
         for call in calls(n) {
-            // Log in before each call, because some calls change passwords, which invalidates tokens.
+            // Log in before each call, because some calls change passwords, which invalidates
+            // tokens.
             let token = token_of(session, name).await;
             call_as(session, name, &token, call).await;
         }
@@ -379,11 +505,18 @@ async fn token_of(session: &ScriptSession, name: &str) -> Option<String> {
     }
 }
 
-async fn call_as(session: &mut ScriptSession, name: &str, token: &Option<String>, (path, request, mode): Call) {
+async fn call_as(
+    session: &mut ScriptSession,
+    name: &str,
+    token: &Option<String>,
+    (path, request, mode): Call,
+) {
     let metadata: Vec<_> = token.iter().map(|token| ("token", token.as_str())).collect();
     let label = format!("{name}: {path} {:?}", request);
     let response = match mode {
-        RecordMode::Whole | RecordMode::Outcome => session.wire.bytes(path, request, &metadata).await.map(Some),
+        RecordMode::Whole | RecordMode::Outcome => {
+            session.wire.bytes(path, request, &metadata).await.map(Some)
+        }
         RecordMode::First | RecordMode::End => {
             let mut stream = session.wire.stream(path, request, &metadata);
             stream.half_close();
@@ -395,13 +528,18 @@ async fn call_as(session: &mut ScriptSession, name: &str, token: &Option<String>
         (Ok(None), _) => "the stream ended".into(),
         (Ok(Some(_)), RecordMode::Outcome) => "ok".into(),
         // RangeStream nests the Range response, including its header, in an outer message.
-        (Ok(Some(response)), _) if path == request::RANGE_STREAM => format_response(&range_of(response)),
+        (Ok(Some(response)), _) if path == request::RANGE_STREAM => {
+            format_response(&range_of(response))
+        }
         (Ok(Some(response)), _) => format_response(&response),
     };
     session.record_text(label, response, &[]);
 }
 
-async fn first_or_end(stream: &mut crate::wire::Stream, mode: RecordMode) -> Result<Option<Bytes>, Status> {
+async fn first_or_end(
+    stream: &mut crate::wire::Stream,
+    mode: RecordMode,
+) -> Result<Option<Bytes>, Status> {
     loop {
         let message: Option<Raw> = stream.next().await?;
         match (message, mode) {
@@ -441,11 +579,13 @@ impl Message for Raw {
 }
 
 fn range_of(chunk: Bytes) -> Bytes {
-    let chunk = pb::RangeStreamResponse::decode(chunk).expect("failed to decode the RangeStream response");
+    let chunk =
+        pb::RangeStreamResponse::decode(chunk).expect("failed to decode the RangeStream response");
     chunk.range_response.unwrap_or_default().encode_to_vec().into()
 }
 
-/// Formats any encoded response for the transcript. Keeps only the revision from the header (always field 1), because the IDs and the term differ between servers.
+/// Formats any encoded response for the transcript. Keeps only the revision from the header (always
+/// field 1), because the IDs and the term differ between servers.
 fn format_response(response: &Bytes) -> String {
     #[derive(Clone, PartialEq, Message)]
     struct HeaderOnly {
@@ -456,14 +596,26 @@ fn format_response(response: &Bytes) -> String {
         return format!("{response:?}");
     };
     let length = header.encoded_len();
-    let rest =
-        if response.first() == Some(&0x0a) { response.slice((2 + length).min(response.len())..) } else { response.clone() };
+    let rest = if response.first() == Some(&0x0a) {
+        response.slice((2 + length).min(response.len())..)
+    } else {
+        response.clone()
+    };
     format!("at revision {}: {rest:?}", header.revision)
 }
 
 /// Tests each kind of key range against each kind of range permission (GHSA-xg4h-6gfc-h4m8).
 pub async fn ranges(session: &mut ScriptSession) {
-    let shapes = [("c", ""), ("c", "c\0"), ("c", "e"), ("c", "\0"), ("a", "b"), ("e", "g"), ("e", "d"), ("b", "a")];
+    let shapes = [
+        ("c", ""),
+        ("c", "c\0"),
+        ("c", "e"),
+        ("c", "\0"),
+        ("a", "b"),
+        ("e", "g"),
+        ("e", "d"),
+        ("b", "a"),
+    ];
     create_users(session).await;
     for (key, value) in [("a", "1"), ("c", "2"), ("d", "3"), ("f", "4")] {
         setup_call(session, "", request::PUT, &request::put(key, value)).await;
@@ -479,23 +631,32 @@ pub async fn ranges(session: &mut ScriptSession) {
     ];
     for step in steps {
         let root = log_in(session, "root").await;
-        setup_call(session, &root, GRANT_PERMISSION, &grant_permission_request("reader", step)).await;
+        setup_call(session, &root, GRANT_PERMISSION, &grant_permission_request("reader", step))
+            .await;
         let token = Some(log_in(session, "reader").await);
         for (key, end) in shapes {
             let watch = request::create(request::watch(key, end));
             let delete = request::delete(key, end);
-            let txn = request::txn(vec![], vec![], vec![request::txn(vec![], vec![delete.op()], vec![]).op()]);
+            let txn = request::txn(
+                vec![],
+                vec![],
+                vec![request::txn(vec![], vec![delete.op()], vec![]).op()],
+            );
             for call in [
                 call(request::RANGE, &request::range(key, end)),
                 stream(request::RANGE_STREAM, &request::range(key, end), RecordMode::First),
                 stream(request::WATCH, &watch, RecordMode::First),
-                call(request::TXN, &request::txn(vec![], vec![request::range(key, end).op()], vec![])),
+                call(
+                    request::TXN,
+                    &request::txn(vec![], vec![request::range(key, end).op()], vec![]),
+                ),
                 call(request::TXN, &txn),
             ] {
                 call_as(session, "reader", &token, call).await;
             }
         }
         let everything = request::create(request::watch("", "\0"));
-        call_as(session, "reader", &token, stream(request::WATCH, &everything, RecordMode::First)).await;
+        call_as(session, "reader", &token, stream(request::WATCH, &everything, RecordMode::First))
+            .await;
     }
 }

@@ -5,16 +5,35 @@ use crate::web::{self, Reply};
 use serde_json::Value;
 
 /// JSON fields whose values vary between runs, so only their presence is compared.
-const VOLATILE: [&str; 8] =
-    ["raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "remaining_bytes", "TTL"];
+const VOLATILE: [&str; 8] = [
+    "raft_term",
+    "raftTerm",
+    "raftIndex",
+    "raftAppliedIndex",
+    "dbSize",
+    "dbSizeInUse",
+    "remaining_bytes",
+    "TTL",
+];
 
-/// Sends an HTTP request and records the response with normalized JSON, because Go deliberately randomizes JSON whitespace.
-fn send(session: &mut ScriptSession, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
+/// Sends an HTTP request and records the response with normalized JSON, because Go deliberately
+/// randomizes JSON whitespace.
+fn send(
+    session: &mut ScriptSession,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+) -> Reply {
     let mut reply = web::send(&session.address, method, path, headers, body);
     let raw = reply.body.clone();
     reply.body = normalize_json(&raw);
     let shown = headers.iter().filter(|(name, _)| *name != "Authorization");
-    session.record_text(format!("{method} {path} {:?} {body}", shown.collect::<Vec<_>>()), reply.summary(), &[]);
+    session.record_text(
+        format!("{method} {path} {:?} {body}", shown.collect::<Vec<_>>()),
+        reply.summary(),
+        &[],
+    );
     Reply { body: raw, ..reply }
 }
 
@@ -28,7 +47,8 @@ fn normalize_json(body: &str) -> String {
     format!("{json:#}")
 }
 
-/// Sorts a member list by peer URL, because servers order it by member ID, which differs between runs.
+/// Sorts a member list by peer URL, because servers order it by member ID, which differs between
+/// runs.
 fn sort_members(name: &str, json: &mut Value) {
     if let ("members", Value::Array(members)) = (name, json) {
         members.sort_by_key(|member| member["peerURLs"].to_string());
@@ -37,19 +57,22 @@ fn sort_members(name: &str, json: &mut Value) {
 
 fn mask_volatile(json: &mut Value) {
     match json {
-        Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| match VOLATILE.contains(&name.as_str()) {
-            true => *value = "N".into(),
-            false => {
-                sort_members(name, value);
-                mask_volatile(value);
-            }
-        }),
+        Value::Object(fields) => {
+            fields.iter_mut().for_each(|(name, value)| match VOLATILE.contains(&name.as_str()) {
+                true => *value = "N".into(),
+                false => {
+                    sort_members(name, value);
+                    mask_volatile(value);
+                }
+            })
+        }
         Value::Array(values) => values.iter_mut().for_each(mask_volatile),
         _ => {}
     }
 }
 
-/// Posts a malformed body and records only the HTTP status and the gRPC code, because parser error texts differ from Go's.
+/// Posts a malformed body and records only the HTTP status and the gRPC code, because parser error
+/// texts differ from Go's.
 fn post_malformed(session: &mut ScriptSession, path: &str, body: &str) {
     let reply = web::post(&session.address, path, body);
     let code = serde_json::from_str::<Value>(&reply.body).map(|json| json["code"].clone());
@@ -79,7 +102,10 @@ fn keys(session: &mut ScriptSession) {
         ("/v3/kv/put", ""),
         ("/v3/kv/range", r#"{"key":"Zm9v"}"#),
         ("/v3/kv/range", r#"{"key":"Zm9v","range_end":"Zm9w","limit":"1"}"#),
-        ("/v3/kv/range", r#"{"key":"Zm9v","rangeEnd":"Zm9w","keysOnly":true,"sort_order":"DESCEND","sort_target":3}"#),
+        (
+            "/v3/kv/range",
+            r#"{"key":"Zm9v","rangeEnd":"Zm9w","keysOnly":true,"sort_order":"DESCEND","sort_target":3}"#,
+        ),
         ("/v3/kv/range", r#"{"key":"Zm9v","range_end":"Zm9w","count_only":true,"revision":2}"#),
         ("/v3/kv/range", r#"{"key":"Zm9v","revision":"1000"}"#),
         ("/v3/kv/range", r#"{"key":"Zm9v","serializable":true}{"key":"AA=="}"#),
@@ -143,13 +169,21 @@ fn cluster(session: &mut ScriptSession) {
     post(session, "/v3/cluster/member/list", "{}");
     post(session, "/v3/cluster/member/list", r#"{"linearizable":true}"#);
     post(session, "/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#);
-    let added =
-        web::post(&session.address, "/v3/cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#);
-    let id = added.json()["member"]["ID"].as_str().expect("added member should have an ID").to_owned();
+    let added = web::post(
+        &session.address,
+        "/v3/cluster/member/add",
+        r#"{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#,
+    );
+    let id =
+        added.json()["member"]["ID"].as_str().expect("added member should have an ID").to_owned();
     session.alias_id(id.parse().expect("member ID should be a number"), "ADDED");
     session.record_text("add a learner".into(), normalize_json(&added.body), &[]);
     post(session, "/v3/cluster/member/promote", &format!(r#"{{"ID":"{id}"}}"#));
-    post(session, "/v3/cluster/member/update", &format!(r#"{{"ID":"{id}","peerURLs":["http://127.0.0.1:2"]}}"#));
+    post(
+        session,
+        "/v3/cluster/member/update",
+        &format!(r#"{{"ID":"{id}","peerURLs":["http://127.0.0.1:2"]}}"#),
+    );
     post(session, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
     post(session, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
     post(session, "/v3/cluster/member/promote", r#"{"ID":"5"}"#);
@@ -174,12 +208,25 @@ fn maintenance(session: &mut ScriptSession) {
         post(session, path, body);
     }
     let hash = web::post(&session.address, "/v3/maintenance/hash", "{}").json();
-    session.record_text("a hash".into(), format!("{} {}", hash["hash"].is_u64(), hash["header"]["revision"]), &[]);
+    session.record_text(
+        "a hash".into(),
+        format!("{} {}", hash["hash"].is_u64(), hash["header"]["revision"]),
+        &[],
+    );
     let snapshot = web::post(&session.address, "/v3/maintenance/snapshot", "{}");
-    let lines: Vec<Value> = snapshot.body.lines().map(|l| serde_json::from_str(l).expect("each line of the stream should be JSON")).collect();
+    let lines: Vec<Value> = snapshot
+        .body
+        .lines()
+        .map(|l| serde_json::from_str(l).expect("each line of the stream should be JSON"))
+        .collect();
     let last = lines.last().map(|line| line["result"].clone()).unwrap_or_default();
-    let names: Vec<_> = last.as_object().map(|fields| fields.keys().cloned().collect()).unwrap_or_default();
-    session.record_text("a snapshot".into(), format!("{} {}\n{names:?}", snapshot.status, lines.len() > 1), &[]);
+    let names: Vec<_> =
+        last.as_object().map(|fields| fields.keys().cloned().collect()).unwrap_or_default();
+    session.record_text(
+        "a snapshot".into(),
+        format!("{} {}\n{names:?}", snapshot.status, lines.len() > 1),
+        &[],
+    );
 }
 
 fn recipes(session: &mut ScriptSession) {
@@ -187,12 +234,16 @@ fn recipes(session: &mut ScriptSession) {
     let locked = post(session, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"81"}"#).json();
     post(session, "/v3/lock/unlock", &format!(r#"{{"key":{}}}"#, locked["key"]));
     post(session, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
-    let won = post(session, "/v3/election/campaign", r#"{"name":"dm90ZQ==","lease":81,"value":"bWU="}"#).json();
+    let won =
+        post(session, "/v3/election/campaign", r#"{"name":"dm90ZQ==","lease":81,"value":"bWU="}"#)
+            .json();
     let leader = &won["leader"];
     post(session, "/v3/election/proclaim", &format!(r#"{{"leader":{leader},"value":"eW91"}}"#));
     post(session, "/v3/election/leader", r#"{"name":"dm90ZQ=="}"#);
-    let mut observer = web::open(&session.address, "POST", "/v3/election/observe", &[], r#"{"name":"dm90ZQ=="}"#);
-    let lines = observer.lines(1).iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n");
+    let mut observer =
+        web::open(&session.address, "POST", "/v3/election/observe", &[], r#"{"name":"dm90ZQ=="}"#);
+    let lines =
+        observer.lines(1).iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n");
     session.record_text("observe".into(), lines, &[]);
     observer.close();
     post(session, "/v3/election/resign", &format!(r#"{{"leader":{leader}}}"#));
@@ -201,15 +252,32 @@ fn recipes(session: &mut ScriptSession) {
 }
 
 fn invalid_requests(session: &mut ScriptSession) {
-    for body in ["{", "[]", "x", "1", r#"{"key":1}"#, r#"{"key":"*"}"#, r#"{"limit":"x"}"#, r#"{"limit":1.5}"#, "}"] {
+    for body in [
+        "{",
+        "[]",
+        "x",
+        "1",
+        r#"{"key":1}"#,
+        r#"{"key":"*"}"#,
+        r#"{"limit":"x"}"#,
+        r#"{"limit":1.5}"#,
+        "}",
+    ] {
         post_malformed(session, "/v3/kv/range", body);
     }
     for method in ["GET", "PUT", "DELETE", "HEAD", "PATCH"] {
         send(session, method, "/v3/kv/range", &[], "");
     }
-    for path in
-        ["/v3/", "/v3", "/v3/nothing", "/v3/kv/range/", "/v3/kv/rangestream", "/v2/keys", "/v3alpha/kv/range", "/"]
-    {
+    for path in [
+        "/v3/",
+        "/v3",
+        "/v3/nothing",
+        "/v3/kv/range/",
+        "/v3/kv/rangestream",
+        "/v2/keys",
+        "/v3alpha/kv/range",
+        "/",
+    ] {
         post(session, path, "{}");
         send(session, "GET", path, &[], "");
     }
@@ -239,7 +307,11 @@ fn invalid_requests(session: &mut ScriptSession) {
     let reply = web::post(&session.address, "/v3/kv/put", &large);
     session.record_text("a put of 1.2 MB".into(), normalize_json(&reply.body), &[]);
     let reply = web::post(&session.address, "/v3/kv/range", r#"{"key":"Zm9v"}"#);
-    session.record_text("a get of 1.2 MB".into(), format!("{} {}", reply.status, reply.json()), &[]);
+    session.record_text(
+        "a get of 1.2 MB".into(),
+        format!("{} {}", reply.status, reply.json()),
+        &[],
+    );
 }
 
 fn streams(session: &mut ScriptSession) {
@@ -247,8 +319,11 @@ fn streams(session: &mut ScriptSession) {
                    {"createRequest":{"key":"dw==","filters":["NOPUT"]}}{"progress_request":{}}"#;
     let mut lines = web::open(&session.address, "POST", "/v3/watch", &[], watch);
     session.record_text("watch".into(), lines.head.summary(), &[]);
-    let shown = |lines: Vec<String>| lines.iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n");
-    // Sort the responses, because Go etcd does not order progress responses relative to creation responses.
+    let shown = |lines: Vec<String>| {
+        lines.iter().map(|line| normalize_json(line)).collect::<Vec<_>>().join("\n")
+    };
+    // Sort the responses, because Go etcd does not order progress responses relative to creation
+    // responses.
     let mut created: Vec<_> = lines.lines(3).iter().map(|line| normalize_json(line)).collect();
     created.sort();
     session.record_text("created".into(), created.join("\n"), &[]);
@@ -259,20 +334,29 @@ fn streams(session: &mut ScriptSession) {
     both.sort();
     session.record_text("deleted".into(), shown(both), &[]);
     lines.close();
-    let mut raw =
-        web::open(&session.address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"AA==","start_revision":"1"}}"#);
+    let mut raw = web::open(
+        &session.address,
+        "POST",
+        "/v3/watch",
+        &[],
+        r#"{"create_request":{"key":"AA==","start_revision":"1"}}"#,
+    );
     session.record_text("compacted".into(), shown(raw.lines(2)), &[]);
     raw.close();
 }
 
-/// Exercises user management and tokens through the JSON gateway, including requests without a valid token.
+/// Exercises user management and tokens through the JSON gateway, including requests without a
+/// valid token.
 pub async fn authentication(session: &mut ScriptSession) {
     for (path, body) in [
         ("/v3/auth/status", "{}"),
         ("/v3/auth/role/add", r#"{"name":"root"}"#),
         ("/v3/auth/role/add", r#"{"name":"reader"}"#),
         ("/v3/auth/role/add", r#"{"name":"reader"}"#),
-        ("/v3/auth/role/grant", r#"{"name":"reader","perm":{"permType":"READ","key":"Zm9v","range_end":"Zm9w"}}"#),
+        (
+            "/v3/auth/role/grant",
+            r#"{"name":"reader","perm":{"permType":"READ","key":"Zm9v","range_end":"Zm9w"}}"#,
+        ),
         ("/v3/auth/role/grant", r#"{"name":"reader","perm":{"permType":2,"key":"eA=="}}"#),
         ("/v3/auth/role/get", r#"{"role":"reader"}"#),
         ("/v3/auth/role/revoke", r#"{"role":"reader","key":"eA=="}"#),
@@ -311,7 +395,8 @@ pub async fn authentication(session: &mut ScriptSession) {
     let root = login(session, "root", "secret");
     let bearer = format!("Bearer {alice}");
     for token in [alice.as_str(), &bearer, "nonsense", ""] {
-        let headers: &[(&str, &str)] = if token.is_empty() { &[] } else { &[("Authorization", token)] };
+        let headers: &[(&str, &str)] =
+            if token.is_empty() { &[] } else { &[("Authorization", token)] };
         send(session, "POST", "/v3/kv/range", headers, r#"{"key":"Zm9v"}"#);
         send(session, "POST", "/v3/kv/put", headers, r#"{"key":"Zm9v"}"#);
         send(session, "POST", "/v3/auth/user/list", headers, "{}");

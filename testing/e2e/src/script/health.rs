@@ -5,7 +5,8 @@ use crate::web;
 
 fn send(session: &mut ScriptSession, method: &str, path: &str, headers: &[(&str, &str)]) {
     let mut reply = web::send(&session.address, method, path, headers, "");
-    // Sort the lines, because Go etcd runs the `/livez` and `/readyz` checks in an unspecified order.
+    // Sort the lines, because Go etcd runs the `/livez` and `/readyz` checks in an unspecified
+    // order.
     if path.contains("z") {
         let mut lines: Vec<_> = reply.body.lines().collect();
         lines.sort_unstable();
@@ -51,12 +52,15 @@ pub async fn run(session: &mut ScriptSession) {
         send(session, "GET", path, &[]);
     }
     for method in ["POST", "HEAD", "PUT", "OPTIONS", "DELETE"] {
-        for path in ["/health", "/livez", "/readyz/non_learner", "/version", "/debug/vars", "/nothing"] {
+        for path in
+            ["/health", "/livez", "/readyz/non_learner", "/version", "/debug/vars", "/nothing"]
+        {
             send(session, method, path, &[]);
         }
     }
     for alarm in ["NOSPACE", "CORRUPT"] {
-        let alarm_request = |action: &str| format!(r#"{{"action":"{action}","alarm":"{alarm}","memberID":"5"}}"#);
+        let alarm_request =
+            |action: &str| format!(r#"{{"action":"{action}","alarm":"{alarm}","memberID":"5"}}"#);
         web::post(&session.address, "/v3/maintenance/alarm", &alarm_request("ACTIVATE"));
         for path in PATHS {
             send(session, "GET", path, &[]);
@@ -68,12 +72,21 @@ pub async fn run(session: &mut ScriptSession) {
 
 /// Sends requests with allowed and disallowed `Host` and `Origin` headers.
 pub async fn access(session: &mut ScriptSession) {
-    for host in ["good.example", "good.example:2379", "evil.example", "evil.example:80", "[::1]:2379", "GOOD.example"] {
+    for host in [
+        "good.example",
+        "good.example:2379",
+        "evil.example",
+        "evil.example:80",
+        "[::1]:2379",
+        "GOOD.example",
+    ] {
         for path in ["/health", "/version", "/v3/kv/range", "/nothing"] {
             send(session, "GET", path, &[("Host", host)]);
         }
     }
-    for origin in ["http://good.example:8000", "http://good.example", "http://evil.example:8000", ""] {
+    for origin in
+        ["http://good.example:8000", "http://good.example", "http://evil.example:8000", ""]
+    {
         let headers = [("Host", "good.example"), ("Origin", origin)];
         for method in ["GET", "OPTIONS", "POST"] {
             send(session, method, "/version", &headers);

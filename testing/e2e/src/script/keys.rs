@@ -1,8 +1,8 @@
 //! Script that exercises Range, RangeStream, Put, DeleteRange and Compact.
 
 use super::{compact, delete, hash_kv, put, range, seed};
-use crate::request;
 use crate::record::ScriptSession;
+use crate::request;
 use api::pb::etcdserverpb as pb;
 
 /// Sends KV requests with every option, alone and combined, to a store with several revisions.
@@ -23,8 +23,15 @@ async fn puts(session: &mut ScriptSession) {
     put(session, pb::PutRequest { lease: 77, ..request::put("a", "x") }).await;
     for ignore_value in [false, true] {
         for ignore_lease in [false, true] {
-            for (key, value, lease) in [("a", "", 0), ("a", "v", 0), ("a", "", 5), ("missing", "", 0)] {
-                let request = pb::PutRequest { ignore_value, ignore_lease, lease, ..request::put(key, value) };
+            for (key, value, lease) in
+                [("a", "", 0), ("a", "v", 0), ("a", "", 5), ("missing", "", 0)]
+            {
+                let request = pb::PutRequest {
+                    ignore_value,
+                    ignore_lease,
+                    lease,
+                    ..request::put(key, value)
+                };
                 put(session, request).await;
             }
         }
@@ -33,7 +40,19 @@ async fn puts(session: &mut ScriptSession) {
 }
 
 async fn ranges(session: &mut ScriptSession) {
-    seed(session, &[("b", "9"), ("c", "1"), ("b/1", "x"), ("b/2", "y"), ("b", "3"), ("d", "zz"), ("b/1", "y")]).await;
+    seed(
+        session,
+        &[
+            ("b", "9"),
+            ("c", "1"),
+            ("b/1", "x"),
+            ("b/2", "y"),
+            ("b", "3"),
+            ("d", "zz"),
+            ("b/1", "y"),
+        ],
+    )
+    .await;
     let all = request::all_keys;
     range(session, request::get("a")).await;
     range(session, request::get("nothing")).await;
@@ -61,19 +80,26 @@ async fn ranges(session: &mut ScriptSession) {
         range(session, pb::RangeRequest { min_mod_revision: bound, ..all() }).await;
         range(session, pb::RangeRequest { max_mod_revision: bound, ..all() }).await;
         range(session, pb::RangeRequest { min_create_revision: bound, limit: 2, ..all() }).await;
-        range(session, pb::RangeRequest { max_create_revision: bound, count_only: true, ..all() }).await;
+        range(session, pb::RangeRequest { max_create_revision: bound, count_only: true, ..all() })
+            .await;
     }
-    for (keys_only, count_only, serializable) in [(true, false, false), (false, true, true), (true, true, false)] {
+    for (keys_only, count_only, serializable) in
+        [(true, false, false), (false, true, true), (true, true, false)]
+    {
         range(session, pb::RangeRequest { keys_only, count_only, serializable, ..all() }).await;
-        range(session, pb::RangeRequest { keys_only, count_only, serializable, limit: 1, ..all() }).await;
-        range(session, pb::RangeRequest { keys_only, sort_order: 1, sort_target: 4, ..all() }).await;
+        range(session, pb::RangeRequest { keys_only, count_only, serializable, limit: 1, ..all() })
+            .await;
+        range(session, pb::RangeRequest { keys_only, sort_order: 1, sort_target: 4, ..all() })
+            .await;
     }
 }
 
-/// Records the merged chunks of a RangeStream call, because servers may split the result differently.
+/// Records the merged chunks of a RangeStream call, because servers may split the result
+/// differently.
 async fn stream(session: &mut ScriptSession, request: pb::RangeRequest) {
     let label = format!("{} {request:?}", request::RANGE_STREAM);
-    let (chunks, end) = session.wire.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request).await;
+    let (chunks, end) =
+        session.wire.collect::<_, pb::RangeStreamResponse>(request::RANGE_STREAM, &request).await;
     let mut kvs = Vec::new();
     let mut last = None;
     for chunk in chunks.into_iter().filter_map(|c| c.range_response) {
@@ -111,12 +137,30 @@ async fn deletes(session: &mut ScriptSession) {
     delete(session, request::delete("", "")).await;
     delete(session, request::delete("nothing", "")).await;
     delete(session, request::delete("z", "a")).await;
-    delete(session, pb::DeleteRangeRequest { prev_kv: true, ..request::delete("b/", &request::prefix_end("b/")) }).await;
-    delete(session, pb::DeleteRangeRequest { prev_kv: true, ..request::delete("b/", &request::prefix_end("b/")) }).await;
+    delete(
+        session,
+        pb::DeleteRangeRequest {
+            prev_kv: true,
+            ..request::delete("b/", &request::prefix_end("b/"))
+        },
+    )
+    .await;
+    delete(
+        session,
+        pb::DeleteRangeRequest {
+            prev_kv: true,
+            ..request::delete("b/", &request::prefix_end("b/"))
+        },
+    )
+    .await;
     delete(session, request::delete("a", "")).await;
     put(session, pb::PutRequest { prev_kv: true, ..request::put("a", "again") }).await;
     range(session, request::all_keys()).await;
-    delete(session, pb::DeleteRangeRequest { prev_kv: true, ..request::delete("d", request::FROM) }).await;
+    delete(
+        session,
+        pb::DeleteRangeRequest { prev_kv: true, ..request::delete("d", request::FROM) },
+    )
+    .await;
     range(session, request::all_keys()).await;
 }
 
@@ -139,7 +183,8 @@ async fn compactions(session: &mut ScriptSession) {
     put(session, request::put("after", "1")).await;
     let request = pb::CompactionRequest { revision: 14, physical: false };
     let _: Result<pb::CompactionResponse, _> = session.call(request::COMPACT, request).await;
-    // Use physical compactions to wait for the asynchronous one above, whose hash is stored only when it finishes.
+    // Use physical compactions to wait for the asynchronous one above, whose hash is stored only
+    // when it finishes.
     compact(session, 14).await;
     compact(session, 15).await;
     hash_kv(session, 0).await;

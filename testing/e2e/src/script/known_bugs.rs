@@ -1,4 +1,6 @@
-//! Works around bugs in old Go etcd versions that also occur in clusters without oxetcd. Generated requests are adjusted according to the version of the oldest member. See also docs/operations/migrate.md.
+//! Works around bugs in old Go etcd versions that also occur in clusters without oxetcd. Generated
+//! requests are adjusted according to the version of the oldest member. See also
+//! docs/operations/migrate.md.
 //!
 //! | Fixed in | Request | Effect | Go etcd source |
 //! |---|---|---|---|

@@ -1,28 +1,30 @@
-//! Request scripts that run against a fresh Go etcd and a fresh oxetcd. Every request in a script must have a deterministic response.
+//! Request scripts that run against a fresh Go etcd and a fresh oxetcd. Every request in a script
+//! must have a deterministic response.
 
 pub mod auth;
 pub mod concurrency;
 pub mod gateway;
 pub mod health;
+pub mod invalid_requests;
 pub mod keys;
 pub mod known_bugs;
 pub mod leases;
 pub mod maintenance;
 pub mod random;
-pub mod invalid_requests;
 pub mod transactions;
 pub mod transport;
 pub mod watches;
 
-use crate::request;
 use crate::record::ScriptSession;
+use crate::request;
 use api::pb::etcdserverpb as pb;
 use tonic::Status;
 
 /// Puts setup data without recording the responses.
 pub async fn seed(session: &mut ScriptSession, pairs: &[(&str, &str)]) {
     for (key, value) in pairs {
-        let result: Result<pb::PutResponse, Status> = session.wire.unary(request::PUT, &request::put(key, value)).await;
+        let result: Result<pb::PutResponse, Status> =
+            session.wire.unary(request::PUT, &request::put(key, value)).await;
         result.unwrap_or_else(|e| panic!("setup put of {key} failed: {e}"));
     }
 }
@@ -49,10 +51,12 @@ pub async fn txn(session: &mut ScriptSession, request: pb::TxnRequest) {
 
 /// Sends a Compact request and records the response.
 pub async fn compact(session: &mut ScriptSession, revision: i64) {
-    let _: Result<pb::CompactionResponse, Status> = session.call(request::COMPACT, request::compact(revision)).await;
+    let _: Result<pb::CompactionResponse, Status> =
+        session.call(request::COMPACT, request::compact(revision)).await;
 }
 
 /// Sends a HashKV request and records the response.
 pub async fn hash_kv(session: &mut ScriptSession, revision: i64) {
-    let _: Result<pb::HashKvResponse, Status> = session.call(request::HASH_KV, request::hash_kv(revision)).await;
+    let _: Result<pb::HashKvResponse, Status> =
+        session.call(request::HASH_KV, request::hash_kv(revision)).await;
 }

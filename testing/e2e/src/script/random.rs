@@ -1,10 +1,11 @@
-//! Randomly generated requests on a few keys, with every option and extreme numbers. The same seed sends the same requests to both servers.
+//! Randomly generated requests on a few keys, with every option and extreme numbers. The same seed
+//! sends the same requests to both servers.
 //!
 //! Requests that trigger bugs in old Go etcd versions are avoided. See [`known_bugs`].
 
 use super::{compact, delete, hash_kv, known_bugs, put, range, txn};
-use crate::request::{self, Op};
 use crate::record::ScriptSession;
+use crate::request::{self, Op};
 use crate::rng::Rng;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -16,7 +17,8 @@ const KEYS: [&str; 8] = ["a", "aa", "b", "b/1", "b/2", "c", "\u{7f}", "zz"];
 pub const LEASES: i64 = 5;
 const ENDS: [&str; 8] = ["", "\0", "b", "b0", "c", "zz", "a", "zzz"];
 
-/// Sends `count` requests generated from `seed`. `oldest` is the minor version of the oldest member in the cluster.
+/// Sends `count` requests generated from `seed`. `oldest` is the minor version of the oldest member
+/// in the cluster.
 pub async fn run(session: &mut ScriptSession, seed: u64, count: u64, oldest: &str) {
     let mut rng = Rng::new(seed);
     // Track the store revision, so that generated revisions fall near the valid range.
@@ -44,15 +46,20 @@ pub async fn run(session: &mut ScriptSession, seed: u64, count: u64, oldest: &st
                 known_bugs::sanitize_txn(&mut request, oldest);
                 txn(session, request).await;
             }
-            85..88 => compact(session, current_rev - i64::try_from(rng.below(12)).unwrap_or(0)).await,
-            88..92 => hash_kv(session, current_rev - i64::try_from(rng.below(6)).unwrap_or(0)).await,
+            85..88 => {
+                compact(session, current_rev - i64::try_from(rng.below(12)).unwrap_or(0)).await
+            }
+            88..92 => {
+                hash_kv(session, current_rev - i64::try_from(rng.below(6)).unwrap_or(0)).await
+            }
             92..96 => {
                 let _: Result<pb::LeaseGrantResponse, Status> =
                     session.call(request::GRANT, request::grant(lease(&mut rng), 500)).await;
             }
             96..98 => {
                 let request = pb::LeaseRevokeRequest { id: lease(&mut rng) };
-                let _: Result<pb::LeaseRevokeResponse, Status> = session.call(request::REVOKE, request).await;
+                let _: Result<pb::LeaseRevokeResponse, Status> =
+                    session.call(request::REVOKE, request).await;
             }
             _ => {
                 let request = pb::LeaseTimeToLiveRequest { id: lease(&mut rng), keys: true };
@@ -66,7 +73,8 @@ pub async fn run(session: &mut ScriptSession, seed: u64, count: u64, oldest: &st
                 session.record(format_args!("{request:?}"), &response, &[]);
             }
         }
-        let newest: Result<pb::RangeResponse, Status> = session.wire.unary(request::RANGE, &request::get("a")).await;
+        let newest: Result<pb::RangeResponse, Status> =
+            session.wire.unary(request::RANGE, &request::get("a")).await;
         current_rev = newest.ok().and_then(|r| r.header).map_or(current_rev, |h| h.revision);
     }
     hash_kv(session, 0).await;
@@ -160,11 +168,14 @@ fn random_txn(rng: &mut Rng, current_rev: i64, depth: u64) -> pb::TxnRequest {
     request::txn(compares, success, failure)
 }
 
-/// Clears `ignore_value` and `ignore_lease` on all puts. Go etcd panics when a transaction deletes a key and then puts it with either flag, whereas oxetcd returns an error (docs/COMPAT.md).
+/// Clears `ignore_value` and `ignore_lease` on all puts. Go etcd panics when a transaction deletes
+/// a key and then puts it with either flag, whereas oxetcd returns an error (docs/COMPAT.md).
 fn clear_ignore_flags(request: &mut pb::TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {
-            Some(pb::request_op::Request::RequestPut(put)) => (put.ignore_value, put.ignore_lease) = (false, false),
+            Some(pb::request_op::Request::RequestPut(put)) => {
+                (put.ignore_value, put.ignore_lease) = (false, false)
+            }
             Some(pb::request_op::Request::RequestTxn(nested)) => clear_ignore_flags(nested),
             _ => {}
         }

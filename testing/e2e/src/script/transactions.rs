@@ -1,8 +1,9 @@
-//! Script that exercises Txn: all comparison forms, branches, nesting, limits and duplicate key detection.
+//! Script that exercises Txn: all comparison forms, branches, nesting, limits and duplicate key
+//! detection.
 
 use super::{compact, range, seed, txn};
-use crate::request::{self, Op};
 use crate::record::ScriptSession;
+use crate::request::{self, Op};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::compare::TargetUnion;
@@ -46,7 +47,9 @@ async fn compares(session: &mut ScriptSession) {
             txn(session, request::txn(vec![], ops, vec![])).await;
         }
     }
-    for (key, end) in [("p/", "p0"), ("a", "c"), ("x", "z"), ("z", "a"), ("a", request::FROM), ("", "")] {
+    for (key, end) in
+        [("p/", "p0"), ("a", "c"), ("x", "z"), ("z", "a"), ("a", request::FROM), ("", "")]
+    {
         for result in 0..4 {
             for operand in [TargetUnion::Version(1), TargetUnion::Value(Bytes::from_static(b"x"))] {
                 let target = if matches!(operand, TargetUnion::Version(_)) { 0 } else { 3 };
@@ -60,9 +63,33 @@ async fn compares(session: &mut ScriptSession) {
 
 async fn branches(session: &mut ScriptSession) {
     txn(session, request::txn(vec![], vec![], vec![])).await;
-    txn(session, request::txn(vec![request::value_is("a", "1")], vec![request::put("a", "2").op()], vec![request::get("a").op()])).await;
-    txn(session, request::txn(vec![request::value_is("a", "1")], vec![request::put("a", "2").op()], vec![request::get("a").op()])).await;
-    txn(session, request::txn(vec![request::absent("n"), request::present("a")], vec![request::put("n", "1").op()], vec![])).await;
+    txn(
+        session,
+        request::txn(
+            vec![request::value_is("a", "1")],
+            vec![request::put("a", "2").op()],
+            vec![request::get("a").op()],
+        ),
+    )
+    .await;
+    txn(
+        session,
+        request::txn(
+            vec![request::value_is("a", "1")],
+            vec![request::put("a", "2").op()],
+            vec![request::get("a").op()],
+        ),
+    )
+    .await;
+    txn(
+        session,
+        request::txn(
+            vec![request::absent("n"), request::present("a")],
+            vec![request::put("n", "1").op()],
+            vec![],
+        ),
+    )
+    .await;
     let everything = request::all_keys;
     let mixed = vec![
         request::put("m", "1").op(),
@@ -72,19 +99,36 @@ async fn branches(session: &mut ScriptSession) {
         pb::PutRequest { prev_kv: true, ..request::put("b", "4") }.op(),
         pb::DeleteRangeRequest { prev_kv: true, ..request::delete("p/", "p0") }.op(),
         everything().op(),
-        request::txn(vec![request::present("a")], vec![request::put("then", "1").op()], vec![request::put("else", "1").op()]).op(),
+        request::txn(
+            vec![request::present("a")],
+            vec![request::put("then", "1").op()],
+            vec![request::put("else", "1").op()],
+        )
+        .op(),
         everything().op(),
     ];
     txn(session, request::txn(vec![], mixed, vec![])).await;
     txn(session, request::txn(vec![], vec![request::delete("nothing", "").op()], vec![])).await;
     let serializable = pb::RangeRequest { serializable: true, ..everything() };
-    txn(session, request::txn(vec![], vec![serializable.op(), everything().op()], vec![request::get("a").op()])).await;
-    let deep = (0..5).fold(request::put("deep", "1").op(), |inner, _| request::txn(vec![], vec![inner], vec![]).op());
+    txn(
+        session,
+        request::txn(
+            vec![],
+            vec![serializable.op(), everything().op()],
+            vec![request::get("a").op()],
+        ),
+    )
+    .await;
+    let deep = (0..5).fold(request::put("deep", "1").op(), |inner, _| {
+        request::txn(vec![], vec![inner], vec![]).op()
+    });
     txn(session, request::txn(vec![], vec![deep], vec![])).await;
 }
 
 async fn duplicates(session: &mut ScriptSession) {
-    let nested = |then: Vec<pb::RequestOp>, other: Vec<pb::RequestOp>| request::txn(vec![], then, other).op();
+    let nested = |then: Vec<pb::RequestOp>, other: Vec<pb::RequestOp>| {
+        request::txn(vec![], then, other).op()
+    };
     let put = |key: &str| request::put(key, "d").op();
     let delete = |key: &str, end: &str| request::delete(key, end).op();
     let cases: Vec<Vec<pb::RequestOp>> = vec![
@@ -104,11 +148,19 @@ async fn duplicates(session: &mut ScriptSession) {
         vec![nested(vec![put("k")], vec![]), nested(vec![delete("k", "")], vec![])],
         vec![nested(vec![put("k")], vec![delete("k", "")])],
         vec![nested(vec![put("k"), put("k")], vec![])],
-        vec![put("k"), put("l"), nested(vec![put("m"), nested(vec![put("n")], vec![put("l")])], vec![])],
+        vec![
+            put("k"),
+            put("l"),
+            nested(vec![put("m"), nested(vec![put("n")], vec![put("l")])], vec![]),
+        ],
     ];
     for ops in cases {
         txn(session, request::txn(vec![], ops.clone(), vec![])).await;
-        txn(session, request::txn(vec![request::present("missing")], vec![request::get("a").op()], ops)).await;
+        txn(
+            session,
+            request::txn(vec![request::present("missing")], vec![request::get("a").op()], ops),
+        )
+        .await;
     }
 }
 
@@ -117,13 +169,24 @@ async fn limits(session: &mut ScriptSession) {
     for n in [128, 129] {
         txn(session, request::txn(vec![], gets(n), vec![])).await;
         txn(session, request::txn(vec![], vec![], gets(n))).await;
-        txn(session, request::txn((0..n).map(|_| request::present("missing")).collect(), vec![], vec![])).await;
+        txn(
+            session,
+            request::txn((0..n).map(|_| request::present("missing")).collect(), vec![], vec![]),
+        )
+        .await;
     }
     // With a limit of 128 operations, one outer operation leaves 127 for the nested transaction.
     for n in [127, 128] {
-        txn(session, request::txn(vec![], vec![request::txn(vec![], gets(n), vec![]).op()], vec![])).await;
+        txn(
+            session,
+            request::txn(vec![], vec![request::txn(vec![], gets(n), vec![]).op()], vec![]),
+        )
+        .await;
     }
-    let two = vec![request::txn(vec![], gets(126), vec![]).op(), request::txn(vec![], gets(126), vec![]).op()];
+    let two = vec![
+        request::txn(vec![], gets(126), vec![]).op(),
+        request::txn(vec![], gets(126), vec![]).op(),
+    ];
     txn(session, request::txn(vec![], two, vec![])).await;
     for bad in [
         vec![request::get("").op()],
@@ -137,9 +200,14 @@ async fn limits(session: &mut ScriptSession) {
         vec![pb::RangeRequest { sort_order: 9, ..request::get("a") }.op()],
         vec![pb::RangeRequest { sort_target: 9, ..request::get("a") }.op()],
     ] {
-        txn(session, request::txn(vec![], vec![request::put("first", "1").op(), bad[0].clone()], vec![])).await;
+        txn(
+            session,
+            request::txn(vec![], vec![request::put("first", "1").op(), bad[0].clone()], vec![]),
+        )
+        .await;
         txn(session, request::txn(vec![], vec![], bad.clone())).await;
-        txn(session, request::txn(vec![], vec![request::txn(vec![], vec![], bad).op()], vec![])).await;
+        txn(session, request::txn(vec![], vec![request::txn(vec![], vec![], bad).op()], vec![]))
+            .await;
     }
     txn(session, request::txn(vec![request::present("")], vec![], vec![])).await;
 }
@@ -149,7 +217,19 @@ async fn revisions(session: &mut ScriptSession) {
     for revision in [-2, -1, 1, 4, 5, 6, 1000] {
         let old = pb::RangeRequest { revision, ..request::all_keys() };
         txn(session, request::txn(vec![], vec![old.clone().op()], vec![])).await;
-        txn(session, request::txn(vec![], vec![request::put("w", "1").op(), old.clone().op()], vec![])).await;
-        txn(session, request::txn(vec![request::present("missing")], vec![old.op()], vec![request::get("w").op()])).await;
+        txn(
+            session,
+            request::txn(vec![], vec![request::put("w", "1").op(), old.clone().op()], vec![]),
+        )
+        .await;
+        txn(
+            session,
+            request::txn(
+                vec![request::present("missing")],
+                vec![old.op()],
+                vec![request::get("w").op()],
+            ),
+        )
+        .await;
     }
 }

@@ -1,8 +1,9 @@
-//! Script that exercises the HTTP layer under gRPC: content types, encodings, deadlines and HTTP/1.1.
+//! Script that exercises the HTTP layer under gRPC: content types, encodings, deadlines and
+//! HTTP/1.1.
 
-use crate::request;
 use crate::http;
 use crate::record::ScriptSession;
+use crate::request;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -52,5 +53,9 @@ fn frame(flag: u8, message: &[u8]) -> Bytes {
 
 async fn post(session: &mut ScriptSession, path: &str, headers: &[(&str, &str)], body: Bytes) {
     let response = http::post(&session.address, path, headers, body.clone()).await;
-    session.record_text(format!("POST {path} {headers:?} {} bytes", body.len()), format!("{response:#?}"), &[]);
+    session.record_text(
+        format!("POST {path} {headers:?} {} bytes", body.len()),
+        format!("{response:#?}"),
+        &[],
+    );
 }

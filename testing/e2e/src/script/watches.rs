@@ -1,14 +1,16 @@
-//! Script that exercises Watch: history replay, live events, filters, fragments, progress notifications, and cancellation with its reasons.
+//! Script that exercises Watch: history replay, live events, filters, fragments, progress
+//! notifications, and cancellation with its reasons.
 
 use super::{compact, delete, put, seed, txn};
-use crate::request::{self, Op};
 use crate::record::ScriptSession;
+use crate::request::{self, Op};
 use crate::wire::Stream;
 use api::pb::etcdserverpb as pb;
 use std::time::Duration;
 use tonic::Status;
 
-/// How long to wait before concluding that the server sends no response. It is kept short because many steps expect none.
+/// How long to wait before concluding that the server sends no response. It is kept short because
+/// many steps expect none.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Runs the watch script.
@@ -33,12 +35,17 @@ async fn expect(session: &mut ScriptSession, stream: &mut Stream, label: &str, c
 }
 
 async fn expect_no_response(session: &mut ScriptSession, stream: &mut Stream, label: &str) {
-    let response: Result<Option<pb::WatchResponse>, Status> = stream.next_within(QUIET_PERIOD).await;
+    let response: Result<Option<pb::WatchResponse>, Status> =
+        stream.next_within(QUIET_PERIOD).await;
     session.record(format_args!("{label}: no response expected"), &response, &[]);
 }
 
 /// Opens a stream with one watch, and records its first `count` responses and that no more follow.
-async fn open_watch(session: &mut ScriptSession, request: pb::WatchCreateRequest, count: usize) -> Stream {
+async fn open_watch(
+    session: &mut ScriptSession,
+    request: pb::WatchCreateRequest,
+    count: usize,
+) -> Stream {
     let label = format!("watch {request:?}");
     let mut stream = session.open_stream(request::WATCH, &request::create(request));
     expect(session, &mut stream, &label, count).await;
@@ -47,14 +54,27 @@ async fn open_watch(session: &mut ScriptSession, request: pb::WatchCreateRequest
 }
 
 async fn creations(session: &mut ScriptSession) {
-    for (key, end) in [("", ""), ("z", "a"), ("a", "a"), ("a", request::FROM), ("", request::FROM), ("a", "b")] {
+    for (key, end) in
+        [("", ""), ("z", "a"), ("a", "a"), ("a", request::FROM), ("", request::FROM), ("a", "b")]
+    {
         open_watch(session, request::watch(key, end), 1).await;
     }
-    open_watch(session, pb::WatchCreateRequest { start_revision: -1, ..request::watch("a", "") }, 1).await;
-    open_watch(session, pb::WatchCreateRequest { watch_id: -5, ..request::watch("a", "") }, 1).await;
     open_watch(
         session,
-        pb::WatchCreateRequest { watch_id: 7, progress_notify: true, fragment: true, ..request::watch("a", "") },
+        pb::WatchCreateRequest { start_revision: -1, ..request::watch("a", "") },
+        1,
+    )
+    .await;
+    open_watch(session, pb::WatchCreateRequest { watch_id: -5, ..request::watch("a", "") }, 1)
+        .await;
+    open_watch(
+        session,
+        pb::WatchCreateRequest {
+            watch_id: 7,
+            progress_notify: true,
+            fragment: true,
+            ..request::watch("a", "")
+        },
         1,
     )
     .await;
@@ -62,15 +82,38 @@ async fn creations(session: &mut ScriptSession) {
 
 async fn replays(session: &mut ScriptSession) {
     for start_revision in [1, 2, 4, 7] {
-        open_watch(session, pb::WatchCreateRequest { start_revision, ..request::watch(request::FROM, request::FROM) }, 2).await;
+        open_watch(
+            session,
+            pb::WatchCreateRequest {
+                start_revision,
+                ..request::watch(request::FROM, request::FROM)
+            },
+            2,
+        )
+        .await;
     }
-    open_watch(session, pb::WatchCreateRequest { start_revision: 1, prev_kv: true, ..request::watch("a", "c") }, 2).await;
+    open_watch(
+        session,
+        pb::WatchCreateRequest { start_revision: 1, prev_kv: true, ..request::watch("a", "c") },
+        2,
+    )
+    .await;
     for filters in [vec![0], vec![1], vec![0, 1], vec![9], vec![1, 1]] {
         let silent = filters.contains(&0) && filters.contains(&1);
         let count = if silent { 1 } else { 2 };
-        open_watch(session, pb::WatchCreateRequest { start_revision: 1, filters, ..request::watch("a", "c") }, count).await;
+        open_watch(
+            session,
+            pb::WatchCreateRequest { start_revision: 1, filters, ..request::watch("a", "c") },
+            count,
+        )
+        .await;
     }
-    open_watch(session, pb::WatchCreateRequest { start_revision: 100, ..request::watch("a", "") }, 1).await;
+    open_watch(
+        session,
+        pb::WatchCreateRequest { start_revision: 100, ..request::watch("a", "") },
+        1,
+    )
+    .await;
 }
 
 async fn live(session: &mut ScriptSession) {
@@ -87,7 +130,8 @@ async fn live(session: &mut ScriptSession) {
     ] {
         streams.push((label, open_watch(session, request, 1).await));
     }
-    // Each response is read before the next write, because a server may combine several revisions in one response.
+    // Each response is read before the next write, because a server may combine several revisions
+    // in one response.
     for value in ["1", "2"] {
         put(session, request::put("one", value)).await;
         expect_on_all(session, &mut streams, Some(NO_PUTS)).await;
@@ -95,10 +139,15 @@ async fn live(session: &mut ScriptSession) {
     delete(session, request::delete("one", "")).await;
     expect_on_all(session, &mut streams, Some(NO_DELETES)).await;
     delete(session, request::delete("one", "")).await;
-    let ops = vec![request::put("one", "3").op(), request::put("two", "1").op(), request::delete("a", "").op()];
+    let ops = vec![
+        request::put("one", "3").op(),
+        request::put("two", "1").op(),
+        request::delete("a", "").op(),
+    ];
     txn(session, request::txn(vec![], ops, vec![])).await;
     expect_on_all(session, &mut streams, None).await;
-    delete(session, pb::DeleteRangeRequest { prev_kv: true, ..request::delete("one", "two\0") }).await;
+    delete(session, pb::DeleteRangeRequest { prev_kv: true, ..request::delete("one", "two\0") })
+        .await;
     expect_on_all(session, &mut streams, Some(NO_DELETES)).await;
     for (_, stream) in &mut streams {
         expect_no_response(session, stream, "live").await;
@@ -106,7 +155,11 @@ async fn live(session: &mut ScriptSession) {
 }
 
 /// Records one response from every stream other than the one named by `except`.
-async fn expect_on_all(session: &mut ScriptSession, streams: &mut [(&str, Stream)], except: Option<&str>) {
+async fn expect_on_all(
+    session: &mut ScriptSession,
+    streams: &mut [(&str, Stream)],
+    except: Option<&str>,
+) {
     for (label, stream) in streams.iter_mut().filter(|(label, _)| Some(*label) != except) {
         expect(session, stream, label, 1).await;
     }
@@ -149,7 +202,10 @@ async fn several_on_one_stream(session: &mut ScriptSession) {
     }
     put(session, request::put("s/b", "2")).await;
     expect_no_response(session, &mut stream, "after the cancels").await;
-    stream.send(&request::create(pb::WatchCreateRequest { watch_id: 1, ..request::watch("s/b", "") }));
+    stream.send(&request::create(pb::WatchCreateRequest {
+        watch_id: 1,
+        ..request::watch("s/b", "")
+    }));
     expect(session, &mut stream, "reuse of a canceled watch ID", 1).await;
     stream.half_close();
     put(session, request::put("s/b", "3")).await;
@@ -166,7 +222,10 @@ async fn progress(session: &mut ScriptSession) {
     put(session, request::put("other", "1")).await;
     stream.send(&request::progress());
     expect(session, &mut stream, "progress after a put", 1).await;
-    stream.send(&request::create(pb::WatchCreateRequest { start_revision: 10_000, ..request::watch("none", "") }));
+    stream.send(&request::create(pb::WatchCreateRequest {
+        start_revision: 10_000,
+        ..request::watch("none", "")
+    }));
     expect(session, &mut stream, "watch from a future revision", 1).await;
     stream.send(&request::progress());
     expect_no_response(session, &mut stream, "progress with a watch from a future revision").await;
@@ -175,11 +234,31 @@ async fn progress(session: &mut ScriptSession) {
 async fn compacted(session: &mut ScriptSession) {
     compact(session, 9).await;
     for start_revision in [1, 8] {
-        open_watch(session, pb::WatchCreateRequest { start_revision, ..request::watch("one", "") }, 2).await;
+        open_watch(
+            session,
+            pb::WatchCreateRequest { start_revision, ..request::watch("one", "") },
+            2,
+        )
+        .await;
     }
-    open_watch(session, pb::WatchCreateRequest { start_revision: 9, ..request::watch("one", "") }, 2).await;
-    open_watch(session, pb::WatchCreateRequest { start_revision: 9, prev_kv: true, ..request::watch("one", "") }, 2).await;
-    let mut stream = open_watch(session, pb::WatchCreateRequest { start_revision: 3, ..request::watch("one", "") }, 2).await;
+    open_watch(
+        session,
+        pb::WatchCreateRequest { start_revision: 9, ..request::watch("one", "") },
+        2,
+    )
+    .await;
+    open_watch(
+        session,
+        pb::WatchCreateRequest { start_revision: 9, prev_kv: true, ..request::watch("one", "") },
+        2,
+    )
+    .await;
+    let mut stream = open_watch(
+        session,
+        pb::WatchCreateRequest { start_revision: 3, ..request::watch("one", "") },
+        2,
+    )
+    .await;
     stream.send(&request::cancel(0));
     expect(session, &mut stream, "cancel of a watch already canceled by compaction", 1).await;
 }
@@ -193,19 +272,28 @@ async fn fragments(session: &mut ScriptSession) {
     for n in 0..7 {
         let response: Result<pb::PutResponse, Status> =
             session.wire.unary(request::PUT, &request::put(&format!("f/{n}"), &value)).await;
-        start = if n == 0 { response.expect("put of a large value failed").header.map_or(0, |h| h.revision) } else { start };
+        start = if n == 0 {
+            response.expect("put of a large value failed").header.map_or(0, |h| h.revision)
+        } else {
+            start
+        };
     }
     record_event_summaries(session, &mut stream, 7).await;
     // Replay all seven events at once, which exceeds the size limit of a single response.
     for fragment in [true, false] {
-        let replay = pb::WatchCreateRequest { fragment, start_revision: start, ..request::watch("f/", "f0") };
+        let replay = pb::WatchCreateRequest {
+            fragment,
+            start_revision: start,
+            ..request::watch("f/", "f0")
+        };
         let mut stream = session.open_stream(request::WATCH, &request::create(replay));
         expect(session, &mut stream, "replay", 1).await;
         record_event_summaries(session, &mut stream, 7).await;
     }
 }
 
-/// Records the keys, revisions and fragment flags of responses until `events` events have arrived. Values are omitted because of their size.
+/// Records the keys, revisions and fragment flags of responses until `events` events have arrived.
+/// Values are omitted because of their size.
 async fn record_event_summaries(session: &mut ScriptSession, stream: &mut Stream, events: usize) {
     let (mut seen, mut text) = (0, String::new());
     while seen < events {
@@ -213,9 +301,16 @@ async fn record_event_summaries(session: &mut ScriptSession, stream: &mut Stream
         match response {
             Ok(Some(response)) => {
                 seen += response.events.len();
-                let keys =
-                    response.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| (kv.key.clone(), kv.mod_revision));
-                text += &format!("fragment {} events {:?}\n", response.fragment, keys.collect::<Vec<_>>());
+                let keys = response
+                    .events
+                    .iter()
+                    .filter_map(|e| e.kv.as_ref())
+                    .map(|kv| (kv.key.clone(), kv.mod_revision));
+                text += &format!(
+                    "fragment {} events {:?}\n",
+                    response.fragment,
+                    keys.collect::<Vec<_>>()
+                );
             }
             other => {
                 text += &format!("{other:?}");

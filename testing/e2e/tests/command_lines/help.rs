@@ -33,12 +33,15 @@ pub fn commands(program: &Path) -> Commands {
     all
 }
 
-/// Returns the subcommands listed on a help page. etcdctl's top-level page groups them; other pages list them under `Available Commands:`.
+/// Returns the subcommands listed on a help page. etcdctl's top-level page groups them; other pages
+/// list them under `Available Commands:`.
 fn subcommands(page: &str) -> Vec<String> {
     let usage = page.lines().skip_while(|line| !line.starts_with("Usage:"));
     let is_heading = |line: &str| line == "Available Commands:" || line == "Key-value commands";
     let listed = usage.skip_while(|line| !is_heading(line)).take_while(|line| *line != "Flags:");
-    let entries = listed.filter_map(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with([' ', '-']));
+    let entries = listed
+        .filter_map(|line| line.strip_prefix("  "))
+        .filter(|line| !line.starts_with([' ', '-']));
     let names = entries.filter_map(|line| line.split_once(' ').map(|(name, _)| name.to_owned()));
     names.filter(|name| name != "help").collect()
 }
@@ -53,7 +56,11 @@ pub fn flags(page: &str) -> BTreeSet<Flag> {
             _ => (None, entry.strip_prefix("--")?),
         };
         let mut words = entry.split("  ").next()?.split(' ');
-        Some(Flag { name: format!("--{}", words.next()?), short, value_type: words.next().map(str::to_owned) })
+        Some(Flag {
+            name: format!("--{}", words.next()?),
+            short,
+            value_type: words.next().map(str::to_owned),
+        })
     };
     own.filter_map(flag).filter(|flag| flag.name != "--help").collect()
 }
@@ -63,7 +70,10 @@ pub fn strip_descriptions(page: &str) -> String {
     let line = |line: &str| {
         let indented = line.starts_with("  ") && !line.starts_with("  etcd");
         let entry = line.trim_start();
-        match entry.split_once("  ").or_else(|| entry.split_once(' ').filter(|_| !entry.starts_with('-'))) {
+        match entry
+            .split_once("  ")
+            .or_else(|| entry.split_once(' ').filter(|_| !entry.starts_with('-')))
+        {
             Some((name, description)) if indented => {
                 let default = description.rfind(" (default ").map_or("", |at| &description[at..]);
                 format!("{name}{default}")
@@ -73,19 +83,33 @@ pub fn strip_descriptions(page: &str) -> String {
     };
     // Everything before the `Usage:` line is description, except for error messages.
     let is_prose = |line: &&str| !line.starts_with("Error:") && !line.starts_with("Unknown");
-    let head = page.lines().take_while(|line| !line.starts_with("Usage:")).filter(|line| !is_prose(line));
-    let usage = page.lines().skip_while(|line| !line.starts_with("Usage:")).take_while(|line| *line != "Examples:");
+    let head =
+        page.lines().take_while(|line| !line.starts_with("Usage:")).filter(|line| !is_prose(line));
+    let usage = page
+        .lines()
+        .skip_while(|line| !line.starts_with("Usage:"))
+        .take_while(|line| *line != "Examples:");
     let is_list = |line: &str| line == "Flags:" || line == "Available Commands:";
-    let after_examples = page.lines().skip_while(|line| *line != "Examples:").skip_while(|line| !is_list(line));
+    let after_examples =
+        page.lines().skip_while(|line| *line != "Examples:").skip_while(|line| !is_list(line));
     head.chain(usage).chain(after_examples).map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// Returns the commands and flags that no test scenario uses.
-pub fn untested_commands_and_flags(commands: &Commands, global: &BTreeSet<Flag>, scenarios: &[Scenario]) -> BTreeSet<String> {
+pub fn untested_commands_and_flags(
+    commands: &Commands,
+    global: &BTreeSet<Flag>,
+    scenarios: &[Scenario],
+) -> BTreeSet<String> {
     let mut remaining: BTreeSet<String> = commands.keys().cloned().collect();
-    remaining.extend(commands.iter().flat_map(|(path, flags)| flags.iter().map(move |f| format!("{path} {}", f.name))));
+    remaining.extend(
+        commands
+            .iter()
+            .flat_map(|(path, flags)| flags.iter().map(move |f| format!("{path} {}", f.name))),
+    );
     remaining.extend(global.iter().map(|flag| flag.name.clone()));
-    let lines = scenarios.iter().flat_map(|scenario| &scenario.lines).filter(|line| !line.marks.is_setup);
+    let lines =
+        scenarios.iter().flat_map(|scenario| &scenario.lines).filter(|line| !line.marks.is_setup);
     for line in lines {
         let path = command_path(line, commands, global);
         remaining.remove(&path);
@@ -105,14 +129,19 @@ fn command_path(line: &Line, commands: &Commands, global: &BTreeSet<Flag>) -> St
     let mut words = line.words.iter();
     while let Some(word) = words.next() {
         if word.starts_with('-') {
-            let takes_value = |flag: &Flag| flag.value_type.is_some() && (*word == flag.name || Some(word) == flag.short.as_ref());
+            let takes_value = |flag: &Flag| {
+                flag.value_type.is_some()
+                    && (*word == flag.name || Some(word) == flag.short.as_ref())
+            };
             if global.iter().any(takes_value) {
                 words.next();
             }
             continue;
         }
         let longer = format!("{path} {word}").trim().to_owned();
-        let is_command = commands.keys().any(|known| *known == longer || known.starts_with(&format!("{longer} ")));
+        let is_command = commands
+            .keys()
+            .any(|known| *known == longer || known.starts_with(&format!("{longer} ")));
         if !is_command {
             break;
         }
@@ -129,7 +158,12 @@ fn uses_flag(line: &Line, flag: &Flag) -> bool {
 
 /// Returns the `ETCDCTL_*` environment variables of global flags that no test scenario sets.
 pub fn untested_env_vars(global: &BTreeSet<Flag>, scenarios: &[Scenario]) -> BTreeSet<String> {
-    let variable = |flag: &Flag| format!("ETCDCTL_{}", flag.name[2..].to_uppercase().replace('-', "_"));
+    let variable =
+        |flag: &Flag| format!("ETCDCTL_{}", flag.name[2..].to_uppercase().replace('-', "_"));
     let lines = || scenarios.iter().flat_map(|scenario| &scenario.lines);
-    global.iter().map(variable).filter(|name| !lines().any(|line| line.variable(name).is_some())).collect()
+    global
+        .iter()
+        .map(variable)
+        .filter(|name| !lines().any(|line| line.variable(name).is_some()))
+        .collect()
 }

@@ -1,6 +1,10 @@
-//! Compares etcdctl and etcdutl with their Go 3.7.5 counterparts. The scenarios in `testdata/command_lines/` cover every command and flag. Stdout and the exit code must match exactly; stderr must match after removing times and addresses. Requires `OXETCD_REFERENCE`.
+//! Compares etcdctl and etcdutl with their Go 3.7.5 counterparts. The scenarios in
+//! `testdata/command_lines/` cover every command and flag. Stdout and the exit code must match
+//! exactly; stderr must match after removing times and addresses. Requires `OXETCD_REFERENCE`.
 //!
-//! The two tools' servers use the same name, cluster token and advertised URLs, so their IDs are equal. Each command runs with one output format, chosen round-robin. Set `OXETCD_FORMATS=all` to run each with every format.
+//! The two tools' servers use the same name, cluster token and advertised URLs, so their IDs are
+//! equal. Each command runs with one output format, chosen round-robin. Set `OXETCD_FORMATS=all` to
+//! run each with every format.
 
 mod help;
 mod runner;
@@ -17,9 +21,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 use table::{FORMATS, Line, Scenario, load_scenarios};
-use tools::{run_tool, our_etcdctl, our_etcdutl, split_args};
+use tools::{our_etcdctl, our_etcdutl, run_tool, split_args};
 
-/// Number of retries when the two tools' outputs differ against a shared server, whose state may change between the two runs.
+/// Number of retries when the two tools' outputs differ against a shared server, whose state may
+/// change between the two runs.
 const RETRIES: usize = 3;
 
 /// Returns the number of output formats to run each command with.
@@ -40,27 +45,44 @@ struct Tally {
 }
 
 impl Tally {
-    fn record(&mut self, scenario: &Scenario, line: &Line, round: usize, go_result: &CommandOutput, ours: &CommandOutput) {
+    fn record(
+        &mut self,
+        scenario: &Scenario,
+        line: &Line,
+        round: usize,
+        go_result: &CommandOutput,
+        ours: &CommandOutput,
+    ) {
         match (&line.marks.differs, go_result == ours) {
             (None, true) => self.equal += 1,
             (Some(_), false) => self.expected_differences += 1,
             (None, false) => {
                 let command = line.args(round).join(" ");
-                let (command, input) = (format!("[{}] {} ({command})", scenario.name, line.text), &line.input);
-                self.mismatches.push(format!("{command} < {input:?}\n== Go ==\n{go_result:?}== ours ==\n{ours:?}"));
+                let (command, input) =
+                    (format!("[{}] {} ({command})", scenario.name, line.text), &line.input);
+                self.mismatches.push(format!(
+                    "{command} < {input:?}\n== Go ==\n{go_result:?}== ours ==\n{ours:?}"
+                ));
             }
-            (Some(row), true) => self.mismatches.push(format!("[{}] {}: outputs match, but the line is marked as a known difference: {row}", scenario.name, line.text)),
+            (Some(row), true) => self.mismatches.push(format!(
+                "[{}] {}: outputs match, but the line is marked as a known difference: {row}",
+                scenario.name, line.text
+            )),
         }
     }
 
     fn finish(self, name: &str) {
-        println!("{name}: {} equal, {} different on purpose", self.equal, self.expected_differences);
+        println!(
+            "{name}: {} equal, {} different on purpose",
+            self.equal, self.expected_differences
+        );
         let (count, mismatches) = (self.mismatches.len(), self.mismatches.join("\n\n"));
         assert!(count == 0, "{count} command lines differ:\n{mismatches}");
     }
 }
 
-/// Starts a server. Unless `has_own_ids` is set, it advertises fixed URLs so that its member and cluster IDs are deterministic.
+/// Starts a server. Unless `has_own_ids` is set, it advertises fixed URLs so that its member and
+/// cluster IDs are deterministic.
 fn server(dir: &TempDir, has_own_ids: bool) -> Server {
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     // Use the minimum bcrypt cost so that commands do not time out.
@@ -84,7 +106,10 @@ fn run_scenarios(names: &[&str]) {
     let mut tally = Tally::default();
     let all = load_scenarios("etcdctl");
     for name in names {
-        let scenario = all.iter().find(|scenario| scenario.name == *name).unwrap_or_else(|| panic!("no scenario named [{name}]"));
+        let scenario = all
+            .iter()
+            .find(|scenario| scenario.name == *name)
+            .unwrap_or_else(|| panic!("no scenario named [{name}]"));
         for round in 0..rounds() {
             if scenario.shared_server {
                 run_with_shared_server(&programs, scenario, round, &mut tally);
@@ -97,7 +122,12 @@ fn run_scenarios(names: &[&str]) {
 }
 
 /// Runs a scenario with a separate server for each tool.
-fn run_with_separate_servers(programs: &[PathBuf; 2], scenario: &Scenario, round: usize, tally: &mut Tally) {
+fn run_with_separate_servers(
+    programs: &[PathBuf; 2],
+    scenario: &Scenario,
+    round: usize,
+    tally: &mut Tally,
+) {
     let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
     let servers = dirs.each_ref().map(|dir| server(dir, false));
     let dead_endpoint = unused_address();
@@ -112,11 +142,18 @@ fn run_with_separate_servers(programs: &[PathBuf; 2], scenario: &Scenario, round
 }
 
 /// Runs a scenario with both tools against the same server.
-fn run_with_shared_server(programs: &[PathBuf; 2], scenario: &Scenario, round: usize, tally: &mut Tally) {
+fn run_with_shared_server(
+    programs: &[PathBuf; 2],
+    scenario: &Scenario,
+    round: usize,
+    tally: &mut Tally,
+) {
     let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
     let server = server(&dirs[0], true);
     let (endpoint, dead_endpoint) = (server.client_address(), unused_address());
-    let mut runners = [0, 1].map(|n| Runner::new(programs[n].clone(), dirs[n].path().to_owned(), &endpoint, &dead_endpoint));
+    let mut runners = [0, 1].map(|n| {
+        Runner::new(programs[n].clone(), dirs[n].path().to_owned(), &endpoint, &dead_endpoint)
+    });
     for line in &scenario.lines {
         if line.marks.is_setup {
             let output = runners[0].run(line, round);
@@ -124,7 +161,8 @@ fn run_with_shared_server(programs: &[PathBuf; 2], scenario: &Scenario, round: u
             continue;
         }
         let [mut go_result, mut ours] = run_both(&mut runners, line, round);
-        // Retry, because the server's state may change between the two runs, for example when it flushes the backend.
+        // Retry, because the server's state may change between the two runs, for example when it
+        // flushes the backend.
         for _ in 0..RETRIES {
             if go_result == ours || line.marks.differs.is_some() {
                 break;
@@ -175,13 +213,20 @@ fn arguments_flags_and_env_vars() {
     run_scenarios(&["words", "flags and variables"]);
 }
 
-/// Creates etcdutl's input files: a populated data directory, a valid database snapshot, one without its checksum, and an empty one.
+/// Creates etcdutl's input files: a populated data directory, a valid database snapshot, one
+/// without its checksum, and an empty one.
 fn create_fixtures() -> TempDir {
     let dir = TempDir::new("lines-files");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoint = server.client_address();
     let etcdctl = |line: &str| {
-        let output = run_tool(&our_etcdctl(), dir.path(), &[], &split_args(&format!("--endpoints={endpoint} {line}")), b"");
+        let output = run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&format!("--endpoints={endpoint} {line}")),
+            b"",
+        );
         assert_eq!(output.code, Some(0), "{line}: {output:?}");
     };
     (0..30).for_each(|n| etcdctl(&format!("put key{} value{n}", n % 7)));
@@ -192,7 +237,9 @@ fn create_fixtures() -> TempDir {
     etcdctl("snapshot save image.db");
     server.stop();
     let snapshot = std::fs::read(dir.join("image.db")).expect("failed to read the file");
-    let write = |name: &str, bytes: &[u8]| std::fs::write(dir.join(name), bytes).expect("failed to write the file");
+    let write = |name: &str, bytes: &[u8]| {
+        std::fs::write(dir.join(name), bytes).expect("failed to write the file")
+    };
     write("bare.db", &snapshot[..snapshot.len() - 32]);
     write("empty.db", b"");
     dir
@@ -206,8 +253,11 @@ fn etcdutl_matches_go() {
     for scenario in &load_scenarios("etcdutl") {
         for round in 0..rounds() {
             let dirs = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
-            dirs.iter().for_each(|dir| copy_dir(source.path(), dir.path()).expect("failed to copy the directory"));
-            let mut runners = [0, 1].map(|n| Runner::new(programs[n].clone(), dirs[n].path().to_owned(), "", "nobody"));
+            dirs.iter().for_each(|dir| {
+                copy_dir(source.path(), dir.path()).expect("failed to copy the directory")
+            });
+            let mut runners = [0, 1]
+                .map(|n| Runner::new(programs[n].clone(), dirs[n].path().to_owned(), "", "nobody"));
             for line in &scenario.lines {
                 let [go_result, ours] = run_both(&mut runners, line, round);
                 tally.record(scenario, line, round, &go_result, &ours);
@@ -230,8 +280,12 @@ fn scenarios_cover_all_commands_and_flags() {
         let go = reference.program("3.7", tool);
         let (go_result, ours) = (commands(&go), commands(&ours));
         for (path, flags) in &go_result {
-            let missing: Vec<_> = ours.get(path).map_or(flags.clone(), |own| flags - own).into_iter().collect();
-            assert!(ours.contains_key(path) && missing.is_empty(), "{tool} {path}: oxetcd lacks {missing:?}");
+            let missing: Vec<_> =
+                ours.get(path).map_or(flags.clone(), |own| flags - own).into_iter().collect();
+            assert!(
+                ours.contains_key(path) && missing.is_empty(),
+                "{tool} {path}: oxetcd lacks {missing:?}"
+            );
         }
         let page = if tool == "etcdctl" { "options" } else { "--help" };
         let global = flags(&stdout_of(Command::new(&go).arg(page)));
@@ -244,19 +298,25 @@ fn scenarios_cover_all_commands_and_flags() {
             exempt.extend(EXCEPTIONS.iter().map(|(name, _)| *name));
         }
         let untested: BTreeSet<&str> = untested.iter().map(String::as_str).collect();
-        assert_eq!(untested, exempt, "{tool}: untested commands and flags differ from the list of exceptions");
+        assert_eq!(
+            untested, exempt,
+            "{tool}: untested commands and flags differ from the list of exceptions"
+        );
     }
 }
 
 #[test]
 fn differences_have_a_row_in_compat() {
     let compat = read_source("docs/COMPAT.md");
-    let (_, rows) = compat.split_once("## Command lines\n").expect("docs/COMPAT.md has `Command lines`");
+    let (_, rows) =
+        compat.split_once("## Command lines\n").expect("docs/COMPAT.md has `Command lines`");
     let rows = rows.split("\n## ").next().unwrap_or(rows);
     for tool in ["etcdctl", "etcdutl"] {
         for line in load_scenarios(tool).iter().flat_map(|scenario| &scenario.lines) {
             let Some(row) = &line.marks.differs else { continue };
-            let first = |line: &str| line.split(" | ").next().is_some_and(|cell| cell.contains(row.as_str()));
+            let first = |line: &str| {
+                line.split(" | ").next().is_some_and(|cell| cell.contains(row.as_str()))
+            };
             assert!(rows.lines().any(first), "no row {row:?} for {tool} {}", line.text);
         }
     }

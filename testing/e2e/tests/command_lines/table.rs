@@ -1,4 +1,5 @@
-//! Parses the test scenarios in `testdata/command_lines/*.txt` and selects each command's output format.
+//! Parses the test scenarios in `testdata/command_lines/*.txt` and selects each command's output
+//! format.
 
 use crate::tools::split_args;
 use oxetcd_e2e::paths::read_source;
@@ -44,16 +45,22 @@ pub struct Line {
 }
 
 impl Line {
-    /// Returns the command's arguments. Unless the command has a fixed format, adds this round's `--write-out` flag as the first or last argument.
+    /// Returns the command's arguments. Unless the command has a fixed format, adds this round's
+    /// `--write-out` flag as the first or last argument.
     pub fn args(&self, round: usize) -> Vec<String> {
         let mut args = self.words.clone();
-        let is_format_flag = |word: &String| word.starts_with("-w") || word.starts_with("--write-out");
+        let is_format_flag =
+            |word: &String| word.starts_with("-w") || word.starts_with("--write-out");
         let keep_format = self.marks.is_setup || self.marks.differs.is_some();
-        if keep_format || self.words.iter().any(is_format_flag) || self.variable("ETCDCTL_WRITE_OUT").is_some() {
+        if keep_format
+            || self.words.iter().any(is_format_flag)
+            || self.variable("ETCDCTL_WRITE_OUT").is_some()
+        {
             return args;
         }
         let format = FORMATS[(self.number + round) % FORMATS.len()];
-        let may_append = !args.is_empty() && !args.iter().any(|word| word == "--" || word == "lock");
+        let may_append =
+            !args.is_empty() && !args.iter().any(|word| word == "--" || word == "lock");
         let at = if may_append && self.number % 2 == 1 { args.len() } else { 0 };
         args.insert(at, format!("--write-out={format}"));
         args
@@ -76,9 +83,17 @@ pub fn load_scenarios(file: &str) -> Vec<Scenario> {
                 let (name, kind) = head.split_once(", ").unwrap_or((head, ""));
                 let one_server = kind == "one server";
                 assert!(one_server || kind.is_empty(), "{file}: [{head}]");
-                scenarios.push(Scenario { name: name.to_owned(), shared_server: one_server, lines: Vec::new() });
+                scenarios.push(Scenario {
+                    name: name.to_owned(),
+                    shared_server: one_server,
+                    lines: Vec::new(),
+                });
             }
-            None => scenarios.last_mut().expect("a scenario must start with a [name] header").lines.push(parse(number, line)),
+            None => scenarios
+                .last_mut()
+                .expect("a scenario must start with a [name] header")
+                .lines
+                .push(parse(number, line)),
         }
     }
     scenarios
@@ -93,7 +108,8 @@ fn parse(number: usize, line: &str) -> Line {
             "?" => marks.is_help = true,
             ">" => marks.is_endless = true,
             "!" => {
-                let (row, after) = after.split_once(" | ").unwrap_or_else(|| panic!("no row: {line}"));
+                let (row, after) =
+                    after.split_once(" | ").unwrap_or_else(|| panic!("no row: {line}"));
                 marks.differs = Some(row.to_owned());
                 rest = after;
                 break;

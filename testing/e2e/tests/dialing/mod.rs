@@ -1,6 +1,8 @@
 //! How the programs reach each other: timeouts, URL forms and proxies.
 
-use crate::tools::{SIGPIPE, ToolOutput, run_tool, our_etcdctl, our_etcdutl, run_with_closed_output, split_args};
+use crate::tools::{
+    SIGPIPE, ToolOutput, our_etcdctl, our_etcdutl, run_tool, run_with_closed_output, split_args,
+};
 use oxetcd_e2e::cluster::Cluster;
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
 use oxetcd_e2e::process::Launch;
@@ -10,9 +12,16 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// Runs etcdctl with a command timeout that a loaded machine does not reach, unless `line` has its own.
+/// Runs etcdctl with a command timeout that a loaded machine does not reach, unless `line` has its
+/// own.
 fn etcdctl(dir: &TempDir, variables: &[(&str, &str)], line: &str) -> ToolOutput {
-    run_tool(&our_etcdctl(), dir.path(), variables, &split_args(&format!("--command-timeout=60s {line}")), b"")
+    run_tool(
+        &our_etcdctl(),
+        dir.path(),
+        variables,
+        &split_args(&format!("--command-timeout=60s {line}")),
+        b"",
+    )
 }
 
 #[track_caller]
@@ -29,7 +38,10 @@ struct Proxy {
 impl Proxy {
     fn start() -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
-        let url = format!("http://user:secret@{}", listener.local_addr().expect("the socket has no local address"));
+        let url = format!(
+            "http://user:secret@{}",
+            listener.local_addr().expect("the socket has no local address")
+        );
         let requests = Arc::<Mutex<Vec<String>>>::default();
         let recorded = requests.clone();
         std::thread::spawn(move || {
@@ -76,16 +88,27 @@ impl Proxy {
     #[track_caller]
     fn assert_received(&self, start: &str) {
         let requests = self.take_requests();
-        assert!(requests.iter().any(|request| request.starts_with(start)), "no {start:?} in {requests:?}");
-        assert!(requests.iter().all(|request| request.contains("Basic dXNlcjpzZWNyZXQ=")), "{requests:?}");
+        assert!(
+            requests.iter().any(|request| request.starts_with(start)),
+            "no {start:?} in {requests:?}"
+        );
+        assert!(
+            requests.iter().all(|request| request.contains("Basic dXNlcjpzZWNyZXQ=")),
+            "{requests:?}"
+        );
     }
 }
 
 /// Plans a cluster of two members that advertise `host` to each other.
 fn pair(dir: &TempDir, host: &str, listen_host: &str, tls: bool) -> Vec<Launch> {
-    let launches = [0, 1].map(|n| Launch::new(&oxetcd_binary(), &dir.join(&format!("{tls}-{n}"))).with_tls(false, tls));
-    let url = |launch: &Launch, host: &str| format!("{}://{host}:{}", launch.peer_scheme, launch.peer_port);
-    let cluster = format!("--initial-cluster=m0={},m1={}", url(&launches[0], host), url(&launches[1], host));
+    let launches = [0, 1].map(|n| {
+        Launch::new(&oxetcd_binary(), &dir.join(&format!("{tls}-{n}"))).with_tls(false, tls)
+    });
+    let url = |launch: &Launch, host: &str| {
+        format!("{}://{host}:{}", launch.peer_scheme, launch.peer_port)
+    };
+    let cluster =
+        format!("--initial-cluster=m0={},m1={}", url(&launches[0], host), url(&launches[1], host));
     let member = |(n, launch): (usize, &Launch)| {
         launch.clone().with_flags(&[
             &format!("--name=m{n}"),
@@ -111,20 +134,33 @@ fn zero_negative_and_tiny_timeouts_do_not_fail_a_command() {
         "--command-timeout=0s",
         "--keepalive-time=0s --keepalive-timeout=0s --max-request-bytes=-1 --max-recv-bytes=-1",
     ] {
-        assert_succeeds(&etcdctl(&dir, &[], &format!("--endpoints={} {flags} put k v", server.client_url())));
+        assert_succeeds(&etcdctl(
+            &dir,
+            &[],
+            &format!("--endpoints={} {flags} put k v", server.client_url()),
+        ));
     }
 }
 
 #[test]
 fn tools_accept_the_peer_urls_that_the_server_accepts() {
     let dir = TempDir::new("peer-url-forms");
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--max-learners=9"]).start();
+    let server =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--max-learners=9"]).start();
     let endpoint = format!("--endpoints={}", server.client_url());
     assert_succeeds(&etcdctl(&dir, &[], &format!("{endpoint} snapshot save backup.db")));
-    let urls =
-        ["unix:peer.sock", "unixs:/run/peer.sock", "http://[fe80::1%25lo]:2380", "http://user@127.0.0.1:1?query"];
+    let urls = [
+        "unix:peer.sock",
+        "unixs:/run/peer.sock",
+        "http://[fe80::1%25lo]:2380",
+        "http://user@127.0.0.1:1?query",
+    ];
     for (n, url) in urls.into_iter().enumerate() {
-        assert_succeeds(&etcdctl(&dir, &[], &format!("{endpoint} member add m{n} --learner --peer-urls={url}")));
+        assert_succeeds(&etcdctl(
+            &dir,
+            &[],
+            &format!("{endpoint} member add m{n} --learner --peer-urls={url}"),
+        ));
         let restore = format!(
             "snapshot restore backup.db --data-dir=r{n} --name=m --initial-cluster=m={url} \
              --initial-advertise-peer-urls={url}"
@@ -156,7 +192,11 @@ fn clients_tunnel_through_https_proxy_unless_the_host_is_exempt() {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let (proxy, port) = (Proxy::start(), server.launch().client_port);
     let get = |variables: &[(&str, &str)], host: &str| {
-        assert_succeeds(&etcdctl(&dir, variables, &format!("--endpoints=http://{host}:{port} get k")));
+        assert_succeeds(&etcdctl(
+            &dir,
+            variables,
+            &format!("--endpoints=http://{host}:{port} get k"),
+        ));
     };
     for variable in ["HTTPS_PROXY", "https_proxy"] {
         get(&[(variable, &proxy.url)], "etcd.invalid");
@@ -172,15 +212,17 @@ fn clients_tunnel_through_https_proxy_unless_the_host_is_exempt() {
 #[test]
 fn peers_use_the_proxy_of_their_scheme() {
     let dir = TempDir::new("peer-proxy");
-    for (tls, variable, request) in
-        [(false, "HTTP_PROXY", "GET http://peer.invalid:"), (true, "HTTPS_PROXY", "CONNECT peer.invalid:")]
-    {
+    for (tls, variable, request) in [
+        (false, "HTTP_PROXY", "GET http://peer.invalid:"),
+        (true, "HTTPS_PROXY", "CONNECT peer.invalid:"),
+    ] {
         let proxy = Proxy::start();
         let mut launches = pair(&dir, "peer.invalid", "127.0.0.1", tls);
         for launch in &mut launches {
             launch.env.insert(variable.into(), proxy.url.clone());
         }
-        let _cluster = Cluster::start(&launches).expect("the members reach each other through the proxy");
+        let _cluster =
+            Cluster::start(&launches).expect("the members reach each other through the proxy");
         proxy.assert_received(request);
     }
 }
@@ -189,10 +231,19 @@ fn peers_use_the_proxy_of_their_scheme() {
 fn server_exits_on_sigpipe_when_output_is_closed() {
     let dir = TempDir::new("closed-output");
     for program in [oxetcd_binary()].into_iter().chain(go_etcd("3.7")) {
-        for line in
-            ["--version", "--help", "--nonsense", "gateway start --endpoints=x", "grpc-proxy start --resolver-ttl=1"]
-        {
-            assert_eq!(run_with_closed_output(&program, dir.path(), line), Some(SIGPIPE), "{} {line}", program.display());
+        for line in [
+            "--version",
+            "--help",
+            "--nonsense",
+            "gateway start --endpoints=x",
+            "grpc-proxy start --resolver-ttl=1",
+        ] {
+            assert_eq!(
+                run_with_closed_output(&program, dir.path(), line),
+                Some(SIGPIPE),
+                "{} {line}",
+                program.display()
+            );
         }
     }
 }

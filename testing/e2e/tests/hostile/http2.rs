@@ -1,7 +1,9 @@
 //! Tests unusual HTTP requests that Go etcd accepts.
 
 use super::servers;
-use oxetcd_e2e::frames::{DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames};
+use oxetcd_e2e::frames::{
+    DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames,
+};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Proxy};
 use oxetcd_e2e::temp::TempDir;
@@ -21,8 +23,8 @@ fn assert_serves_range(connection: &mut RawConnection, stream: u32) {
     assert_eq!(connection.outcome(stream), Outcome::Served);
 }
 
-/// Sends a Range in which `name` has `value`, or is missing. It follows an ordinary request and is then repeated from the
-/// dynamic table, as gRPC clients do.
+/// Sends a Range in which `name` has `value`, or is missing. It follows an ordinary request and is
+/// then repeated from the dynamic table, as gRPC clients do.
 fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
     let mut fields: Vec<(&str, Option<&[u8]>)> = vec![
         (":method", Some(b"POST")),
@@ -36,8 +38,9 @@ fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
         None => fields.push((name, value)),
     }
     let string = |bytes: &[u8]| [&[bytes.len() as u8], bytes].concat();
-    let literal =
-        |(name, value): &(&str, Option<&[u8]>)| Some([vec![0x40], string(name.as_bytes()), string((*value)?)].concat());
+    let literal = |(name, value): &(&str, Option<&[u8]>)| {
+        Some([vec![0x40], string(name.as_bytes()), string((*value)?)].concat())
+    };
     let literals: Vec<_> = fields.iter().filter_map(literal).collect();
     let indexes: Vec<_> = (0..literals.len()).rev().map(|n| 0x80 + 62 + n as u8).collect();
 
@@ -46,7 +49,11 @@ fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
     for (stream, block) in [(3, literals.concat()), (5, indexes)] {
         connection.send(&[frame(HEADERS, 4, stream, &block), range_body(stream)].concat());
         let shown = value.map(String::from_utf8_lossy);
-        assert_eq!(connection.outcome(stream), Outcome::Served, "{name}: {shown:?}, stream {stream}");
+        assert_eq!(
+            connection.outcome(stream),
+            Outcome::Served,
+            "{name}: {shown:?}, stream {stream}"
+        );
     }
     assert_serves_range(&mut connection, 7);
 }
@@ -76,7 +83,9 @@ fn header_fields_that_grpc_go_ignores_are_ignored() {
         ("transfer-encoding", Some(b"chunked")),
         ("upgrade", Some(b"h2c")),
     ];
-    for address in servers.iter().map(|server| server.client_address()).chain([proxy.address().to_owned()]) {
+    for address in
+        servers.iter().map(|server| server.client_address()).chain([proxy.address().to_owned()])
+    {
         for (name, value) in fields {
             assert_serves_field(&address, name, value);
         }
@@ -113,7 +122,10 @@ fn canceling_many_calls_at_once_keeps_the_connection() {
     let dir = TempDir::new("cancels");
     for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
-        let canceled = |n| [call(2 * n + 1, request::RANGE, &[]), frame(RST_STREAM, 0, 2 * n + 1, &[0, 0, 0, 8])].concat();
+        let canceled = |n| {
+            [call(2 * n + 1, request::RANGE, &[]), frame(RST_STREAM, 0, 2 * n + 1, &[0, 0, 0, 8])]
+                .concat()
+        };
         connection.send(&(0..CALLS).flat_map(canceled).collect::<Vec<_>>());
         assert_serves_range(&mut connection, 2 * CALLS + 1);
     }
@@ -124,19 +136,26 @@ fn empty_data_frames_are_ignored() {
     let dir = TempDir::new("empty-data");
     for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
-        connection.send(&[call(1, request::RANGE, &[]), frame(DATA, 0, 1, &[]).repeat(200), range_body(1)].concat());
+        connection.send(
+            &[call(1, request::RANGE, &[]), frame(DATA, 0, 1, &[]).repeat(200), range_body(1)]
+                .concat(),
+        );
         assert_eq!(connection.outcome(1), Outcome::Served);
     }
 }
 
-/// clientv3 renews all its leases on one stream, with one frame each. The burst fits into our flow-control window.
+/// clientv3 renews all its leases on one stream, with one frame each. The burst fits into our
+/// flow-control window.
 #[test]
 fn a_burst_of_small_frames_is_served() {
     let dir = TempDir::new("small-frames");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let mut connection = RawConnection::open(&server.client_address());
     let keepalive = |is_last| message_frames(1, false, &[0x08, 7], is_last);
-    connection.send(&[call(1, request::KEEP_ALIVE, &[]), keepalive(false).repeat(60_000), keepalive(true)].concat());
+    connection.send(
+        &[call(1, request::KEEP_ALIVE, &[]), keepalive(false).repeat(60_000), keepalive(true)]
+            .concat(),
+    );
     assert_eq!(connection.outcome(1), Outcome::Served);
     assert_serves_range(&mut connection, 3);
 }
@@ -159,7 +178,9 @@ fn a_watch_whose_connection_ends_counts_as_canceled() {
     for server in servers(&dir) {
         let mut connection = RawConnection::open(&server.client_address());
         let create = request::create(request::watch("k", "")).encode_to_vec();
-        connection.send(&[call(1, request::WATCH, &[]), message_frames(1, false, &create, false)].concat());
+        connection.send(
+            &[call(1, request::WATCH, &[]), message_frames(1, false, &create, false)].concat(),
+        );
         connection.until(|frame| frame.kind == DATA);
         drop(connection);
         let deadline = Instant::now() + TIMEOUT;
@@ -179,14 +200,16 @@ fn a_watch_whose_connection_ends_counts_as_canceled() {
     }
 }
 
-/// Health checks that use `printf ... | nc -N` half-close the connection right after sending the request.
+/// Health checks that use `printf ... | nc -N` half-close the connection right after sending the
+/// request.
 #[test]
 fn get_is_served_after_client_half_close() {
     use std::io::{Read as _, Write as _};
     let dir = TempDir::new("half-close");
     for server in servers(&dir) {
         for _ in 0..5 {
-            let mut stream = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
+            let mut stream =
+                std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
             stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("write failed");
             stream.shutdown(std::net::Shutdown::Write).expect("failed to half-close the socket");
             let mut response = String::new();

@@ -1,21 +1,24 @@
-//! Tests small inputs that could make the server use a lot of memory: metadata, decoded requests, watchers, streams and unread responses.
+//! Tests small inputs that could make the server use a lot of memory: metadata, decoded requests,
+//! watchers, streams and unread responses.
 
 use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use oxetcd_e2e::request;
 use oxetcd_e2e::frames::{
-    DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames, stream_window,
+    DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames,
+    stream_window,
 };
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
 use prost::Message;
 use std::io::Write as _;
 
 const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
-/// A simple token from a log entry far in the future. Requests that carry it wait for the member to catch up.
+/// A simple token from a log entry far in the future. Requests that carry it wait for the member to
+/// catch up.
 const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
@@ -25,9 +28,14 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 }
 
 async fn start_with_auth(dir: &TempDir) -> Server {
-    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+    let server =
+        Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
     let client = Wire::connect(&server.client_url()).await;
-    let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    let user = pb::AuthUserAddRequest {
+        name: "root".into(),
+        password: "secret".into(),
+        ..Default::default()
+    };
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     for (path, request) in [
         ("/etcdserverpb.Auth/UserAdd", user.encode_to_vec()),
@@ -60,8 +68,9 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     assert!(growth < GROWTH_MAX_KIB, "the member grew by {growth} KiB");
 }
 
-/// Each Txn is 2 KB on the wire and has a million empty operations. Canceling a call does not remove its request from the
-/// member's queues, so it must not release the request's share of the budget either.
+/// Each Txn is 2 KB on the wire and has a million empty operations. Canceling a call does not
+/// remove its request from the member's queues, so it must not release the request's share of the
+/// budget either.
 #[tokio::test]
 async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
     let dir = TempDir::new("decoded-txns");
@@ -71,10 +80,17 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
     let mut is_refused = false;
     for stream in (1..).step_by(4).take(12) {
         let (large, small) = (stream, stream + 2);
-        connection
-            .send(&[call(large, request::TXN, &[GZIP, FUTURE_TOKEN]), message_frames(large, true, &txn, true)].concat());
+        connection.send(
+            &[
+                call(large, request::TXN, &[GZIP, FUTURE_TOKEN]),
+                message_frames(large, true, &txn, true),
+            ]
+            .concat(),
+        );
         // The response to this call shows that the server has taken the previous one.
-        connection.send(&[call(small, request::RANGE, &[]), message_frames(small, false, &[], true)].concat());
+        connection.send(
+            &[call(small, request::RANGE, &[]), message_frames(small, false, &[], true)].concat(),
+        );
         connection.until(|frame| {
             is_refused |= frame.kind == HEADERS && frame.stream != small;
             frame.stream == small && frame.ends_stream()
@@ -107,12 +123,18 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
     let create = gzip(&request::create(request::watch(&"k".repeat(500_000), "")).encode_to_vec());
     let is_created = |connection: &mut RawConnection, n: u32| {
         let stream = 2 * n + 1;
-        connection.send(&[call(stream, request::WATCH, &[GZIP]), message_frames(stream, true, &create, false)].concat());
-        !connection.until(|frame| frame.stream == stream && (frame.kind == DATA || frame.ends_stream())).ends_stream()
+        connection.send(
+            &[call(stream, request::WATCH, &[GZIP]), message_frames(stream, true, &create, false)]
+                .concat(),
+        );
+        !connection
+            .until(|frame| frame.stream == stream && (frame.kind == DATA || frame.ends_stream()))
+            .ends_stream()
     };
     let [mut greedy, mut other] = [(); 2].map(|()| RawConnection::open(&server.client_address()));
     let fitted = (0..4000).find(|n| !is_created(&mut greedy, *n)).expect("the budget is limited");
-    // A tenth of the budget fits into the reserve, and makes the server evict the greedy connection.
+    // A tenth of the budget fits into the reserve, and makes the server evict the greedy
+    // connection.
     assert!((0..fitted / 10).all(|n| is_created(&mut other, n)));
     while greedy.receive().is_some() {}
     assert_serves(&server, "an eviction").await;
@@ -124,31 +146,48 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
     let dir = TempDir::new("unread-connections");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = client.unary(request::PUT, &request::put("k", &"v".repeat(1 << 20))).await.expect("put failed");
-    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
+    let _: pb::PutResponse = client
+        .unary(request::PUT, &request::put("k", &"v".repeat(1 << 20)))
+        .await
+        .expect("put failed");
+    let get =
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
     let txn = request::txn(vec![], vec![get; 64], vec![]).encode_to_vec();
     let stalled = |_| {
         let mut connection = RawConnection::open(&server.client_address());
-        connection.send(&[stream_window(0), call(1, request::TXN, &[]), message_frames(1, false, &txn, true)].concat());
-        assert!(!connection.until(|frame| frame.kind == HEADERS).ends_stream(), "reads should not be rejected");
+        connection.send(
+            &[stream_window(0), call(1, request::TXN, &[]), message_frames(1, false, &txn, true)]
+                .concat(),
+        );
+        assert!(
+            !connection.until(|frame| frame.kind == HEADERS).ends_stream(),
+            "reads should not be rejected"
+        );
         connection
     };
     let _connections: Vec<_> = (0..40).map(stalled).collect();
     let peak_mib = server.memory_peak_kib() >> 10;
-    assert!(peak_mib < 2 * BUDGET_MIB as u64, "2560 MiB of responses made the member grow to {peak_mib} MiB");
+    assert!(
+        peak_mib < 2 * BUDGET_MIB as u64,
+        "2560 MiB of responses made the member grow to {peak_mib} MiB"
+    );
 }
 
-/// Sends 400 requests with responses of 8 MiB each on a connection that does not read. Returns the server and that connection.
+/// Sends 400 requests with responses of 8 MiB each on a connection that does not read. Returns the
+/// server and that connection.
 async fn flood_unread(dir: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: 1 };
-    let _: pb::LeaseGrantResponse = client.unary(request::GRANT, &grant).await.expect("lease grant failed");
+    let _: pb::LeaseGrantResponse =
+        client.unary(request::GRANT, &grant).await.expect("lease grant failed");
     for n in 0..8 {
         let put = pb::PutRequest { lease: 1, ..request::put(&n.to_string().repeat(1 << 20), "v") };
         let _: pb::PutResponse = client.unary(request::PUT, &put).await.expect("put failed");
     }
-    let request = |n: u32| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
+    let request = |n: u32| {
+        [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat()
+    };
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&[stream_window(1), (0..400).flat_map(request).collect()].concat());
     (server, connection)
@@ -163,9 +202,12 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
         stalled.until(|frame| frame.kind == DATA);
     }
     let mut other = RawConnection::open(&server.client_address());
-    other.send(&[call(1, request::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
+    other.send(
+        &[call(1, request::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat(),
+    );
     assert_eq!(other.outcome(1), Outcome::Served);
-    // The delayed streams complete once their client reads. Together they need more than one connection window.
+    // The delayed streams complete once their client reads. Together they need more than one
+    // connection window.
     stalled.send(&stream_window(RawConnection::WINDOW_MAX));
     let (mut ended, mut bytes, mut granted) = (0, 0, 0);
     while ended < 400 {
@@ -186,9 +228,13 @@ async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
     use pb::request_op::Request::{RequestPut, RequestRange};
     let dir = TempDir::new("unread-writes");
     let ops = [RequestPut(request::put("a", "b")), RequestRange(request::all_keys())];
-    let txn = request::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
+    let txn =
+        request::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
     let (server, mut stalled) = flood_unread(&dir, request::TXN, &txn.encode_to_vec()).await;
-    let started = std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).take(400).count();
+    let started = std::iter::from_fn(|| stalled.receive())
+        .filter(|frame| frame.kind == DATA)
+        .take(400)
+        .count();
     assert!(started < 200, "{started} responses were kept");
     assert_serves(&server, "unread write responses").await;
 }
@@ -208,11 +254,14 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
     let dir = TempDir::new("open-streams");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
-    let open = |stream, more: &[u8]| frame(HEADERS, 4, stream, &[&call(stream, request::RANGE, &[])[9..], more].concat());
+    let open = |stream, more: &[u8]| {
+        frame(HEADERS, 4, stream, &[&call(stream, request::RANGE, &[])[9..], more].concat())
+    };
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&open(1, &[&b"\x40\x01x\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat()));
     connection.send(&(1..=300).flat_map(|n| open(2 * n + 1, &[0xbe; 1000])).collect::<Vec<_>>());
-    connection.send(&[call(1001, request::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
+    connection
+        .send(&[call(1001, request::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
     let last = connection.until(|frame| frame.kind == GOAWAY || frame.stream == 1001);
     assert!(last.payload.ends_with(b"too_many_streams_or_headers"), "{last:?}");
     assert_serves(&server, "many streams").await;
@@ -224,21 +273,35 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
     let dir = TempDir::new("unread-responses");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = client.unary(request::PUT, &request::put("k", &"v".repeat(1_400_000))).await.expect("put failed");
+    let _: pb::PutResponse = client
+        .unary(request::PUT, &request::put("k", &"v".repeat(1_400_000)))
+        .await
+        .expect("put failed");
     // Identical Ranges share one response, but Txns do not.
-    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
+    let get =
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
     let txn = request::txn(vec![], vec![get], vec![]);
-    let read =
-        |n| [call(2 * n + 1, request::TXN, &[]), message_frames(2 * n + 1, false, &txn.encode_to_vec(), true)].concat();
+    let read = |n| {
+        [
+            call(2 * n + 1, request::TXN, &[]),
+            message_frames(2 * n + 1, false, &txn.encode_to_vec(), true),
+        ]
+        .concat()
+    };
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&[stream_window(0), (0..READS).flat_map(read).collect()].concat());
-    // This read has a small response, but too many operations to overtake the others on the network thread.
+    // This read has a small response, but too many operations to overtake the others on the network
+    // thread.
     let count = pb::RangeRequest { count_only: true, ..request::get("k") };
     let count = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(count)) };
-    let (last, marker) = (2 * READS + 1, request::txn(vec![], vec![count; 8], vec![]).encode_to_vec());
-    connection.send(&[call(last, request::TXN, &[]), message_frames(last, false, &marker, true)].concat());
+    let (last, marker) =
+        (2 * READS + 1, request::txn(vec![], vec![count; 8], vec![]).encode_to_vec());
+    connection.send(
+        &[call(last, request::TXN, &[]), message_frames(last, false, &marker, true)].concat(),
+    );
     connection.until(|frame| frame.stream == last);
-    let other: pb::TxnResponse = client.unary(request::TXN, &txn).await.expect("another connection is served");
+    let other: pb::TxnResponse =
+        client.unary(request::TXN, &txn).await.expect("another connection is served");
     assert_eq!(other.responses.len(), 1);
 
     connection.send(&stream_window(RawConnection::WINDOW_MAX));

@@ -1,8 +1,10 @@
-//! An operator's session must produce Go etcd's log lines: same message, same level, and at least the same fields.
+//! An operator's session must produce Go etcd's log lines: same message, same level, and at least
+//! the same fields.
 //!
-//! `testing/e2e/testdata/log_events.txt` lists the expected lines. The session also runs against Go etcd to validate that list.
+//! `testing/e2e/testdata/log_events.txt` lists the expected lines. The session also runs against Go
+//! etcd to validate that list.
 
-use crate::tools::{run_tool, our_etcdctl, split_args};
+use crate::tools::{our_etcdctl, run_tool, split_args};
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::paths::{Reference, oxetcd_binary, read_source};
 use oxetcd_e2e::process::Launch;
@@ -52,7 +54,9 @@ impl Event {
             true => self.message.split('*').all(|part| message.contains(part)),
             false => message == self.message,
         };
-        is_message && line["level"] == self.level.as_str() && self.fields.iter().all(|field| line.contains_key(field))
+        is_message
+            && line["level"] == self.level.as_str()
+            && self.fields.iter().all(|field| line.contains_key(field))
     }
 }
 
@@ -75,7 +79,8 @@ async fn session(program: &Path) -> String {
     let mut cluster = TestCluster::bootstrap(&[program.to_owned()], dir.path(), FLAGS);
     let endpoint = cluster.url(0);
     let run = |line: &str, input: &[u8], code: i32| {
-        let arguments = split_args(&format!("--endpoints={endpoint} --command-timeout=100s {line}"));
+        let arguments =
+            split_args(&format!("--endpoints={endpoint} --command-timeout=100s {line}"));
         let output = run_tool(&our_etcdctl(), dir.path(), &[], &arguments, input);
         assert_eq!(output.code, Some(code), "{line}: {output:?}");
     };
@@ -104,7 +109,10 @@ async fn session(program: &Path) -> String {
     run("user passwd root --interactive=false", b"new\n", 0);
 
     run("put large", &vec![b'v'; 1_200_000], 1);
-    assert_eq!(web::send(&cluster.server(0).client_address(), "GET", "/health", &[], "").status, 503);
+    assert_eq!(
+        web::send(&cluster.server(0).client_address(), "GET", "/health", &[], "").status,
+        503
+    );
     run("alarm disarm", b"", 0);
 
     // Enough entries that a new member needs a database snapshot.
@@ -116,7 +124,8 @@ async fn session(program: &Path) -> String {
     run("snapshot save backup.db", b"", 0);
     wait_for(&cluster, 0, "saved snapshot to disk");
 
-    let second = cluster.join_as(0, Launch::new(program, &dir.join("m2")).with_flags(FLAGS), true).await;
+    let second =
+        cluster.join_as(0, Launch::new(program, &dir.join("m2")).with_flags(FLAGS), true).await;
     cluster.promote(second, 0).await;
     cluster.cycle_peer_urls(second, 0).await;
     cluster.ensure_leader(second).await;
@@ -137,7 +146,8 @@ async fn session(program: &Path) -> String {
 /// Runs the session, and checks that its logs have the listed events. Returns the log lines.
 fn check(program: &Path, is_go: bool) -> Vec<Map<String, Value>> {
     let logs = net::run(None, session(program));
-    let lines: Vec<Map<String, Value>> = logs.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    let lines: Vec<Map<String, Value>> =
+        logs.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     let list = read_source("testing/e2e/testdata/log_events.txt");
     let rows = list.lines().filter(|row| !row.is_empty() && !row.starts_with('#'));
     let is_missing = |row: &&str| {

@@ -1,8 +1,10 @@
-//! Certificate verification from the outside. Every test also runs against Go etcd if it is installed.
-//! `crates/io/tls/tests/corpus` has the exhaustive comparison.
+//! Certificate verification from the outside. Every test also runs against Go etcd if it is
+//! installed. `crates/io/tls/tests/corpus` has the exhaustive comparison.
 
 use super::*;
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair,
+};
 
 /// A certificate that can sign others, whether or not it is allowed to.
 struct Signer {
@@ -28,7 +30,8 @@ impl Signer {
     /// Issues a client certificate and writes it to `file.crt` and `file.key`.
     fn issue(&self, pki: &Pki, file: &str, common_name: impl Into<DnValue>) -> CertPair {
         let leaf = Signer::new(common_name, IsCa::NoCa, Some(self));
-        let [cert, key] = ["crt", "key"].map(|extension| pki.dir.join(&format!("{file}.{extension}")));
+        let [cert, key] =
+            ["crt", "key"].map(|extension| pki.dir.join(&format!("{file}.{extension}")));
         std::fs::write(&cert, &leaf.chain).unwrap();
         std::fs::write(&key, leaf.issuer.key().serialize_pem()).unwrap();
         CertPair { cert, key, serial: 0 }
@@ -38,16 +41,29 @@ impl Signer {
 /// Starts each etcd with `trusted` in its CA file, in addition to the CA of `pki`.
 fn servers_trusting<'a>(pki: &'a Pki, trusted: &Signer) -> impl Iterator<Item = Server> + use<'a> {
     let bundle = pki.dir.join("bundle.crt");
-    std::fs::write(&bundle, std::fs::read_to_string(pki.ca.file()).unwrap() + &trusted.chain).unwrap();
-    servers(pki, [pki.server_flags(), vec![format!("--trusted-ca-file={}", bundle.display())]].concat())
+    std::fs::write(&bundle, std::fs::read_to_string(pki.ca.file()).unwrap() + &trusted.chain)
+        .unwrap();
+    servers(
+        pki,
+        [pki.server_flags(), vec![format!("--trusted-ca-file={}", bundle.display())]].concat(),
+    )
 }
 
 fn assert_admitted(pki: &Pki, server: &Server, flags: &[String]) {
-    assert_eq!(ctl_ok(&our_etcdctl(), pki.dir.path(), &server.client_url(), flags, "put a b"), "OK\n");
+    assert_eq!(
+        ctl_ok(&our_etcdctl(), pki.dir.path(), &server.client_url(), flags, "put a b"),
+        "OK\n"
+    );
 }
 
 fn assert_rejected(pki: &Pki, server: &Server, pair: &CertPair, logged: &str) {
-    assert_connection_fails(&our_etcdctl(), pki.dir.path(), &server.client_url(), &pki.client_flags(pair), "get a");
+    assert_connection_fails(
+        &our_etcdctl(),
+        pki.dir.path(),
+        &server.client_url(),
+        &pki.client_flags(pair),
+        "get a",
+    );
     assert_logged(server, logged);
 }
 
@@ -57,7 +73,12 @@ fn a_trusted_certificate_that_is_not_a_ca_cannot_issue_root() {
     let user = Signer::new("user", IsCa::ExplicitNoCa, None);
     let forged = user.issue(&pki, "forged", "root");
     for server in servers_trusting(&pki, &user) {
-        assert_rejected(&pki, &server, &forged, "parent certificate cannot sign this kind of certificate");
+        assert_rejected(
+            &pki,
+            &server,
+            &forged,
+            "parent certificate cannot sign this kind of certificate",
+        );
     }
 }
 
@@ -65,11 +86,18 @@ fn a_trusted_certificate_that_is_not_a_ca_cannot_issue_root() {
 fn the_path_length_of_a_trusted_ca_is_enforced() {
     let pki = Pki::new("tls-pathlen");
     let ca = Signer::new("ca", IsCa::Ca(BasicConstraints::Constrained(0)), None);
-    let intermediate = Signer::new("intermediate", IsCa::Ca(BasicConstraints::Unconstrained), Some(&ca));
-    let (direct, indirect) = (ca.issue(&pki, "direct", "root"), intermediate.issue(&pki, "indirect", "root"));
+    let intermediate =
+        Signer::new("intermediate", IsCa::Ca(BasicConstraints::Unconstrained), Some(&ca));
+    let (direct, indirect) =
+        (ca.issue(&pki, "direct", "root"), intermediate.issue(&pki, "indirect", "root"));
     for server in servers_trusting(&pki, &ca) {
         assert_admitted(&pki, &server, &pki.client_flags(&direct));
-        assert_rejected(&pki, &server, &indirect, "x509: too many intermediates for path length constraint");
+        assert_rejected(
+            &pki,
+            &server,
+            &indirect,
+            "x509: too many intermediates for path length constraint",
+        );
     }
 }
 
@@ -85,7 +113,9 @@ fn a_bmp_common_name_is_decoded_before_it_names_a_user() {
         for line in ["user add root --no-password", "user grant-role root root", "auth enable"] {
             ctl_ok(&etcdctl, dir, &url, &pki.client_flags(&pki.client), line);
         }
-        let output = retry_on_election(|| ctl(&etcdctl, dir, &url, &pki.client_flags(&lookalike), "put a b"));
+        let output = retry_on_election(|| {
+            ctl(&etcdctl, dir, &url, &pki.client_flags(&lookalike), "put a b")
+        });
         assert!(output.err.contains("etcdserver: permission denied"), "{output:?}");
         assert_admitted(&pki, &server, &pki.client_flags(&root));
     }
@@ -97,11 +127,18 @@ fn a_wildcard_matches_below_a_single_label() {
     let wildcard = pki.ca.issue(&CertSpec::both("wildcard", "etcd", &["*.etcd"]));
     // The name of a socket file is the host name that a client verifies, so no DNS is needed.
     let url = format!("unixs://{}", pki.dir.join("etcd-2.etcd:1").display());
-    let own = [format!("--listen-client-urls={url}"), "--client-cert-allowed-hostname=etcd-1.etcd".to_owned()];
-    let flags = [pki.server_flags(), wildcard.flags("cert-file", "key-file").into(), own.into()].concat();
+    let own = [
+        format!("--listen-client-urls={url}"),
+        "--client-cert-allowed-hostname=etcd-1.etcd".to_owned(),
+    ];
+    let flags =
+        [pki.server_flags(), wildcard.flags("cert-file", "key-file").into(), own.into()].concat();
     for _server in servers(&pki, flags) {
         for etcdctl in &programs("etcdctl") {
-            assert_eq!(ctl_ok(etcdctl, pki.dir.path(), &url, &pki.client_flags(&wildcard), "put a b"), "OK\n");
+            assert_eq!(
+                ctl_ok(etcdctl, pki.dir.path(), &url, &pki.client_flags(&wildcard), "put a b"),
+                "OK\n"
+            );
         }
     }
 }
@@ -112,22 +149,37 @@ fn a_leaf_can_be_trusted_without_its_issuer() {
     let trust_client = format!("--trusted-ca-file={}", pki.client.cert.display());
     let trust_server = format!("--cacert={}", pki.server.cert.display());
     for server in servers(&pki, [pki.server_flags(), vec![trust_client]].concat()) {
-        assert_admitted(&pki, &server, &[pki.client_flags(&pki.client), vec![trust_server.clone()]].concat());
-        assert_rejected(&pki, &server, &pki.server, "x509: certificate signed by unknown authority");
+        assert_admitted(
+            &pki,
+            &server,
+            &[pki.client_flags(&pki.client), vec![trust_server.clone()]].concat(),
+        );
+        assert_rejected(
+            &pki,
+            &server,
+            &pki.server,
+            "x509: certificate signed by unknown authority",
+        );
     }
 }
 
 #[test]
 fn rsa_1024_works_on_both_sides() {
     let pki = Pki::new("tls-rsa1024");
-    let [cert, key] = ["crt", "key"].map(|extension| source(&format!("crates/io/tls/tests/testdata/rsa1024.{extension}")));
+    let [cert, key] = ["crt", "key"]
+        .map(|extension| source(&format!("crates/io/tls/tests/testdata/rsa1024.{extension}")));
     let pair = CertPair { cert, key, serial: 0 };
-    let with_trust =
-        |flags: [String; 2], flag| [flags.into(), vec![format!("--{flag}={}", pair.cert.display())]].concat();
-    for server in servers(&pki, with_trust(pair.flags("cert-file", "key-file"), "trusted-ca-file")) {
+    let with_trust = |flags: [String; 2], flag| {
+        [flags.into(), vec![format!("--{flag}={}", pair.cert.display())]].concat()
+    };
+    for server in servers(&pki, with_trust(pair.flags("cert-file", "key-file"), "trusted-ca-file"))
+    {
         for etcdctl in &programs("etcdctl") {
             let flags = with_trust(pair.flags("cert", "key"), "cacert");
-            assert_eq!(ctl_ok(etcdctl, pki.dir.path(), &server.client_url(), &flags, "put a b"), "OK\n");
+            assert_eq!(
+                ctl_ok(etcdctl, pki.dir.path(), &server.client_url(), &flags, "put a b"),
+                "OK\n"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Shared helpers for testing the command-line tools: locating binaries, running commands and normalizing their output.
+//! Shared helpers for testing the command-line tools: locating binaries, running commands and
+//! normalizing their output.
 #![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 
 use oxetcd_e2e::paths::build_binaries;
@@ -54,8 +55,15 @@ pub struct ToolOutput {
 }
 
 /// Runs a tool in `dir` with the given environment variables, arguments and stdin.
-pub fn run_tool(program: &Path, dir: &Path, variables: &[(&str, &str)], arguments: &[String], input: &[u8]) -> ToolOutput {
-    // Pass the variables through `env`, because the harness removes `ETCD*` variables from the command.
+pub fn run_tool(
+    program: &Path,
+    dir: &Path,
+    variables: &[(&str, &str)],
+    arguments: &[String],
+    input: &[u8],
+) -> ToolOutput {
+    // Pass the variables through `env`, because the harness removes `ETCD*` variables from the
+    // command.
     let mut command = Command::new("env");
     command.current_dir(dir).args(variables.iter().map(|(name, value)| format!("{name}={value}")));
     command.arg(program).args(arguments);
@@ -70,7 +78,12 @@ pub const SIGPIPE: i32 = 13;
 pub fn run_with_closed_output(program: &Path, dir: &Path, line: &str) -> Option<i32> {
     let closed_pipe = || std::io::pipe().expect("failed to create a pipe").1;
     let mut command = Command::new(program);
-    command.current_dir(dir).args(split_args(line)).stdin(Stdio::null()).stdout(closed_pipe()).stderr(closed_pipe());
+    command
+        .current_dir(dir)
+        .args(split_args(line))
+        .stdin(Stdio::null())
+        .stdout(closed_pipe())
+        .stderr(closed_pipe());
     command.status().expect("failed to run the command").signal()
 }
 
@@ -82,19 +95,22 @@ const ELECTION_ERRORS: [&str; 4] = [
     "etcdserver: request timed out",
 ];
 
-/// Runs a command, retrying on errors caused by a leader election. Use it in cluster tests that are not about elections.
+/// Runs a command, retrying on errors caused by a leader election. Use it in cluster tests that are
+/// not about elections.
 pub fn retry_on_election(mut run: impl FnMut() -> ToolOutput) -> ToolOutput {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = run();
-        let retry = output.code != Some(0) && ELECTION_ERRORS.iter().any(|text| output.err.contains(text));
+        let retry =
+            output.code != Some(0) && ELECTION_ERRORS.iter().any(|text| output.err.contains(text));
         if !retry || Instant::now() >= deadline {
             return output;
         }
     }
 }
 
-/// Runs `member add` and returns its stdout. Retries on `unhealthy cluster`, which occurs until the peers have been connected for 5 s.
+/// Runs `member add` and returns its stdout. Retries on `unhealthy cluster`, which occurs until the
+/// peers have been connected for 5 s.
 pub fn retry_member_add(mut add: impl FnMut() -> ToolOutput) -> String {
     wait_until("member add to succeed", || {
         let output = add();
@@ -126,7 +142,8 @@ pub fn without_hints(output: &str) -> String {
     output.split_inclusive('\n').filter(|line| !line.starts_with(HINT)).collect()
 }
 
-/// Removes hints and masks IDs, timestamps, durations and addresses. `names` maps run-specific strings to placeholders.
+/// Removes hints and masks IDs, timestamps, durations and addresses. `names` maps run-specific
+/// strings to placeholders.
 pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
     let mut output = without_hints(output);
     for (text, name) in names {
@@ -135,7 +152,8 @@ pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
     output = remove_between(&output, "\"ts\":\"", "\"");
     output = remove_between(&output, "LocalAddr: '", "'");
     output = remove_between(&output, ",\"stacktrace\":\"", "\"");
-    output = remove_between(&output, "etcd-endpoints://0x", "/").replace("etcd-endpoints://0x/", "etcd-endpoints://");
+    output = remove_between(&output, "etcd-endpoints://0x", "/")
+        .replace("etcd-endpoints://0x/", "etcd-endpoints://");
     let mut out = String::new();
     let mut word = String::new();
     for c in output.chars().chain(['\n']) {
@@ -160,7 +178,8 @@ fn mask_word(word: &str) -> &str {
     // Ignore a trailing period, because a duration may end a sentence.
     let length = word.trim_end_matches('.');
     let number = length.trim_end_matches(['m', 'µ', 'n', 's']);
-    let is_duration = number.len() < length.len() && number.contains('.') && number.parse::<f64>().is_ok();
+    let is_duration =
+        number.len() < length.len() && number.contains('.') && number.parse::<f64>().is_ok();
     match (is_id, is_duration) {
         (true, _) => "ID",
         (_, true) => "DURATION",
@@ -180,13 +199,17 @@ fn remove_between(text: &str, before: &str, after: &str) -> String {
     out + rest
 }
 
-/// Removes timestamps, bbolt log lines, Go stack traces, hints and oxetcd's restore warning from etcdutl's stderr.
+/// Removes timestamps, bbolt log lines, Go stack traces, hints and oxetcd's restore warning from
+/// etcdutl's stderr.
 pub fn normalize_etcdutl(output: ToolOutput) -> ToolOutput {
     let is_trace = |line: &str| {
         line.starts_with('\t')
-            || ["go.etcd.io/", "github.com/", "main.", "runtime."].iter().any(|p| line.starts_with(p))
+            || ["go.etcd.io/", "github.com/", "main.", "runtime."]
+                .iter()
+                .any(|p| line.starts_with(p))
     };
-    let lines = output.err.lines().filter(|line| !line.contains("bbolt") && !line.starts_with("WARNING: "));
+    let lines =
+        output.err.lines().filter(|line| !line.contains("bbolt") && !line.starts_with("WARNING: "));
     let lines = lines.filter(|line| !line.starts_with(HINT));
     let lines = lines.filter(|line| !is_trace(line)).map(|line| {
         let (stamp, rest) = line.split_once('\t').unwrap_or(("", line));
@@ -204,7 +227,8 @@ pub struct RunningTool {
 impl RunningTool {
     /// Starts `program` with the arguments in `line`, connected to `endpoint`.
     pub fn start(program: &Path, endpoint: &str, line: &str) -> RunningTool {
-        // Reset SIGINT handling, because tests started in the background may ignore it and child processes inherit that.
+        // Reset SIGINT handling, because tests started in the background may ignore it and child
+        // processes inherit that.
         let mut child = Command::new("env")
             .arg("--default-signal=INT")
             .arg(program)
@@ -227,7 +251,10 @@ impl RunningTool {
 
     /// Reads the next line of the tool's stdout.
     pub fn next(&mut self) -> String {
-        self.lines.next().expect("an expected output line is missing").expect("failed to read UTF-8 text")
+        self.lines
+            .next()
+            .expect("an expected output line is missing")
+            .expect("failed to read UTF-8 text")
     }
 
     /// Reads the next `count` lines of the tool's stdout.
@@ -237,7 +264,8 @@ impl RunningTool {
 
     /// Sends SIGINT and returns the tool's exit code, or `None` if the signal killed it.
     pub fn interrupt(mut self) -> Option<i32> {
-        kill_process(Pid::from_child(&self.child), Signal::INT).expect("failed to signal the process");
+        kill_process(Pid::from_child(&self.child), Signal::INT)
+            .expect("failed to signal the process");
         self.child.wait().expect("failed to wait for the process").code()
     }
 }

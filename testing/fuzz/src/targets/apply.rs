@@ -1,4 +1,5 @@
-//! Fuzzes the application of raft entries and the loading of backend records. A panic while applying an entry would crash every member of the cluster.
+//! Fuzzes the application of raft entries and the loading of backend records. A panic while
+//! applying an entry would crash every member of the cluster.
 
 use super::fixtures::{DB, disk, entry, read, store, store_options, write};
 use super::{EMPTY, checked_ok};
@@ -33,7 +34,11 @@ pub const ENTRIES: Target = Target {
 
 pub const CONF_CHANGES: Target = Target {
     name: "conf-changes",
-    covers: &["store/apply.rs::apply_conf_change", "store/entry.rs::check_conf_change", "store/store.rs::json_value"],
+    covers: &[
+        "store/apply.rs::apply_conf_change",
+        "store/entry.rs::check_conf_change",
+        "store/store.rs::json_value",
+    ],
     shape: Shape::Proto(0),
     corpus: conf_change_corpus,
     run: conf_changes,
@@ -71,20 +76,31 @@ pub const RECORDS: Target = Target {
 
 fn internal_request(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
     let header = pb::RequestHeader { id: 7, ..pb::RequestHeader::default() };
-    let mut request = pb::InternalRaftRequest { header: Some(header), ..pb::InternalRaftRequest::default() };
+    let mut request =
+        pb::InternalRaftRequest { header: Some(header), ..pb::InternalRaftRequest::default() };
     fill(&mut request);
     request.encode_to_vec()
 }
 
-/// Returns an encoded request of every kind that this release applies. Applying them in order leaves a key, a lease, a user with a role, and no alarms.
+/// Returns an encoded request of every kind that this release applies. Applying them in order
+/// leaves a key, a lease, a user with a role, and no alarms.
 pub fn requests() -> Vec<Vec<u8>> {
     let key = || Bytes::from_static(b"k");
-    let put = pb::PutRequest { key: key(), value: key(), prev_kv: true, ..pb::PutRequest::default() };
-    let range = pb::RangeRequest { key: key(), range_end: Bytes::from_static(b"\0"), ..pb::RangeRequest::default() };
-    let delete = pb::DeleteRangeRequest { key: key(), range_end: Bytes::from_static(b"z"), prev_kv: true };
+    let put =
+        pb::PutRequest { key: key(), value: key(), prev_kv: true, ..pb::PutRequest::default() };
+    let range = pb::RangeRequest {
+        key: key(),
+        range_end: Bytes::from_static(b"\0"),
+        ..pb::RangeRequest::default()
+    };
+    let delete =
+        pb::DeleteRangeRequest { key: key(), range_end: Bytes::from_static(b"z"), prev_kv: true };
     let op = |request| pb::RequestOp { request: Some(request) };
     use pb::request_op::Request;
-    let nested = pb::TxnRequest { success: vec![op(Request::RequestPut(put.clone()))], ..pb::TxnRequest::default() };
+    let nested = pb::TxnRequest {
+        success: vec![op(Request::RequestPut(put.clone()))],
+        ..pb::TxnRequest::default()
+    };
     let compare = pb::Compare {
         key: key(),
         target: 3,
@@ -93,7 +109,10 @@ pub fn requests() -> Vec<Vec<u8>> {
     };
     let txn = pb::TxnRequest {
         compare: vec![compare],
-        success: vec![op(Request::RequestDeleteRange(delete.clone())), op(Request::RequestTxn(nested))],
+        success: vec![
+            op(Request::RequestDeleteRange(delete.clone())),
+            op(Request::RequestTxn(nested)),
+        ],
         failure: vec![op(Request::RequestRange(range.clone()))],
     };
     let first = vec![
@@ -101,15 +120,21 @@ pub fn requests() -> Vec<Vec<u8>> {
         internal_request(|r| r.delete_range = Some(delete)),
         internal_request(|r| r.range = Some(range)),
         internal_request(|r| r.txn = Some(txn)),
-        internal_request(|r| r.compaction = Some(pb::CompactionRequest { revision: 1, physical: true })),
+        internal_request(|r| {
+            r.compaction = Some(pb::CompactionRequest { revision: 1, physical: true })
+        }),
         internal_request(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 5 })),
         internal_request(|r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 5 })),
-        internal_request(|r| r.alarm = Some(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 })),
+        internal_request(|r| {
+            r.alarm = Some(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 })
+        }),
         internal_request(|r| {
             let ver = "3.7.0".to_owned();
             r.cluster_version_set = Some(api::pb::membershippb::ClusterVersionSetRequest { ver });
         }),
-        internal_request(|r| r.alarm = Some(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })),
+        internal_request(|r| {
+            r.alarm = Some(pb::AlarmRequest { action: 2, member_id: 1, alarm: 1 })
+        }),
         sample_put(),
     ];
     [first, small_requests(), auth_requests()].concat()
@@ -118,13 +143,23 @@ pub fn requests() -> Vec<Vec<u8>> {
 fn small_requests() -> Vec<Vec<u8>> {
     use api::pb::membershippb::{Attributes, ClusterMemberAttrSetRequest, DowngradeInfoSetRequest};
     let checkpoints = vec![pb::LeaseCheckpoint { id: 6, remaining_ttl: 7 }];
-    let member_attributes = Some(Attributes { name: "b".into(), client_urls: vec!["http://b:1".into()] });
+    let member_attributes =
+        Some(Attributes { name: "b".into(), client_urls: vec!["http://b:1".into()] });
     vec![
         internal_request(|r| r.lease_grant = Some(pb::LeaseGrantRequest { ttl: 60, id: 6 })),
         internal_request(|r| r.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints })),
-        internal_request(|r| r.cluster_member_attr_set = Some(ClusterMemberAttrSetRequest { member_id: 7, member_attributes })),
-        internal_request(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() })),
-        internal_request(|r| r.downgrade_info_set = Some(DowngradeInfoSetRequest { enabled: false, ver: String::new() })),
+        internal_request(|r| {
+            r.cluster_member_attr_set =
+                Some(ClusterMemberAttrSetRequest { member_id: 7, member_attributes })
+        }),
+        internal_request(|r| {
+            r.downgrade_info_set =
+                Some(DowngradeInfoSetRequest { enabled: true, ver: "3.6.0".into() })
+        }),
+        internal_request(|r| {
+            r.downgrade_info_set =
+                Some(DowngradeInfoSetRequest { enabled: false, ver: String::new() })
+        }),
     ]
 }
 
@@ -137,19 +172,26 @@ fn auth_requests() -> Vec<Vec<u8>> {
         ..pb::AuthUserAddRequest::default()
     };
     let role = |name: &str| pb::AuthRoleAddRequest { name: name.into() };
-    let permission = |key: &'static [u8], range_end: &'static [u8]| pb::AuthRoleGrantPermissionRequest {
-        name: "r".into(),
-        perm: Some(authpb::Permission { perm_type: 2, key: key.into(), range_end: range_end.into() }),
-    };
+    let permission =
+        |key: &'static [u8], range_end: &'static [u8]| pb::AuthRoleGrantPermissionRequest {
+            name: "r".into(),
+            perm: Some(authpb::Permission {
+                perm_type: 2,
+                key: key.into(),
+                range_end: range_end.into(),
+            }),
+        };
     let change_password = pb::AuthUserChangePasswordRequest {
         name: "u".into(),
         hashed_password: hashed_password(),
         ..pb::AuthUserChangePasswordRequest::default()
     };
-    let grant_role = |user: &str| pb::AuthUserGrantRoleRequest { user: user.into(), role: "r".into() };
+    let grant_role =
+        |user: &str| pb::AuthUserGrantRoleRequest { user: user.into(), role: "r".into() };
     let revoke_role = pb::AuthUserRevokeRoleRequest { name: "v".into(), role: "r".into() };
     let key = Bytes::from_static(b"l");
-    let revoke_permission = pb::AuthRoleRevokePermissionRequest { role: "r".into(), key, range_end: Bytes::new() };
+    let revoke_permission =
+        pb::AuthRoleRevokePermissionRequest { role: "r".into(), key, range_end: Bytes::new() };
     vec![
         internal_request(|r| r.auth_user_add = Some(user("u"))),
         internal_request(|r| r.auth_user_add = Some(user("v"))),
@@ -162,8 +204,12 @@ fn auth_requests() -> Vec<Vec<u8>> {
         internal_request(|r| r.auth_user_grant_role = Some(grant_role("u"))),
         internal_request(|r| r.auth_user_grant_role = Some(grant_role("v"))),
         internal_request(|r| r.auth_user_revoke_role = Some(revoke_role)),
-        internal_request(|r| r.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "v".into() })),
-        internal_request(|r| r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })),
+        internal_request(|r| {
+            r.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "v".into() })
+        }),
+        internal_request(|r| {
+            r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })
+        }),
         // AuthEnable fails here, because there is no root user.
         internal_request(|r| r.auth_enable = Some(pb::AuthEnableRequest {})),
         internal_request(|r| r.auth_disable = Some(pb::AuthDisableRequest {})),
@@ -176,16 +222,22 @@ pub fn sample_put() -> Vec<u8> {
     internal_request(|r| r.put = Some(put))
 }
 
-/// Applies the input twice as a raft entry, and then compacts, flushes and reads back the store. Any error is acceptable, even a fatal one, but a panic is not.
+/// Applies the input twice as a raft entry, and then compacts, flushes and reads back the store.
+/// Any error is acceptable, even a fatal one, but a panic is not.
 fn entries(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(DB), populated_db());
-    let mut store = Store::open(disk, Path::new(DB), store_options()).expect("failed to open the fixture database");
+    let mut store = Store::open(disk, Path::new(DB), store_options())
+        .expect("failed to open the fixture database");
     let next = store.consistent_index() + 1;
     for index in next..next + 2 {
         let entry = entry(index, input.to_vec());
         let applied = checked_ok(store.apply(&entry)).is_some();
-        assert_eq!(applied, checked_ok(store::check_entry(&entry)).is_some(), "check_entry and apply disagree");
+        assert_eq!(
+            applied,
+            checked_ok(store::check_entry(&entry)).is_some(),
+            "check_entry and apply disagree"
+        );
         if !applied {
             return false;
         }
@@ -194,11 +246,13 @@ fn entries(input: &[u8]) -> bool {
     flush_and_verify(&mut store)
 }
 
-/// Finishes any pending compaction, flushes the store, and asserts that the flush does not change the KV hash.
+/// Finishes any pending compaction, flushes the store, and asserts that the flush does not change
+/// the KV hash.
 fn flush_and_verify(store: &mut Store) -> bool {
     while store.compaction_phase().is_some() {
         store.compact_index(10);
-        let Some(mut flush) = store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
+        let Some(mut flush) =
+            store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
         else {
             continue;
         };
@@ -214,7 +268,11 @@ fn flush_and_verify(store: &mut Store) -> bool {
         store.finish_flush(flush).expect("failed to complete the flush");
     }
     let (applied, _) = store.publish();
-    assert_eq!(checked_ok(applied.hash_kv(0, &|_| ())), before, "a flush should not change the KV hash");
+    assert_eq!(
+        checked_ok(applied.hash_kv(0, &|_| ())),
+        before,
+        "a flush should not change the KV hash"
+    );
     true
 }
 
@@ -225,19 +283,24 @@ fn conf_entry(data: Vec<u8>) -> Entry {
 /// Returns configuration changes that add, update, promote and remove a member.
 fn conf_change_corpus() -> Vec<Vec<u8>> {
     let change = |kind, context: &str| {
-        ConfChange { id: 1, kind, node_id: 7, context: Bytes::copy_from_slice(context.as_bytes()) }.encode()
+        ConfChange { id: 1, kind, node_id: 7, context: Bytes::copy_from_slice(context.as_bytes()) }
+            .encode()
     };
     let member = store::member_json(7, &["http://a:1".into()], "a");
     vec![
         change(ConfChangeKind::AddNode, &member),
-        change(ConfChangeKind::AddLearnerNode, r#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true}"#),
+        change(
+            ConfChangeKind::AddLearnerNode,
+            r#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true}"#,
+        ),
         change(ConfChangeKind::UpdateNode, &member),
         change(ConfChangeKind::AddNode, &store::promotion_json(7)),
         change(ConfChangeKind::RemoveNode, ""),
     ]
 }
 
-/// Applies the input as a configuration change, once to a cluster with a voter and once to one with a learner.
+/// Applies the input as a configuration change, once to a cluster with a voter and once to one with
+/// a learner.
 fn conf_changes(input: &[u8]) -> bool {
     let mut accepted = false;
     for learner in [false, true] {
@@ -247,7 +310,10 @@ fn conf_changes(input: &[u8]) -> bool {
         store.apply_conf_change(&before).expect("failed to add the fixture member");
         let entry = conf_entry(input.to_vec());
         let applied = checked_ok(store.apply_conf_change(&entry)).is_some();
-        assert!(applied || checked_ok(store::check_entry(&entry)).is_none(), "check_entry accepted an entry that cannot be applied");
+        assert!(
+            applied || checked_ok(store::check_entry(&entry)).is_none(),
+            "check_entry accepted an entry that cannot be applied"
+        );
         accepted |= applied && flush_and_verify(&mut store);
     }
     accepted
@@ -279,10 +345,13 @@ fn v2_entries(input: &[u8]) -> bool {
     let is_snapshot = snapshot.is_ok();
     let mut data = snapshot.unwrap_or_default();
     data.apply(&entry(1, input.to_vec()));
-    assert!(data.is_empty() || is_snapshot || store::V2Data::is_written_by(&entry(1, input.to_vec())));
+    assert!(
+        data.is_empty() || is_snapshot || store::V2Data::is_written_by(&entry(1, input.to_vec()))
+    );
     store::is_v2(&entry(1, input.to_vec()));
     let mut store = store();
-    (checked_ok(store.apply(&entry(1, input.to_vec()))).is_some() && flush_and_verify(&mut store)) || is_snapshot
+    (checked_ok(store.apply(&entry(1, input.to_vec()))).is_some() && flush_and_verify(&mut store))
+        || is_snapshot
 }
 
 /// A key-value record in a backend bucket.
@@ -300,8 +369,10 @@ struct Record {
 pub fn populated_db() -> &'static [u8] {
     static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let disk = disk();
-        disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
-        let mut store = Store::open(disk.clone(), Path::new(DB), store_options()).expect("failed to create a store");
+        disk.create_dir_all(Path::new("/db"), 0o700)
+            .expect("failed to create the database directory");
+        let mut store = Store::open(disk.clone(), Path::new(DB), store_options())
+            .expect("failed to create a store");
         let member = Entry { index: 1, ..conf_entry(conf_change_corpus().swap_remove(0)) };
         store.apply_conf_change(&member).expect("failed to add the fixture member");
         for (index, request) in (2..).zip(requests()) {
@@ -319,11 +390,14 @@ pub fn populated_db() -> &'static [u8] {
 fn record_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     write(&disk, Path::new(DB), populated_db());
-    let db = bolt::Db::open(disk, Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
+    let db = bolt::Db::open(disk, Path::new(DB), bolt::Options::default())
+        .expect("failed to open the fixture database");
     let view = db.view();
     let mut all = Vec::new();
     for bucket in view.buckets().expect("failed to list buckets") {
-        let range = view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).expect("failed to iterate over a bucket");
+        let range = view
+            .range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded)
+            .expect("failed to iterate over a bucket");
         for pair in range {
             let (key, value) = pair.expect("failed to read a record");
             all.push(Record { bucket: bucket.clone(), key, value }.encode_to_vec());
@@ -334,14 +408,23 @@ fn record_corpus() -> Vec<Vec<u8>> {
         Record { bucket, key, value: value.into() }.encode_to_vec()
     };
     let lease = api::pb::leasepb::Lease { id: 9, ttl: 60, remaining_ttl: 7 };
-    let kv = KeyValue { key: Bytes::from_static(b"k"), version: 1, lease: 9, ..KeyValue::default() };
+    let kv =
+        KeyValue { key: Bytes::from_static(b"k"), version: 1, lease: 9, ..KeyValue::default() };
     all.push(record("lease", b"\0\0\0\0\0\0\0\x09", lease.encode_to_vec()));
     all.push(record("key", b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\0", kv.encode_to_vec()));
     all.push(record("key", b"\0\0\0\0\0\0\0\x0a_\0\0\0\0\0\0\0\0t", kv.encode_to_vec()));
     all.push(record("members_removed", b"8e9e05c52164694d", b"removed".to_vec()));
-    all.push(record("cluster", b"downgrade", br#"{"target-version":"3.6.0","enabled":true}"#.to_vec()));
+    all.push(record(
+        "cluster",
+        b"downgrade",
+        br#"{"target-version":"3.6.0","enabled":true}"#.to_vec(),
+    ));
     all.push(record("auth", b"authRevision", vec![0, 0, 0, 0, 0, 0, 0, 1]));
-    let user = authpb::User { name: "root".into(), roles: vec!["root".into(), "r".into()], ..authpb::User::default() };
+    let user = authpb::User {
+        name: "root".into(),
+        roles: vec!["root".into(), "r".into()],
+        ..authpb::User::default()
+    };
     all.push(record("authUsers", b"root", user.encode_to_vec()));
     let permission = authpb::Permission { perm_type: 2, key: "k".into(), range_end: "l".into() };
     let role = authpb::Role { name: "r".into(), key_permission: vec![permission] };
@@ -349,12 +432,14 @@ fn record_corpus() -> Vec<Vec<u8>> {
     all
 }
 
-/// Inserts the input record into a valid database, opens it as at startup, and applies requests to it.
+/// Inserts the input record into a valid database, opens it as at startup, and applies requests to
+/// it.
 fn records(input: &[u8]) -> bool {
     let Ok(record) = Record::decode(input) else { return false };
     let disk = disk();
     write(&disk, Path::new(DB), populated_db());
-    let db = bolt::Db::open(disk.clone(), Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
+    let db = bolt::Db::open(disk.clone(), Path::new(DB), bolt::Options::default())
+        .expect("failed to open the fixture database");
     let mut tx = db.begin().expect("failed to begin a write transaction");
     let put = tx
         .create_bucket(&record.bucket)
@@ -364,7 +449,9 @@ fn records(input: &[u8]) -> bool {
     if checked_ok(put).is_none() {
         return false;
     }
-    let Some(mut store) = checked_ok(Store::open(disk, Path::new(DB), store_options())) else { return false };
+    let Some(mut store) = checked_ok(Store::open(disk, Path::new(DB), store_options())) else {
+        return false;
+    };
     for request in requests() {
         let index = store.consistent_index().saturating_add(1);
         drop(checked_ok(store.apply(&entry(index, request))));

@@ -1,4 +1,5 @@
-//! Fuzzes the response decoders of `oxetcd-bench`. Its validation, and therefore its results, depend on them.
+//! Fuzzes the response decoders of `oxetcd-bench`. Its validation, and therefore its results,
+//! depend on them.
 
 use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
@@ -9,7 +10,8 @@ use bench::wire::{Deframer, Failure, frame};
 use bytes::Bytes;
 use prost::Message;
 
-/// Fuzzes gRPC deframing. The first input byte selects the chunk size, and the rest is a response body.
+/// Fuzzes gRPC deframing. The first input byte selects the chunk size, and the rest is a response
+/// body.
 pub const FRAMES: Target = Target {
     name: "bench-frames",
     covers: &[
@@ -26,7 +28,11 @@ pub const FRAMES: Target = Target {
         let Some((chunk, body)) = input.split_first() else { return false };
         let chunk = usize::from(*chunk) + 1;
         let unchunked = messages(body, body.len().max(1), Deframer::message);
-        assert_eq!(messages(body, chunk, Deframer::message), unchunked, "chunk boundaries should not affect the decoded messages");
+        assert_eq!(
+            messages(body, chunk, Deframer::message),
+            unchunked,
+            "chunk boundaries should not affect the decoded messages"
+        );
         let mut message = Vec::new();
         let joined = |deframer: &mut Deframer| {
             while let Some(part) = deframer.part()? {
@@ -37,13 +43,18 @@ pub const FRAMES: Target = Target {
             }
             Ok(None)
         };
-        assert_eq!(messages(body, chunk, joined), unchunked, "incremental parts should reassemble into the same messages");
+        assert_eq!(
+            messages(body, chunk, joined),
+            unchunked,
+            "incremental parts should reassemble into the same messages"
+        );
         checked_ok(unchunked).is_some_and(|(_, is_truncated)| !is_truncated)
     },
     ..EMPTY
 };
 
-/// Fuzzes the `skim` parsers. They must not panic on any input, and must agree with prost on messages that prost has decoded and re-encoded.
+/// Fuzzes the `skim` parsers. They must not panic on any input, and must agree with prost on
+/// messages that prost has decoded and re-encoded.
 pub const FIELDS: Target = Target {
     name: "bench-fields",
     covers: &[
@@ -55,19 +66,23 @@ pub const FIELDS: Target = Target {
     ],
     shape: Shape::Proto(0),
     corpus: || {
-        let read = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range())) };
+        let read =
+            pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range())) };
         let txn = pb::TxnResponse { header: header(), succeeded: true, responses: vec![read] };
         vec![range().encode_to_vec(), watch().encode_to_vec(), txn.encode_to_vec()]
     },
     run: |input| {
         std::hint::black_box((skim::revision(input), skim::keep_alive(input)));
         std::hint::black_box((skim::range(input), skim::watch(input, |_, _| {}), skim::txn(input)));
-        check_against_prost(input, check_range) | check_against_prost(input, check_watch) | check_against_prost(input, check_txn)
+        check_against_prost(input, check_range)
+            | check_against_prost(input, check_watch)
+            | check_against_prost(input, check_txn)
     },
     ..EMPTY
 };
 
-/// Deframes `body` with `take`, in chunks of `chunk` bytes. Returns the messages and whether the body ends mid-message.
+/// Deframes `body` with `take`, in chunks of `chunk` bytes. Returns the messages and whether the
+/// body ends mid-message.
 fn messages(
     body: &[u8],
     chunk: usize,
@@ -83,7 +98,8 @@ fn messages(
     Ok((messages, deframer.has_partial_message()))
 }
 
-/// Decodes `input` as `M` and runs `check` on the message and its re-encoding. Returns whether it decoded.
+/// Decodes `input` as `M` and runs `check` on the message and its re-encoding. Returns whether it
+/// decoded.
 fn check_against_prost<M: Message + Default>(input: &[u8], check: fn(&M, &[u8])) -> bool {
     M::decode(input).map(|response| check(&response, &response.encode_to_vec())).is_ok()
 }
@@ -106,8 +122,12 @@ fn check_range(response: &pb::RangeResponse, encoded: &[u8]) {
 fn check_watch(response: &pb::WatchResponse, encoded: &[u8]) {
     let mut events = Vec::new();
     let summary = skim::watch(encoded, |summary, pair| events.push((summary.watch_id, pair)));
-    assert_eq!(summary.map(|summary| (summary.created, summary.canceled)), Some((response.created, response.canceled)));
-    let expected: Vec<_> = response.events.iter().map(|event| (response.watch_id, pair(event.kv.as_ref()))).collect();
+    assert_eq!(
+        summary.map(|summary| (summary.created, summary.canceled)),
+        Some((response.created, response.canceled))
+    );
+    let expected: Vec<_> =
+        response.events.iter().map(|event| (response.watch_id, pair(event.kv.as_ref()))).collect();
     assert_eq!(events, expected);
 }
 
@@ -117,11 +137,17 @@ fn check_txn(response: &pb::TxnResponse, encoded: &[u8]) {
 }
 
 fn pair(kv: Option<&KeyValue>) -> skim::Pair<'_> {
-    kv.map(|kv| skim::Pair { key: &kv.key, mod_revision: kv.mod_revision, value: &kv.value }).unwrap_or_default()
+    kv.map(|kv| skim::Pair { key: &kv.key, mod_revision: kv.mod_revision, value: &kv.value })
+        .unwrap_or_default()
 }
 
 fn header() -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 3_000_000, raft_term: 2 })
+    Some(pb::ResponseHeader {
+        cluster_id: 1,
+        member_id: u64::MAX,
+        revision: 3_000_000,
+        raft_term: 2,
+    })
 }
 
 /// Returns key-value pairs whose revisions encode as varints of one to four bytes.

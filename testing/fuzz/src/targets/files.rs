@@ -1,7 +1,7 @@
 //! Fuzzes the on-disk formats: WAL segments and their file names, `.snap` files, and backend pages.
 
-use super::peers::snapshot;
 use super::fixtures::{DB, disk, entry, read, write};
+use super::peers::snapshot;
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::pb::{snappb, walpb};
@@ -40,11 +40,24 @@ pub const WAL_SEGMENT: Target = Target {
 pub const WAL_NAMES: Target = Target {
     name: "log-names",
     covers: &["wal/segment.rs::parse", "wal/segment.rs::hex16"],
-    shape: Shape::Text(&["-", ".wal", ".tmp", "0", "f", "\n", "g", "ffffffffffffffff", "0000000000000001", "é", "."]),
+    shape: Shape::Text(&[
+        "-",
+        ".wal",
+        ".tmp",
+        "0",
+        "f",
+        "\n",
+        "g",
+        "ffffffffffffffff",
+        "0000000000000001",
+        "é",
+        ".",
+    ]),
     corpus: || {
         texts(&[
             "0000000000000000-0000000000000000.wal\n0000000000000001-0000000000000009.wal",
-            "0000000000000000-0000000000000000.wal\n0.tmp\n0000000000000001-0000000000000009.wal.broken",
+            "0000000000000000-0000000000000000.wal\n0.tmp\n0000000000000001-0000000000000009.wal.\
+             broken",
         ])
     },
     run: wal_names,
@@ -92,17 +105,25 @@ fn origin() -> WalSnapshot {
     WalSnapshot { index: 0, term: 0, conf_state: None }
 }
 
-/// Returns a WAL segment with entries, hard states and a snapshot record, both without and with trailing preallocated space.
+/// Returns a WAL segment with entries, hard states and a snapshot record, both without and with
+/// trailing preallocated space.
 fn wal_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() };
-    let mut wal = Wal::create(disk.clone(), Path::new(WAL), Bytes::from_static(b"meta"), options).expect("failed to create the WAL");
-    let entries: Vec<Entry> = (1..20).map(|i| entry(i, vec![b'e'; usize::try_from(i * 7).unwrap_or(1)])).collect();
-    wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &entries).expect("failed to append to the WAL");
-    wal.sync().expect("failed to sync the WAL");
-    wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) }).expect("failed to write a snapshot record");
-    wal.append(&HardState { term: 1, vote: 1, commit: 19 }, &[entry(20, vec![]), entry(20, b"again".to_vec())])
+    let mut wal = Wal::create(disk.clone(), Path::new(WAL), Bytes::from_static(b"meta"), options)
+        .expect("failed to create the WAL");
+    let entries: Vec<Entry> =
+        (1..20).map(|i| entry(i, vec![b'e'; usize::try_from(i * 7).unwrap_or(1)])).collect();
+    wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &entries)
         .expect("failed to append to the WAL");
+    wal.sync().expect("failed to sync the WAL");
+    wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) })
+        .expect("failed to write a snapshot record");
+    wal.append(
+        &HardState { term: 1, vote: 1, commit: 19 },
+        &[entry(20, vec![]), entry(20, b"again".to_vec())],
+    )
+    .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let segment = read(&disk, Path::new(SEGMENT));
@@ -110,7 +131,8 @@ fn wal_corpus() -> Vec<Vec<u8>> {
     vec![segment[..end.next_multiple_of(8)].to_vec(), segment[..4096].to_vec()]
 }
 
-/// Opens the input as a WAL segment, appends an entry, and checks that the entry is there after reopening.
+/// Opens the input as a WAL segment, appends an entry, and checks that the entry is there after
+/// reopening.
 fn wal_segment(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(SEGMENT), input);
@@ -120,15 +142,23 @@ fn wal_segment(input: &[u8]) -> bool {
     drop(checked_ok(wal::inspect(&disk, Path::new(WAL), &mut |_| seen += 1)));
     assert!(seen <= input.len() / 8, "each record should take at least 8 bytes of input");
     let between = checked_ok(wal::read_between(&disk, Path::new(WAL), 3, Some(9)));
-    assert!(between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index))));
+    assert!(
+        between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index)))
+    );
     let opened = checked_ok(Wal::open(disk.clone(), Path::new(WAL), &origin(), wal_options()));
     let Some((mut wal, replay)) = opened else { return false };
-    assert_eq!(read.map(|read| read.entries).as_ref(), Some(&replay.entries), "read-only and read-write replay should return the same entries");
+    assert_eq!(
+        read.map(|read| read.entries).as_ref(),
+        Some(&replay.entries),
+        "read-only and read-write replay should return the same entries"
+    );
     let index = replay.entries.last().map_or(0, |e| e.index) + 1;
-    wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())]).expect("failed to append to the WAL");
+    wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())])
+        .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
-    let (_, reopened) = Wal::open(disk, Path::new(WAL), &origin(), wal_options()).expect("a repaired WAL should reopen");
+    let (_, reopened) = Wal::open(disk, Path::new(WAL), &origin(), wal_options())
+        .expect("a repaired WAL should reopen");
     assert_eq!(reopened.entries.last().map(|e| e.index), Some(index));
     assert_eq!(reopened.entries.len(), replay.entries.len() + 1);
     true
@@ -138,14 +168,22 @@ fn wal_segment(input: &[u8]) -> bool {
 pub fn member_wal() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 16, ..WalOptions::default() };
-    let metadata = api::pb::etcdserverpb::Metadata { node_id: Some(1), cluster_id: Some(1) }.encode_to_vec();
-    let mut wal = Wal::create(disk.clone(), Path::new(WAL), metadata.into(), options).expect("failed to create the WAL");
+    let metadata =
+        api::pb::etcdserverpb::Metadata { node_id: Some(1), cluster_id: Some(1) }.encode_to_vec();
+    let mut wal = Wal::create(disk.clone(), Path::new(WAL), metadata.into(), options)
+        .expect("failed to create the WAL");
     let context = store::member_json(1, &["http://127.0.0.1:1".to_owned()], "a");
-    let change = api::raft::ConfChange { id: 0, kind: Default::default(), node_id: 1, context: context.into() };
+    let change = api::raft::ConfChange {
+        id: 0,
+        kind: Default::default(),
+        node_id: 1,
+        context: context.into(),
+    };
     let mut entries: Vec<Entry> = (1..6).map(|i| entry(i, Vec::new())).collect();
     entries[0].kind = EntryKind::ConfChange;
     entries[0].data = change.encode().into();
-    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &entries).expect("failed to append to the WAL");
+    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &entries)
+        .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     vec![disk.read(Path::new(SEGMENT), 1 << 20).expect("failed to read the WAL segment")]
@@ -180,7 +218,8 @@ fn record_at(input: &[u8], at: usize) -> Option<(walpb::Record, usize)> {
     (next <= input.len()).then_some((record, next))
 }
 
-/// Creates a valid WAL segment under each file name in the input, one name per line, and opens the directory.
+/// Creates a valid WAL segment under each file name in the input, one name per line, and opens the
+/// directory.
 fn wal_names(input: &[u8]) -> bool {
     let disk = disk();
     let segment = wal_corpus().swap_remove(0);
@@ -194,7 +233,10 @@ fn wal_names(input: &[u8]) -> bool {
     let exists = checked_ok(wal::exists(&disk, Path::new(WAL)));
     let snapshots = checked_ok(wal::valid_snapshots(&disk, Path::new(WAL)));
     let opened = checked_ok(Wal::open(disk, Path::new(WAL), &origin(), wal_options()));
-    assert!(opened.is_none() || exists == Some(true), "a WAL that opens should be reported as existing");
+    assert!(
+        opened.is_none() || exists == Some(true),
+        "a WAL that opens should be reported as existing"
+    );
     exists == Some(true) || snapshots.is_some()
 }
 
@@ -205,7 +247,11 @@ fn snap_corpus() -> Vec<Vec<u8>> {
     disk.create_dir_all(Path::new(SNAP_DIR), 0o700).expect("failed to create the snap directory");
     let snapshotter = wal::snap::Snapshotter::new(disk.clone(), Path::new(SNAP_DIR));
     snapshotter.save(&snapshot()).expect("failed to save the raft snapshot");
-    let name = snapshotter.list().expect("failed to list the snap directory").pop().expect("the saved raft snapshot should be listed");
+    let name = snapshotter
+        .list()
+        .expect("failed to list the snap directory")
+        .pop()
+        .expect("the saved raft snapshot should be listed");
     vec![read(&disk, &PathBuf::from(SNAP_DIR).join(name))]
 }
 
@@ -235,13 +281,15 @@ fn page_options() -> bolt::Options {
 fn page_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
-    let db = bolt::Db::open(disk.clone(), Path::new(DB), page_options()).expect("failed to create the database");
+    let db = bolt::Db::open(disk.clone(), Path::new(DB), page_options())
+        .expect("failed to create the database");
     let mut tx = db.begin().expect("failed to begin a write transaction");
     for bucket in ["key", "meta"] {
         tx.create_bucket(bucket.as_bytes()).expect("failed to create a bucket");
         for n in 0..80u32 {
             let value = vec![b'v'; if n == 40 { 3000 } else { 40 }];
-            tx.put(bucket.as_bytes(), n.to_be_bytes().to_vec().into(), value.into(), Fill::Append).expect("failed to put a key");
+            tx.put(bucket.as_bytes(), n.to_be_bytes().to_vec().into(), value.into(), Fill::Append)
+                .expect("failed to put a key");
         }
     }
     tx.commit().expect("failed to commit");
@@ -254,17 +302,22 @@ fn page_corpus() -> Vec<Vec<u8>> {
     vec![read(&disk, Path::new(DB))]
 }
 
-/// Opens, checks, scans and modifies the input as a database file. A file that passes the check must be writable and remain valid.
+/// Opens, checks, scans and modifies the input as a database file. A file that passes the check
+/// must be writable and remain valid.
 fn backend(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(DB), input);
-    let Some(db) = checked_ok(bolt::Db::open(disk.clone(), Path::new(DB), page_options())) else { return false };
+    let Some(db) = checked_ok(bolt::Db::open(disk.clone(), Path::new(DB), page_options())) else {
+        return false;
+    };
     let is_valid = checked_ok(db.check()).is_some();
     let view = db.view();
     for bucket in view.buckets().unwrap_or_default() {
         drop(view.last(&bucket));
         drop(view.get(&bucket, b"\0\0\0\x07"));
-        if let Ok(range) = view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded) {
+        if let Ok(range) =
+            view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded)
+        {
             // A cycle in the page tree must cause an error instead of an infinite loop.
             let pairs = range.take_while(Result::is_ok).take(100_000).count();
             assert!(pairs < 100_000, "bucket iteration did not terminate");
@@ -276,7 +329,8 @@ fn backend(input: &[u8]) -> bool {
     if is_valid {
         db.check().expect("a valid database should remain valid after a write");
         drop(db);
-        bolt::Db::open(disk, Path::new(DB), page_options()).expect("a valid database should reopen after a write");
+        bolt::Db::open(disk, Path::new(DB), page_options())
+            .expect("a valid database should reopen after a write");
     }
     is_valid
 }
@@ -300,10 +354,12 @@ pub fn fix_meta_checksums(input: &mut [u8]) {
     fix_meta_checksum(input, 4096);
 }
 
-/// Recomputes the checksum of the meta page at byte offset `page`. bbolt uses FNV-1a over the first 56 bytes of the meta struct.
+/// Recomputes the checksum of the meta page at byte offset `page`. bbolt uses FNV-1a over the first
+/// 56 bytes of the meta struct.
 fn fix_meta_checksum(file: &mut [u8], page: usize) {
     let Some(meta) = file.get_mut(page + 16..page + 80) else { return };
-    let sum =
-        meta[..56].iter().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
+    let sum = meta[..56]
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
     meta[56..64].copy_from_slice(&sum.to_le_bytes());
 }

@@ -2,8 +2,10 @@
 
 use api::raft::{Entry, EntryKind};
 use disk::{OpenOptions, SharedDisk, SimDisk, SimOptions};
-use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
-use member::{Fatal, WalWriter, Member};
+use member::member::{
+    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
+};
+use member::{Fatal, Member, WalWriter};
 use std::path::Path;
 use store::Store;
 
@@ -15,8 +17,11 @@ pub fn disk() -> SharedDisk {
 
 /// Writes a file to the simulated disk, creating its parent directories.
 pub fn write(disk: &SharedDisk, path: &Path, bytes: &[u8]) {
-    disk.create_dir_all(path.parent().expect("path should have a parent"), 0o700).expect("failed to create a directory");
-    let file = disk.open(path, OpenOptions::create()).expect("failed to create a file on the simulated disk");
+    disk.create_dir_all(path.parent().expect("path should have a parent"), 0o700)
+        .expect("failed to create a directory");
+    let file = disk
+        .open(path, OpenOptions::create())
+        .expect("failed to create a file on the simulated disk");
     file.write_at(bytes, 0).expect("failed to write to the simulated disk");
 }
 
@@ -72,8 +77,16 @@ fn config() -> Config {
 ///
 /// # Errors
 /// Fails if the existing files are not a valid data directory.
-pub fn boot(disk: &SharedDisk, cluster_size: u64, force: bool) -> Result<(Member<u32>, WalWriter), Fatal> {
-    let initial_member = |id: u64| InitialMember { id, name: format!("m{id}"), peer_urls: vec![format!("http://10.0.0.{id}:2380")] };
+pub fn boot(
+    disk: &SharedDisk,
+    cluster_size: u64,
+    force: bool,
+) -> Result<(Member<u32>, WalWriter), Fatal> {
+    let initial_member = |id: u64| InitialMember {
+        id,
+        name: format!("m{id}"),
+        peer_urls: vec![format!("http://10.0.0.{id}:2380")],
+    };
     let boot = BootConfig {
         disk: disk.clone(),
         data_dir: "/data".into(),
@@ -81,7 +94,11 @@ pub fn boot(disk: &SharedDisk, cluster_size: u64, force: bool) -> Result<(Member
         wal: wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() },
         store: store_options(),
         member: config(),
-        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: (1..=cluster_size).map(initial_member).collect() }),
+        initial: Ok(InitialCluster {
+            cluster_id: 7,
+            id: 1,
+            members: (1..=cluster_size).map(initial_member).collect(),
+        }),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

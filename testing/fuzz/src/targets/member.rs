@@ -1,25 +1,26 @@
 //! Fuzzes a complete member with client requests, raft messages and data directory contents.
 
-use super::apply::{sample_put, populated_db, requests};
+use super::apply::{populated_db, requests, sample_put};
+use super::fixtures::{boot, disk, read, write};
 use super::peers::{append, snapshot};
 use super::ports::{decode, methods};
-use super::fixtures::{boot, disk, read, write};
 use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
 use bytes::Bytes;
 use disk::SharedDisk;
-use prost::Message as _;
 use grpc::decoders::Decoded;
-use member::{WalWriter, Member, Output, Request};
+use member::{Member, Output, Request, WalWriter};
+use prost::Message as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use store::watch::{Effect, Hub, Input, StreamId};
 
 type RunningMember = (Member<u32>, WalWriter);
 
-/// Ticks and steps the member, and runs the reads and flushes that it requests. Returns the number of completed calls.
+/// Ticks and steps the member, and runs the reads and flushes that it requests. Returns the number
+/// of completed calls.
 fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String> {
     member.tick(now_ms);
     member.step_with(log).map_err(|e| e.to_string())?;
@@ -47,7 +48,8 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
     Ok(completed)
 }
 
-// ---- clients ---------------------------------------------------------------------------------------------------
+// ---- clients
+// ---------------------------------------------------------------------------------------------------
 
 pub const REQUESTS: Target = Target {
     name: "requests",
@@ -78,7 +80,8 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-/// Returns one request for every RPC method. Requests that remove, promote or transfer leadership to a member use an unknown ID.
+/// Returns one request for every RPC method. Requests that remove, promote or transfer leadership
+/// to a member use an unknown ID.
 fn call_corpus() -> Vec<Vec<u8>> {
     let mut corpus = Vec::new();
     for (n, path) in (0..).zip(methods()) {
@@ -89,20 +92,29 @@ fn call_corpus() -> Vec<Vec<u8>> {
 }
 
 fn sample(path: &str) -> Vec<u8> {
-    let range = pb::RangeRequest { key: bytes("a"), range_end: bytes("z"), limit: 3, ..Default::default() };
-    let put = pb::PutRequest { key: bytes("k"), value: bytes("v"), prev_kv: true, ..Default::default() };
+    let range =
+        pb::RangeRequest { key: bytes("a"), range_end: bytes("z"), limit: 3, ..Default::default() };
+    let put =
+        pb::PutRequest { key: bytes("k"), value: bytes("v"), prev_kv: true, ..Default::default() };
     match path.rsplit('/').next().unwrap_or_default() {
         "Range" | "RangeStream" => range.encode_to_vec(),
         "Put" => put.encode_to_vec(),
-        "DeleteRange" => pb::DeleteRangeRequest { key: bytes("k"), ..Default::default() }.encode_to_vec(),
+        "DeleteRange" => {
+            pb::DeleteRangeRequest { key: bytes("k"), ..Default::default() }.encode_to_vec()
+        }
         "Txn" => transaction(range, put).encode_to_vec(),
         "Compact" => pb::CompactionRequest { revision: 1, physical: true }.encode_to_vec(),
         "LeaseGrant" => pb::LeaseGrantRequest { ttl: 60, id: 6 }.encode_to_vec(),
         "LeaseRevoke" => pb::LeaseRevokeRequest { id: 5 }.encode_to_vec(),
         "LeaseTimeToLive" => pb::LeaseTimeToLiveRequest { id: 5, keys: true }.encode_to_vec(),
-        "MemberAdd" => pb::MemberAddRequest { peer_ur_ls: vec!["http://b:1".into()], is_learner: true }.encode_to_vec(),
+        "MemberAdd" => {
+            pb::MemberAddRequest { peer_ur_ls: vec!["http://b:1".into()], is_learner: true }
+                .encode_to_vec()
+        }
         "MemberRemove" | "MemberPromote" => pb::MemberRemoveRequest { id: 9 }.encode_to_vec(),
-        "MemberUpdate" => pb::MemberUpdateRequest { id: 1, peer_ur_ls: vec!["http://c:1".into()] }.encode_to_vec(),
+        "MemberUpdate" => {
+            pb::MemberUpdateRequest { id: 1, peer_ur_ls: vec!["http://c:1".into()] }.encode_to_vec()
+        }
         "Alarm" => pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 }.encode_to_vec(),
         "HashKV" => pb::HashKvRequest { revision: 1 }.encode_to_vec(),
         "MoveLeader" => pb::MoveLeaderRequest { target_id: 9 }.encode_to_vec(),
@@ -171,7 +183,8 @@ fn calls(input: &[u8]) -> bool {
     drive(&mut node, now_ms).is_ok()
 }
 
-// ---- watches ---------------------------------------------------------------------------------------------------
+// ---- watches
+// ---------------------------------------------------------------------------------------------------
 
 pub const WATCHES: Target = Target {
     name: "watches",
@@ -207,12 +220,19 @@ fn watch_corpus() -> Vec<Vec<u8>> {
     };
     let cancel = request(Union::CancelRequest(pb::WatchCancelRequest { watch_id: 3 }));
     let progress = request(Union::ProgressRequest(pb::WatchProgressRequest {}));
-    let requests = vec![create("a", "z", 1, 3), create("k", "", 0, 0), progress, create("", "\0", -1, 0), cancel];
+    let requests = vec![
+        create("a", "z", 1, 3),
+        create("k", "", 0, 0),
+        progress,
+        create("", "\0", -1, 0),
+        cancel,
+    ];
     let one = Stream { requests: requests[..1].to_vec() };
     vec![Stream { requests }.encode_to_vec(), one.encode_to_vec()]
 }
 
-/// Feeds the input requests to a watch hub, applying a put after each one and running the history reads that the hub requests.
+/// Feeds the input requests to a watch hub, applying a put after each one and running the history
+/// reads that the hub requests.
 fn watches(input: &[u8]) -> bool {
     let Ok(stream) = Stream::decode(input) else { return false };
     let mut store = super::fixtures::store();
@@ -228,10 +248,16 @@ fn watches(input: &[u8]) -> bool {
     let mut effects = Vec::new();
     hub.handle(Input::Open { stream: StreamId(1), now_ms: 0, jitter_ms: 0 }, &mut effects);
     for (index, request) in (1..).zip(stream.requests) {
-        hub.handle(Input::Request { stream: StreamId(1), request, permitted: Ok(()) }, &mut effects);
+        hub.handle(
+            Input::Request { stream: StreamId(1), request, permitted: Ok(()) },
+            &mut effects,
+        );
         store.apply(&super::fixtures::entry(index, sample_put())).expect("failed to apply a put");
         let (applied, changes) = store.publish();
-        hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut effects);
+        hub.handle(
+            Input::Published { revision: applied.revision(), term: 1, changes },
+            &mut effects,
+        );
         hub.handle(Input::Tick { now_ms: index * 500 }, &mut effects);
         drain_effects(&mut hub, &applied, &mut effects);
     }
@@ -239,7 +265,8 @@ fn watches(input: &[u8]) -> bool {
 }
 
 fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
-    // Each history read triggers at most one more, so a correct hub needs far fewer rounds than this.
+    // Each history read triggers at most one more, so a correct hub needs far fewer rounds than
+    // this.
     for _ in 0..10_000 {
         let batch = std::mem::take(effects);
         if batch.is_empty() {
@@ -262,7 +289,8 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
     panic!("the watch hub did not stop producing effects");
 }
 
-// ---- peers -----------------------------------------------------------------------------------------------------
+// ---- peers
+// -----------------------------------------------------------------------------------------------------
 
 pub const STEPS: Target = Target {
     name: "raft-steps",
@@ -281,14 +309,16 @@ struct MessageSequence {
 }
 
 fn encode_sequence(messages: &[Message]) -> Vec<u8> {
-    MessageSequence { messages: messages.iter().map(|message| message.encode().into()).collect() }.encode_to_vec()
+    MessageSequence { messages: messages.iter().map(|message| message.encode().into()).collect() }
+        .encode_to_vec()
 }
 
 fn put_at(index: u64) -> Entry {
     Entry { term: 3, ..super::fixtures::entry(index, sample_put()) }
 }
 
-/// Returns message sequences in which the member follows a leader, votes, becomes the leader, and receives a database snapshot.
+/// Returns message sequences in which the member follows a leader, votes, becomes the leader, and
+/// receives a database snapshot.
 fn step_corpus() -> Vec<Vec<u8>> {
     use MessageType as T;
     let from = |kind, from, term| Message { kind, to: 1, from, term, ..Message::default() };
@@ -299,15 +329,31 @@ fn step_corpus() -> Vec<Vec<u8>> {
     let mut database = snapshot();
     database.metadata.index = requests().len() as u64 + 1;
     let snapshot_message = Message { snapshot: Some(database), ..from(T::MsgSnap, 2, 3) };
-    let change = ConfChange { id: 7, kind: ConfChangeKind::AddLearnerNode, node_id: 9, context: bytes("{}") };
-    let change = Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
+    let change = ConfChange {
+        id: 7,
+        kind: ConfChangeKind::AddLearnerNode,
+        node_id: 9,
+        context: bytes("{}"),
+    };
+    let change =
+        Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
     let proposal = Message { entries: vec![put_at(0), change], ..from(T::MsgProp, 2, 0) };
     vec![
         encode_sequence(&[first, Message { commit: 4, ..from(T::MsgHeartbeat, 2, 3) }]),
         encode_sequence(&[from(T::MsgPreVote, 2, 2), vote, from(T::MsgTimeoutNow, 2, 4)]),
-        encode_sequence(&[from(T::MsgTimeoutNow, 2, 1), votes[0].clone(), votes[1].clone(), proposal, append_response]),
+        encode_sequence(&[
+            from(T::MsgTimeoutNow, 2, 1),
+            votes[0].clone(),
+            votes[1].clone(),
+            proposal,
+            append_response,
+        ]),
         encode_sequence(&[snapshot_message, from(T::MsgHeartbeat, 2, 3)]),
-        encode_sequence(&[from(T::MsgProp, 2, 0), from(T::MsgReadIndex, 2, 0), from(T::MsgTransferLeader, 2, 0)]),
+        encode_sequence(&[
+            from(T::MsgProp, 2, 0),
+            from(T::MsgReadIndex, 2, 0),
+            from(T::MsgTransferLeader, 2, 0),
+        ]),
     ]
 }
 
@@ -317,7 +363,8 @@ fn steps(input: &[u8]) -> bool {
     let disk = disk();
     let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
     // Write the database snapshot first, as the transport does before it delivers `MsgSnap`.
-    let db_snapshot_path = Path::new("/data/member/snap").join(member::member::db_snapshot_name(requests().len() as u64 + 1));
+    let db_snapshot_path = Path::new("/data/member/snap")
+        .join(member::member::db_snapshot_name(requests().len() as u64 + 1));
     write(&disk, &db_snapshot_path, populated_db());
     let mut now_ms = 100;
     let mut accepted = false;
@@ -333,11 +380,16 @@ fn steps(input: &[u8]) -> bool {
     accepted
 }
 
-// ---- data directories ------------------------------------------------------------------------------------------
+// ---- data directories
+// ------------------------------------------------------------------------------------------
 
 pub const BOOT: Target = Target {
     name: "boot",
-    covers: &["server/member/boot.rs::identity", "server/member/boot.rs::check_torn", "server/member/member_set.rs::apply"],
+    covers: &[
+        "server/member/boot.rs::identity",
+        "server/member/boot.rs::check_torn",
+        "server/member/member_set.rs::apply",
+    ],
     corpus: || vec![directory().wal.clone()],
     fixup: Some(super::files::fix_wal_checksums),
     run: boot_from_wal,
@@ -381,7 +433,8 @@ fn snaps(disk: &SharedDisk) -> Vec<(PathBuf, Vec<u8>)> {
     names.map(|name| dir.join(name)).map(|path| (path.clone(), read(disk, &path))).collect()
 }
 
-/// Boots a member from the input WAL: with a database, with a database and `--force-new-cluster`, and without a database. A member that runs and stops cleanly must be able to boot again.
+/// Boots a member from the input WAL: with a database, with a database and `--force-new-cluster`,
+/// and without a database. A member that runs and stops cleanly must be able to boot again.
 fn boot_from_wal(input: &[u8]) -> bool {
     let mut accepted = false;
     for (database, force) in [(true, false), (true, true), (false, false)] {

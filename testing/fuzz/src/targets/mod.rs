@@ -1,16 +1,17 @@
-//! The fuzz targets, grouped by kind of input. They use a simulated disk, simulated time and in-memory connections.
+//! The fuzz targets, grouped by kind of input. They use a simulated disk, simulated time and
+//! in-memory connections.
 
-mod bench_responses;
 mod apply;
+mod bench_responses;
 mod chains;
 mod files;
+mod fixtures;
 mod member;
 mod peers;
 mod ports;
 mod settings;
 mod text;
 mod tools;
-mod fixtures;
 
 use crate::{Shape, Target};
 
@@ -71,8 +72,14 @@ pub static TARGETS: &[Target] = &[
 ];
 
 /// Default field values for target definitions, used with struct update syntax.
-const EMPTY: Target =
-    Target { name: "", covers: &[], shape: Shape::Bytes, corpus: Vec::new, fixup: None, run: |_| true };
+const EMPTY: Target = Target {
+    name: "",
+    covers: &[],
+    shape: Shape::Bytes,
+    corpus: Vec::new,
+    fixup: None,
+    run: |_| true,
+};
 
 /// Converts strings into corpus inputs.
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {

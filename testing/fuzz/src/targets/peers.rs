@@ -1,17 +1,19 @@
-//! Fuzzes the peer protocol: raft message streams, snapshot transfers, and peer HTTP requests and responses.
+//! Fuzzes the peer protocol: raft message streams, snapshot transfers, and peer HTTP requests and
+//! responses.
 
 use super::fixtures::entry;
 use super::{EMPTY, texts};
 use crate::{Shape, Target};
 use api::raft::{
-    ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message, MessageType, Snapshot, SnapshotMetadata,
+    ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message, MessageType, Snapshot,
+    SnapshotMetadata,
 };
 use bytes::{Bytes, BytesMut};
-use raft::confchange::ConfChangeV2;
 use grpc::decoders::peer;
 use grpc::peer::codec;
+use raft::confchange::ConfChangeV2;
 
-pub use super::ports::{RESPONSES, REQUESTS};
+pub use super::ports::{REQUESTS, RESPONSES};
 
 pub const RAFT_TYPES: Target = Target {
     name: "raft-types",
@@ -57,7 +59,8 @@ pub const ENDPOINT_BODIES: Target = Target {
         "rpc/peer/probe.rs::parse_response",
     ],
     shape: Shape::Text(&[
-        "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true", "\"id\":",
+        "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true",
+        "\"id\":",
     ]),
     corpus: || {
         texts(&[
@@ -72,11 +75,16 @@ pub const ENDPOINT_BODIES: Target = Target {
     ..EMPTY
 };
 
-/// Parses the input as each JSON body of the peer API, and checks that accepted values survive a round trip.
+/// Parses the input as each JSON body of the peer API, and checks that accepted values survive a
+/// round trip.
 fn endpoint_bodies(input: &[u8]) -> bool {
     let members = peer::members(input);
     if let Some((members, text)) = &members {
-        assert_eq!(peer::members(text.as_bytes()).map(|(members, _)| members).as_ref(), Some(members), "{text}");
+        assert_eq!(
+            peer::members(text.as_bytes()).map(|(members, _)| members).as_ref(),
+            Some(members),
+            "{text}"
+        );
     }
     let hash = peer::hash_kv(input);
     if let Some((hash, text)) = &hash {
@@ -84,7 +92,11 @@ fn endpoint_bodies(input: &[u8]) -> bool {
     }
     let request = peer::hash_kv_request(input);
     if let Some((revision, text)) = &request {
-        assert_eq!(peer::hash_kv_request(text.as_bytes()).map(|(revision, _)| revision), Some(*revision), "{text}");
+        assert_eq!(
+            peer::hash_kv_request(text.as_bytes()).map(|(revision, _)| revision),
+            Some(*revision),
+            "{text}"
+        );
     }
     let clock = peer::clock(input);
     if let Some((now, text)) = &clock {
@@ -93,7 +105,8 @@ fn endpoint_bodies(input: &[u8]) -> bool {
     members.is_some() || hash.is_some() || request.is_some() || clock.is_some()
 }
 
-/// Clamps the big-endian length prefix of the last message to the end of the input. Skips the first byte, which selects the chunk size.
+/// Clamps the big-endian length prefix of the last message to the end of the input. Skips the first
+/// byte, which selects the chunk size.
 fn fix_lengths(input: &mut [u8]) {
     let mut at = 1;
     while let Some(Ok(length)) = input.get(at..at + 8).map(<[u8; 8]>::try_from) {
@@ -115,7 +128,12 @@ pub fn snapshot() -> Snapshot {
 
 /// Returns an encoded raft entry, hard state, snapshot, message and configuration change.
 pub fn raft_corpus() -> Vec<Vec<u8>> {
-    let change = ConfChange { id: 1, kind: ConfChangeKind::AddNode, node_id: 7, context: Bytes::from_static(b"{}") };
+    let change = ConfChange {
+        id: 1,
+        kind: ConfChangeKind::AddNode,
+        node_id: 7,
+        context: Bytes::from_static(b"{}"),
+    };
     let message = Message {
         kind: MessageType::MsgApp,
         to: 1,
@@ -158,12 +176,18 @@ fn raft_types(input: &[u8]) -> bool {
         assert_eq!(ConfChange::decode(c.encode().into()).as_ref().ok(), Some(c));
     }
     let is_v2 = ConfChangeV2::decode(bytes).is_ok();
-    entry.is_some() || state.is_some() || snapshot.is_some() || message.is_some() || change.is_some() || is_v2
+    entry.is_some()
+        || state.is_some()
+        || snapshot.is_some()
+        || message.is_some()
+        || change.is_some()
+        || is_v2
 }
 
 /// Splits the rest of the input into chunks whose size is given by its first byte.
 fn chunks(input: &[u8]) -> impl Iterator<Item = Bytes> {
-    let (size, rest) = input.split_first().map_or((1, &[][..]), |(size, rest)| (usize::from(*size).max(1), rest));
+    let (size, rest) =
+        input.split_first().map_or((1, &[][..]), |(size, rest)| (usize::from(*size).max(1), rest));
     rest.chunks(size).map(Bytes::copy_from_slice)
 }
 
@@ -173,7 +197,17 @@ fn chunked(size: u8, buffer: &BytesMut) -> Vec<u8> {
 
 pub fn append(index: u64, entries: Vec<Entry>) -> Message {
     let kind = MessageType::MsgApp;
-    Message { kind, to: 1, from: 2, term: 3, log_term: 3, index, entries, commit: index, ..Message::default() }
+    Message {
+        kind,
+        to: 1,
+        from: 2,
+        term: 3,
+        log_term: 3,
+        index,
+        entries,
+        commit: index,
+        ..Message::default()
+    }
 }
 
 pub fn sized_entry(index: u64, len: usize) -> Entry {
@@ -185,11 +219,15 @@ fn peer_message_corpus() -> Vec<Vec<u8>> {
     codec::put_message(&mut buffer, &append(7, vec![sized_entry(8, 3)]));
     codec::put_message_heartbeat(&mut buffer);
     let context = Bytes::from_static(b"CampaignTransfer");
-    codec::put_message(&mut buffer, &Message { kind: MessageType::MsgVote, context, ..append(9, vec![]) });
+    codec::put_message(
+        &mut buffer,
+        &Message { kind: MessageType::MsgVote, context, ..append(9, vec![]) },
+    );
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
-/// Decodes the input as a peer message stream, and checks that accepted messages survive a round trip.
+/// Decodes the input as a peer message stream, and checks that accepted messages survive a round
+/// trip.
 fn peer_messages(input: &[u8]) -> bool {
     let mut decoder = codec::MessageDecoder::stream();
     let mut accepted = false;
@@ -229,7 +267,8 @@ fn peer_append_corpus() -> Vec<Vec<u8>> {
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
-/// Decodes the input as a msgapp stream, and checks that its entries survive a round trip through a new encoder and decoder.
+/// Decodes the input as a msgapp stream, and checks that its entries survive a round trip through a
+/// new encoder and decoder.
 fn peer_appends(input: &[u8]) -> bool {
     let mut accepted = false;
     let mut decoder = codec::AppDecoder::new(1, 2);
@@ -245,8 +284,11 @@ fn peer_appends(input: &[u8]) -> bool {
                     encoder.put(&mut buffer, &message);
                     mirror.push(buffer.freeze());
                     let frame = mirror.next();
-                    // Compare only the entries, because the compact entries-only frame omits the other fields.
-                    assert!(matches!(&frame, Ok(Some(codec::Frame::Message(m))) if m.entries == message.entries));
+                    // Compare only the entries, because the compact entries-only frame omits the
+                    // other fields.
+                    assert!(
+                        matches!(&frame, Ok(Some(codec::Frame::Message(m))) if m.entries == message.entries)
+                    );
                 }
                 Ok(Some(codec::Frame::LinkHeartbeat)) => {}
                 Ok(None) => break,
@@ -259,7 +301,8 @@ fn peer_appends(input: &[u8]) -> bool {
 
 fn peer_snapshot_corpus() -> Vec<Vec<u8>> {
     let mut buffer = BytesMut::new();
-    let message = Message { kind: MessageType::MsgSnap, snapshot: Some(snapshot()), ..append(0, vec![]) };
+    let message =
+        Message { kind: MessageType::MsgSnap, snapshot: Some(snapshot()), ..append(0, vec![]) };
     codec::put_message(&mut buffer, &message);
     buffer.extend_from_slice(b"the image");
     vec![chunked(1, &buffer), chunked(200, &buffer)]

@@ -1,4 +1,5 @@
-//! Fuzzes entire in-memory connections: HTTP/2 and HTTP/1 on the client port, HTTP/1 on the peer port, and peers' responses to this member's requests.
+//! Fuzzes entire in-memory connections: HTTP/2 and HTTP/1 on the client port, HTTP/1 on the peer
+//! port, and peers' responses to this member's requests.
 
 use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
@@ -6,14 +7,14 @@ use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use http::HeaderValue;
-use prost::Message as _;
 use grpc::peer::{
-    PeerClient, ReplyReceiver, BoxedIo, Config, Connecting, Connector, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError,
-    LocalMember, MemberInfo, Timeouts, Transport, Url, codec,
+    BoxedIo, Config, Connecting, Connector, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity,
+    LeaseInfo, LocalMember, MemberInfo, PeerClient, ReplyReceiver, Timeouts, Transport, Url, codec,
 };
-use grpc::{ResponseReceiver, Caller, Limits, MemberApi, ChunkStream, WatchStream, decoders};
-use member::{Request, Principal};
+use grpc::{Caller, ChunkStream, Limits, MemberApi, ResponseReceiver, WatchStream, decoders};
+use http::HeaderValue;
+use member::{Principal, Request};
+use prost::Message as _;
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::{Arc, LazyLock};
@@ -31,16 +32,25 @@ const CLOSE_DELAY: Duration = Duration::from_millis(3);
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 fn runtime() -> &'static Runtime {
-    static RUNTIME: LazyLock<Runtime> =
-        LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("failed to build the Tokio runtime"));
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+        Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("failed to build the Tokio runtime")
+    });
     &RUNTIME
 }
 
 /// The valid corpus inputs, for which the client always waits for a response before closing.
 type ValidInputs = LazyLock<BTreeSet<Vec<u8>>>;
 
-/// Sends `bytes` and returns everything received until the server closes the connection. Closes the write side after `CLOSE_DELAY`, so that the server does not wait for more input.
-async fn send_and_receive(mut stream: DuplexStream, bytes: &[u8], valid_inputs: &ValidInputs) -> Vec<u8> {
+/// Sends `bytes` and returns everything received until the server closes the connection. Closes the
+/// write side after `CLOSE_DELAY`, so that the server does not wait for more input.
+async fn send_and_receive(
+    mut stream: DuplexStream,
+    bytes: &[u8],
+    valid_inputs: &ValidInputs,
+) -> Vec<u8> {
     let mut response = Vec::new();
     let exchange = async {
         // Ignore write errors, because the server may close the connection early.
@@ -53,11 +63,14 @@ async fn send_and_receive(mut stream: DuplexStream, bytes: &[u8], valid_inputs: 
             let _ = stream.read_to_end(&mut response).await;
         }
     };
-    tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.expect("the server should close the connection after the client does");
+    tokio::time::timeout(EXCHANGE_TIMEOUT, exchange)
+        .await
+        .expect("the server should close the connection after the client does");
     response
 }
 
-// ---- the client port -------------------------------------------------------------------------------------------
+// ---- the client port
+// -------------------------------------------------------------------------------------------
 
 /// A stateless stub member that fails requests immediately.
 struct StubMember {
@@ -71,7 +84,12 @@ impl MemberApi for StubMember {
         response
     }
 
-    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: grpc::Owner) -> ChunkStream<pb::RangeStreamResponse> {
+    fn range_stream(
+        &self,
+        _: Caller,
+        _: pb::RangeRequest,
+        _: grpc::Owner,
+    ) -> ChunkStream<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
@@ -160,12 +178,17 @@ pub const GRPC_MESSAGES: Target = Target {
     covers: &["rpc/messages.rs::split", "rpc/gzip.rs::inflate", "rpc/frames.rs::parse"],
     corpus: || {
         let message = |compressed: u8, bytes: &[u8]| {
-            let length = u32::try_from(bytes.len()).expect("message length should fit in u32").to_be_bytes();
+            let length =
+                u32::try_from(bytes.len()).expect("message length should fit in u32").to_be_bytes();
             [&[compressed], &length[..], bytes].concat()
         };
         let two = [message(0, b"first"), message(0, &[7; 300])].concat();
         let compressed = message(1, &gzip(&[b'x'; 5000]));
-        vec![[&[1][..], &two].concat(), [&[200][..], &two].concat(), [&[90][..], &compressed].concat()]
+        vec![
+            [&[1][..], &two].concat(),
+            [&[200][..], &two].concat(),
+            [&[90][..], &compressed].concat(),
+        ]
     },
     run: grpc_messages,
     ..EMPTY
@@ -177,10 +200,14 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
     zip.finish().expect("writing to a Vec cannot fail")
 }
 
-/// Decodes gRPC messages and checks that the result does not depend on the chunk size, which the first input byte selects.
+/// Decodes gRPC messages and checks that the result does not depend on the chunk size, which the
+/// first input byte selects.
 fn grpc_messages(input: &[u8]) -> bool {
-    let (chunk_size, body) = input.split_first().map_or((1, &[][..]), |(chunk_size, body)| (usize::from(*chunk_size), body));
-    let text = |outcome: Result<Vec<Bytes>, tonic::Status>| outcome.map_err(|status| status.to_string());
+    let (chunk_size, body) = input
+        .split_first()
+        .map_or((1, &[][..]), |(chunk_size, body)| (usize::from(*chunk_size), body));
+    let text =
+        |outcome: Result<Vec<Bytes>, tonic::Status>| outcome.map_err(|status| status.to_string());
     let mut accepted = false;
     for gzip in [false, true] {
         let chunked = text(decoders::messages(body, chunk_size, MESSAGE_BYTES_MAX, gzip));
@@ -191,9 +218,15 @@ fn grpc_messages(input: &[u8]) -> bool {
         }
     }
     assert_eq!(decoders::frames(body, chunk_size), decoders::frames(body, usize::MAX));
-    assert_eq!(decoders::filtered_frames(body, chunk_size), decoders::filtered_frames(body, usize::MAX));
+    assert_eq!(
+        decoders::filtered_frames(body, chunk_size),
+        decoders::filtered_frames(body, usize::MAX)
+    );
     if let Ok(txn) = pb::TxnRequest::decode(body) {
-        assert!(decoders::txn_footprint(body) >= size_of_val(&txn.success[..]) + size_of_val(&txn.compare[..]));
+        assert!(
+            decoders::txn_footprint(body)
+                >= size_of_val(&txn.success[..]) + size_of_val(&txn.compare[..])
+        );
     }
     if let Some(plain) = checked_ok(decoders::inflate(body, MESSAGE_BYTES_MAX)) {
         assert!(plain.len() <= MESSAGE_BYTES_MAX);
@@ -220,7 +253,9 @@ pub const GRPC_FIELDS: Target = Target {
         "+5",
         "é",
     ]),
-    corpus: || super::texts(&["5S", "1500m", "99999999H", "application/grpc+proto", "Application/gRPC;x"]),
+    corpus: || {
+        super::texts(&["5S", "1500m", "99999999H", "application/grpc+proto", "Application/gRPC;x"])
+    },
     run: |input| {
         let Ok(value) = HeaderValue::from_bytes(input) else { return false };
         let deadline = checked_ok(decoders::deadline(&value)).is_some();
@@ -277,18 +312,22 @@ pub const GATEWAY_JSON: Target = Target {
     ..EMPTY
 };
 
-/// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON values does not depend on the chunk size.
+/// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON
+/// values does not depend on the chunk size.
 fn gateway_json(input: &[u8]) -> bool {
     assert_eq!(decoders::json_values(input, 1), decoders::json_values(input, usize::MAX));
     let mut accepted = false;
     for path in methods() {
         let Some(message) = checked_ok(decoders::json_request(path, input)) else { continue };
         accepted = true;
-        let json = checked_ok(decoders::request_to_json(path, &message)).expect("a decoded request should encode as JSON");
-        let reparsed = checked_ok(decoders::json_request(path, &json)).expect("the gateway should accept its own JSON");
+        let json = checked_ok(decoders::request_to_json(path, &message))
+            .expect("a decoded request should encode as JSON");
+        let reparsed = checked_ok(decoders::json_request(path, &json))
+            .expect("the gateway should accept its own JSON");
         assert_eq!(reparsed, message, "{path}");
     }
-    // An input with several JSON values counts as accepted, because streaming calls decode them one at a time.
+    // An input with several JSON values counts as accepted, because streaming calls decode them one
+    // at a time.
     accepted || decoders::json_values(input, usize::MAX).len() > 1
 }
 
@@ -370,7 +409,8 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("frame length should fit in u32").to_be_bytes();
+    let length =
+        u32::try_from(payload.len()).expect("frame length should fit in u32").to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
@@ -388,27 +428,52 @@ fn header_block(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     for (name, value) in first.iter().chain(extra_headers) {
         block.push(0);
         for text in [name, value] {
-            block.push(u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("header name and value should be shorter than 127 bytes"));
+            block.push(
+                u8::try_from(text.len())
+                    .ok()
+                    .filter(|len| *len < 127)
+                    .expect("header name and value should be shorter than 127 bytes"),
+            );
             block.extend_from_slice(text.as_bytes());
         }
     }
     block
 }
 
-/// Returns one HTTP/2 connection per RPC method, with the metadata that the server interprets, plus some HTTP/1 requests.
+/// Returns one HTTP/2 connection per RPC method, with the metadata that the server interprets, plus
+/// some HTTP/1 requests.
 fn connection_corpus() -> Vec<Vec<u8>> {
-    let extra_headers = [("grpc-timeout", "5S"), ("hasleader", "true"), ("token", "t"), ("client-api-version", "3.7")];
+    let extra_headers = [
+        ("grpc-timeout", "5S"),
+        ("hasleader", "true"),
+        ("token", "t"),
+        ("client-api-version", "3.7"),
+    ];
     let request = [0, 0, 0, 0, 4, 0x0a, 2, b'k', b'k'];
     let call = |path: &String| {
         let headers = frame(HEADERS, 4, 1, &header_block(path, &extra_headers));
-        let parts =
-            [PREFACE, &frame(SETTINGS, 0, 0, &[]), &headers, &frame(DATA, 1, 1, &request), &frame(PING, 0, 0, &[7; 8])];
+        let parts = [
+            PREFACE,
+            &frame(SETTINGS, 0, 0, &[]),
+            &headers,
+            &frame(DATA, 1, 1, &request),
+            &frame(PING, 0, 0, &[7; 8]),
+        ];
         parts.concat()
     };
     let mut corpus: Vec<_> = methods().iter().map(call).collect();
     let body = r#"{"key":"Zm9v"}"#;
-    for path in ["/v3/kv/range", "/v3/watch", "/v3/lease/keepalive", "/v3/maintenance/snapshot", "/v3/nothing"] {
-        let head = format!("POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}", body.len());
+    for path in [
+        "/v3/kv/range",
+        "/v3/watch",
+        "/v3/lease/keepalive",
+        "/v3/maintenance/snapshot",
+        "/v3/nothing",
+    ] {
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}",
+            body.len()
+        );
         corpus.push(format!("{head}\r\nGrpc-Timeout: 5S\r\n\r\n{body}").into_bytes());
     }
     corpus.push(
@@ -416,8 +481,12 @@ fn connection_corpus() -> Vec<Vec<u8>> {
           Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nCookie: token=x\r\n\r\n\x81\x82\0\0\0\0{}"
             .to_vec(),
     );
-    for path in ["/version", "/health", "/readyz?verbose&exclude=x%41", "/metrics", "/debug/vars", "/"] {
-        corpus.push(format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").into_bytes());
+    for path in
+        ["/version", "/health", "/readyz?verbose&exclude=x%41", "/metrics", "/debug/vars", "/"]
+    {
+        corpus.push(
+            format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").into_bytes(),
+        );
     }
     corpus
 }
@@ -437,7 +506,8 @@ fn fix_frame_lengths(input: &mut [u8]) {
     }
 }
 
-/// Sends the input to the client port. Returns whether the server responded instead of only closing the connection.
+/// Sends the input to the client port. Returns whether the server responded instead of only closing
+/// the connection.
 fn grpc_connection(input: &[u8]) -> bool {
     let limits = Limits {
         max_request_bytes: MESSAGE_BYTES_MAX,
@@ -452,7 +522,8 @@ fn grpc_connection(input: &[u8]) -> bool {
     runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         let served = tokio::spawn(decoders::serve_one(theirs, stub_member(), limits));
-        static VALID_INPUTS: ValidInputs = LazyLock::new(|| connection_corpus().into_iter().collect());
+        static VALID_INPUTS: ValidInputs =
+            LazyLock::new(|| connection_corpus().into_iter().collect());
         let response = send_and_receive(ours, input, &VALID_INPUTS).await;
         // Ignore connection errors, because invalid input is expected to cause them.
         drop(served.await.expect("the connection task panicked"));
@@ -460,7 +531,8 @@ fn grpc_connection(input: &[u8]) -> bool {
     })
 }
 
-/// Returns whether the server's output contains an HTTP/2 HEADERS frame, which means that it responded to a call.
+/// Returns whether the server's output contains an HTTP/2 HEADERS frame, which means that it
+/// responded to a call.
 fn has_headers_frame(mut response: &[u8]) -> bool {
     while let Some(([a, b, c, kind, ..], rest)) = response.split_first_chunk::<9>() {
         let length = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
@@ -472,7 +544,8 @@ fn has_headers_frame(mut response: &[u8]) -> bool {
     false
 }
 
-// ---- the peer port ---------------------------------------------------------------------------------------------
+// ---- the peer port
+// ---------------------------------------------------------------------------------------------
 
 /// A stub member that ignores raft messages and returns fixed responses to peer requests.
 struct StubPeerHandler;
@@ -507,14 +580,22 @@ impl LocalMember for StubPeerHandler {
     fn on_removed(&self) {}
 
     fn members(&self) -> Vec<MemberInfo> {
-        vec![MemberInfo { id: 1, peer_urls: vec!["http://127.0.0.1:1".into()], ..MemberInfo::default() }]
+        vec![MemberInfo {
+            id: 1,
+            peer_urls: vec!["http://127.0.0.1:1".into()],
+            ..MemberInfo::default()
+        }]
     }
 
     fn versions(&self) -> (String, String) {
         ("3.7.0".into(), "3.7.0".into())
     }
 
-    fn promote(&self, _: u64, _: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+    fn promote(
+        &self,
+        _: u64,
+        _: Option<String>,
+    ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         ready_response(Ok(self.members()))
     }
 
@@ -526,7 +607,11 @@ impl LocalMember for StubPeerHandler {
         ready_response(Ok(7))
     }
 
-    fn lease_time_to_live(&self, _: i64, _: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+    fn lease_time_to_live(
+        &self,
+        _: i64,
+        _: bool,
+    ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         ready_response(Err(ForwardedLeaseError::NotFound))
     }
 
@@ -609,8 +694,13 @@ fn http_request(line: &str, body: &[u8]) -> Vec<u8> {
 
 /// Returns a valid request for every peer endpoint.
 fn request_corpus() -> Vec<Vec<u8>> {
-    let heartbeat =
-        Message { kind: api::raft::MessageType::MsgHeartbeat, to: 1, from: 2, term: 3, ..Message::default() };
+    let heartbeat = Message {
+        kind: api::raft::MessageType::MsgHeartbeat,
+        to: 1,
+        from: 2,
+        term: 3,
+        ..Message::default()
+    };
     let mut snapshot_body = BytesMut::new();
     let snapshot = Message {
         kind: api::raft::MessageType::MsgSnap,
@@ -621,7 +711,8 @@ fn request_corpus() -> Vec<Vec<u8>> {
     snapshot_body.extend_from_slice(b"the image");
     let lease = pb::LeaseKeepAliveRequest { id: 5 }.encode_to_vec();
     let ttl_request = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
-    let internal = api::pb::leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) };
+    let internal =
+        api::pb::leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) };
     let endpoints: [(&str, Vec<u8>); 12] = [
         ("POST /raft", heartbeat.encode()),
         ("POST /raft/snapshot", snapshot_body.to_vec()),
@@ -647,7 +738,8 @@ fn requests(input: &[u8]) -> bool {
             snapshot_rate: u64::MAX,
             timeouts: Timeouts::default(),
         };
-        Transport::start(config, Arc::new(StubPeerHandler)).expect("failed to start the peer transport")
+        Transport::start(config, Arc::new(StubPeerHandler))
+            .expect("failed to start the peer transport")
     });
     let response = runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
@@ -655,11 +747,15 @@ fn requests(input: &[u8]) -> bool {
         static VALID_INPUTS: ValidInputs = LazyLock::new(|| request_corpus().into_iter().collect());
         send_and_receive(ours, input, &VALID_INPUTS).await
     });
-    assert!(response.is_empty() || response.starts_with(b"HTTP/1."), "the response should start with an HTTP/1 status line");
+    assert!(
+        response.is_empty() || response.starts_with(b"HTTP/1."),
+        "the response should start with an HTTP/1 status line"
+    );
     !response.is_empty()
 }
 
-// ---- peer responses --------------------------------------------------------------------------------------------
+// ---- peer responses
+// --------------------------------------------------------------------------------------------
 
 /// A connector whose connections respond to any request with the same bytes.
 struct FixedResponseConnector(Bytes);
@@ -669,7 +765,8 @@ impl Connector for FixedResponseConnector {
         let bytes = self.0.clone();
         let (ours, mut theirs) = tokio::io::duplex(PIPE_BYTES);
         tokio::spawn(async move {
-            // Wait for the request, because the HTTP client rejects a response that arrives before it.
+            // Wait for the request, because the HTTP client rejects a response that arrives before
+            // it.
             let mut request_start = [0; 16];
             let _ = theirs.read(&mut request_start).await;
             let _ = theirs.write_all(&bytes).await;
@@ -713,11 +810,15 @@ pub const RESPONSES: Target = Target {
 
 fn response_corpus() -> Vec<Vec<u8>> {
     let response = |body: &[u8]| {
-        let head = format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n\r\n", body.len());
+        let head = format!(
+            "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
         [head.as_bytes(), body].concat()
     };
     let lease = pb::LeaseTimeToLiveResponse { id: 5, ttl: 6, granted_ttl: 7, ..Default::default() };
-    let internal = api::pb::leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(lease) };
+    let internal =
+        api::pb::leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(lease) };
     vec![
         response(br#"[{"id":1,"peerURLs":["http://a:1"],"name":"m","clientURLs":["http://c:1"]}]"#),
         response(br#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
@@ -730,7 +831,11 @@ fn response_corpus() -> Vec<Vec<u8>> {
 
 /// Sends every kind of peer request and uses the input as the response to each.
 fn responses(input: &[u8]) -> bool {
-    let client = PeerClient::new(Arc::new(FixedResponseConnector(Bytes::copy_from_slice(input))), EXCHANGE_TIMEOUT, EXCHANGE_TIMEOUT);
+    let client = PeerClient::new(
+        Arc::new(FixedResponseConnector(Bytes::copy_from_slice(input))),
+        EXCHANGE_TIMEOUT,
+        EXCHANGE_TIMEOUT,
+    );
     let url = Url::parse("http://a:1").expect("test URL should be valid");
     runtime().block_on(async {
         let accepted = [

@@ -1,11 +1,14 @@
-//! Fuzzes configuration input: flags, files, URLs, certificates, JWTs, DNS responses and discovery records.
+//! Fuzzes configuration input: flags, files, URLs, certificates, JWTs, DNS responses and discovery
+//! records.
 
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::pb::mvccpb::KeyValue;
 use server::config::table::FLAGS;
-use server::config::{self, Invocation, Config};
-use server::runtime::decoders::{count_records, count_servers, parse_discovery_members, sign_jwt, token_user};
+use server::config::{self, Config, Invocation};
+use server::runtime::decoders::{
+    count_records, count_servers, parse_discovery_members, sign_jwt, token_user,
+};
 
 pub const COMMAND_LINE: Target = Target {
     name: "command-line",
@@ -42,7 +45,8 @@ pub const COMMAND_LINE: Target = Target {
     ..EMPTY
 };
 
-/// Parses the input, one argument per line, both as a command line and as the equivalent environment variables.
+/// Parses the input, one argument per line, both as a command line and as the equivalent
+/// environment variables.
 fn command_line(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     let args: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -51,16 +55,19 @@ fn command_line(input: &[u8]) -> bool {
         return false;
     }
     let pairs = text.lines().filter_map(|l| l.trim_start_matches('-').split_once('='));
-    let env: Vec<(String, String)> = pairs.map(|(k, v)| (config::flag_to_env(k), v.to_owned())).collect();
-    let loaded = [config::load(&args, &[]), config::load(&[], &env)].map(|invocation| match invocation {
-        Invocation::Run(loaded) => {
-            let members = checked_ok(config::initial_members(&loaded.config));
-            // Validation may fail, for example for members on other hosts or for unimplemented features.
-            checked_ok(config::validate(&loaded.config, &mut Vec::new()));
-            members.is_some()
-        }
-        _ => false,
-    });
+    let env: Vec<(String, String)> =
+        pairs.map(|(k, v)| (config::flag_to_env(k), v.to_owned())).collect();
+    let loaded =
+        [config::load(&args, &[]), config::load(&[], &env)].map(|invocation| match invocation {
+            Invocation::Run(loaded) => {
+                let members = checked_ok(config::initial_members(&loaded.config));
+                // Validation may fail, for example for members on other hosts or for unimplemented
+                // features.
+                checked_ok(config::validate(&loaded.config, &mut Vec::new()));
+                members.is_some()
+            }
+            _ => false,
+        });
     // Only the command line decides acceptance, because unknown environment variables are ignored.
     loaded[0]
 }
@@ -103,7 +110,8 @@ pub const CONFIG_FILE: Target = Target {
         texts(&[
             "name: a\nmax-txn-ops: 7\nlog-outputs: [stderr]\npre-vote: false\n",
             "{\"listen-client-urls\": \"http://127.0.0.1:1\", \"quota-backend-bytes\": -1}",
-            "client-transport-security:\n  cert-file: x\n  client-cert-auth: true\nfeature-gates: \"AllBeta=true\"\n",
+            "client-transport-security:\n  cert-file: x\n  client-cert-auth: true\nfeature-gates: \
+             \"AllBeta=true\"\n",
             "name: &x a\ndata-dir: *x\nwatch-progress-notify-interval: 5000000000\n",
         ])
     },
@@ -139,13 +147,15 @@ pub const VALUES: Target = Target {
         "-1",
     ]),
     corpus: || {
-        let default = |(n, flag): (u8, &config::table::Flag)| [&[n], flag.default.as_bytes()].concat();
+        let default =
+            |(n, flag): (u8, &config::table::Flag)| [&[n], flag.default.as_bytes()].concat();
         let rotation =
             b"\0{\"maxsize\": 1, \"maxage\": -1, \"maxbackups\": 0, \"localtime\": false, \"compress\": true}";
         (0..).zip(FLAGS).map(default).chain([rotation.to_vec()]).collect()
     },
     run: |input| {
-        let (n, text) = input.split_first().map_or((0, &[][..]), |(n, text)| (usize::from(*n), text));
+        let (n, text) =
+            input.split_first().map_or((0, &[][..]), |(n, text)| (usize::from(*n), text));
         let text = String::from_utf8_lossy(text);
         let level = server::logging::Level::parse(&text).is_some();
         let mut config = Config::default();
@@ -175,8 +185,8 @@ pub const URLS: Target = Target {
         "client/config.rs::parse",
     ],
     shape: Shape::Text(&[
-        "http://", "https://", "unix://", "unixs:", "[", "]", ":", "/", "?", "#", "@", "%41", "%", ",", "=", "::1",
-        "é", " ", "65536", "\u{7f}", "\\",
+        "http://", "https://", "unix://", "unixs:", "[", "]", ":", "/", "?", "#", "@", "%41", "%",
+        ",", "=", "::1", "é", " ", "65536", "\u{7f}", "\\",
     ]),
     corpus: || {
         texts(&[
@@ -214,7 +224,10 @@ fn urls(input: &[u8]) -> bool {
     assert!(address.authority().contains(address.server_name()));
     assert!(text.contains('%') || text.contains(address.authority()));
     assert_eq!(gocompat::Proxies::parse(&text, &text, &text).select(true, "localhost:1"), None);
-    assert_eq!(gocompat::Proxies::parse("", "proxy:1", &format!("{text},*")).select(true, &text), None);
+    assert_eq!(
+        gocompat::Proxies::parse("", "proxy:1", &format!("{text},*")).select(true, &text),
+        None
+    );
     let pairs = checked_ok(config::parse_urls_map(&text));
     if let Some(pairs) = &pairs {
         assert_eq!(config::parse_urls_map(&config::format_urls_map(pairs)).as_ref(), Ok(pairs));
@@ -226,7 +239,8 @@ fn urls(input: &[u8]) -> bool {
 }
 
 /// A DNS query with ID 7 for the SRV records of `_etcd-server._tcp.a.`.
-const DNS_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04_tcp\x01a\0\0\x21\0\x01";
+const DNS_QUESTION: &[u8] =
+    b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04_tcp\x01a\0\0\x21\0\x01";
 
 pub const DNS_RESPONSES: Target = Target {
     name: "dns-answers",
@@ -235,13 +249,17 @@ pub const DNS_RESPONSES: Target = Target {
     fixup: Some(fix_question),
     run: |input| {
         let count = count_records(input, DNS_QUESTION, 7);
-        assert!(count.unwrap_or(0) <= input.len() / 12, "each DNS record should take at least 12 bytes of input");
+        assert!(
+            count.unwrap_or(0) <= input.len() / 12,
+            "each DNS record should take at least 12 bytes of input"
+        );
         count.is_some()
     },
     ..EMPTY
 };
 
-/// Restores the ID, response flag and question, so that the mutated DNS response still matches the query.
+/// Restores the ID, response flag and question, so that the mutated DNS response still matches the
+/// query.
 fn fix_question(input: &mut Vec<u8>) {
     let question_len = DNS_QUESTION.len();
     input.resize(input.len().max(question_len), 0);
@@ -251,14 +269,16 @@ fn fix_question(input: &mut Vec<u8>) {
     input[12..question_len].copy_from_slice(&DNS_QUESTION[12..]);
 }
 
-/// Returns a DNS response with two SRV records, one with a compressed name, and two responses without records.
+/// Returns a DNS response with two SRV records, one with a compressed name, and two responses
+/// without records.
 fn dns_corpus() -> Vec<Vec<u8>> {
     let head = |flags: [u8; 2], record_count: u8| {
         [&[0, 7], &flags[..], &[0, 1, 0, record_count, 0, 0, 0, 0], &DNS_QUESTION[12..]].concat()
     };
     let record = |target: &[u8]| {
         let data = [&[0, 1, 0, 0, 9, 0x4c], target].concat();
-        let length = u16::try_from(data.len()).expect("record length should fit in u16").to_be_bytes();
+        let length =
+            u16::try_from(data.len()).expect("record length should fit in u16").to_be_bytes();
         [&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60], &length[..], &data].concat()
     };
     let two = [head([0x84, 0x80], 2), record(b"\x02n1\x01a\0"), record(b"\x02n2\xc0\x1e")].concat();
@@ -287,8 +307,8 @@ pub const CERTIFICATES: Target = Target {
         assert!(names.is_none_or(|names| names <= input.len()));
         let revoked = tls::decoders::count_revoked(input);
         assert!(revoked.is_none_or(|revoked| revoked <= input.len()));
-        let is_key =
-            tls::keys::PublicKey::parse(input).is_ok() | matches!(tls::keys::RsaPrivateKey::parse(input), Ok(Some(_)));
+        let is_key = tls::keys::PublicKey::parse(input).is_ok()
+            | matches!(tls::keys::RsaPrivateKey::parse(input), Ok(Some(_)));
         names.is_some() | revoked.is_some() | is_key | tls::decoders::is_bundle(input)
     },
     ..EMPTY
@@ -311,19 +331,24 @@ pub const RESOLV_CONF: Target = Target {
     ]),
     corpus: || {
         texts(&[
-            "nameserver 10.0.0.1\nnameserver ::1\nsearch a.example b.example\noptions ndots:2 timeout:3 attempts:4\n",
+            "nameserver 10.0.0.1\nnameserver ::1\nsearch a.example b.example\noptions ndots:2 \
+             timeout:3 attempts:4\n",
             "# nothing\n",
         ])
     },
     run: |input| {
         let (servers, suffixes) = count_servers(&String::from_utf8_lossy(input));
-        assert!((1..=3).contains(&servers) && suffixes <= 16, "{servers} servers, {suffixes} suffixes");
+        assert!(
+            (1..=3).contains(&servers) && suffixes <= 16,
+            "{servers} servers, {suffixes} suffixes"
+        );
         true
     },
     ..EMPTY
 };
 
-/// Fuzzes endpoint records stored in etcd, including those that proxies register, and addresses from flags or DNS.
+/// Fuzzes endpoint records stored in etcd, including those that proxies register, and addresses
+/// from flags or DNS.
 pub const PROXIES: Target = Target {
     name: "proxies",
     covers: &["client/naming.rs::parse", "etcd/proxy/cluster.rs::proxy"],
@@ -356,9 +381,13 @@ pub const PROXIES: Target = Target {
         let endpoint = client::naming::Endpoint::parse(input);
         if let Some(endpoint) = &endpoint {
             let reparsed = client::naming::Endpoint::parse(endpoint.encode().as_bytes());
-            // Re-encoding escapes `<` and control characters as six bytes each. A value that then exceeds the size limit is rejected on write and need not round-trip.
+            // Re-encoding escapes `<` and control characters as six bytes each. A value that then
+            // exceeds the size limit is rejected on write and need not round-trip.
             let is_long = endpoint.encode().len() > client::naming::VALUE_BYTES_MAX;
-            assert!(is_long || reparsed.is_some_and(|reparsed| reparsed.addr == endpoint.addr), "{endpoint:?}");
+            assert!(
+                is_long || reparsed.is_some_and(|reparsed| reparsed.addr == endpoint.addr),
+                "{endpoint:?}"
+            );
         }
         let proxy_address = proxy::decoders::proxy_address(input);
         assert!(proxy_address.as_ref().is_none_or(|address| address.len() <= input.len()));
@@ -374,7 +403,9 @@ pub const DISCOVERY: Target = Target {
     name: "discovery",
     covers: &["etcd/driver/join/discovery.rs::parse_size"],
     shape: Shape::Text(&["\n", "=", ",", "http://", "a=http://b:1", ":", "\t", "é", "-", "3"]),
-    corpus: || texts(&["2\na=http://a:1\nb=http://b:1,b=http://b:2\nc=http://c:1", "1\na=http://a:1"]),
+    corpus: || {
+        texts(&["2\na=http://a:1\nb=http://b:1,b=http://b:2\nc=http://c:1", "1\na=http://a:1"])
+    },
     run: |input| {
         let mut lines = input.split(|b| *b == b'\n');
         let size = lines.next().unwrap_or_default();
@@ -385,8 +416,13 @@ pub const DISCOVERY: Target = Target {
             ..KeyValue::default()
         };
         let members: Vec<_> = (0..).zip(lines).map(member).collect();
-        let Some(text) = checked_ok(parse_discovery_members(size, "k0", &members)) else { return false };
-        assert!(config::parse_urls_map(&text).is_ok(), "the initial cluster returned by discovery should parse: {text}");
+        let Some(text) = checked_ok(parse_discovery_members(size, "k0", &members)) else {
+            return false;
+        };
+        assert!(
+            config::parse_urls_map(&text).is_ok(),
+            "the initial cluster returned by discovery should parse: {text}"
+        );
         true
     },
     ..EMPTY
@@ -410,12 +446,16 @@ fn token_corpus() -> Vec<Vec<u8>> {
     claims.iter().map(|claims| claims.to_vec()).chain([token.into_bytes()]).collect()
 }
 
-/// Verifies a JWT. If the first input byte is `0`, the rest is the token. Otherwise the rest is a claim set, which is signed first.
+/// Verifies a JWT. If the first input byte is `0`, the rest is the token. Otherwise the rest is a
+/// claim set, which is signed first.
 fn tokens(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input.get(1..).unwrap_or_default());
     let token = if input.first() == Some(&b'0') { text.to_string() } else { sign_jwt(&text) };
     let user = token_user(&token, 1_700_000_000);
-    assert!(user.as_ref().is_none_or(|(name, _)| name.len() <= token.len()), "the user name should not be longer than its token");
+    assert!(
+        user.as_ref().is_none_or(|(name, _)| name.len() <= token.len()),
+        "the user name should not be longer than its token"
+    );
     user.is_some()
 }
 
@@ -425,7 +465,8 @@ mod tests {
 
     #[test]
     fn dns_corpus_has_expected_record_counts() {
-        let counts: Vec<_> = dns_corpus().iter().map(|response| count_records(response, DNS_QUESTION, 7)).collect();
+        let counts: Vec<_> =
+            dns_corpus().iter().map(|response| count_records(response, DNS_QUESTION, 7)).collect();
         assert_eq!(counts, [Some(2), Some(0), Some(0)]);
     }
 }

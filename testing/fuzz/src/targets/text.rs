@@ -1,16 +1,29 @@
-//! Fuzzes the parsers for Go's number, duration, quoted string and CSV syntax, and for version strings.
+//! Fuzzes the parsers for Go's number, duration, quoted string and CSV syntax, and for version
+//! strings.
 
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::version::Version;
 
-const DIGITS: &[&str] = &["0x", "0b", "0o", "0", "_", "-", "+", ".", "18446744073709551616", "e", "µ", "é", " ", "t"];
+const DIGITS: &[&str] =
+    &["0x", "0b", "0o", "0", "_", "-", "+", ".", "18446744073709551616", "e", "µ", "é", " ", "t"];
 
 pub const NUMBERS: Target = Target {
     name: "go-numbers",
     covers: &["go/number.rs::parse_bool", "go/number.rs::parse_uint", "go/number.rs::parse_int"],
     shape: Shape::Text(DIGITS),
-    corpus: || texts(&["0", "-42", "0x1F", "0b101", "0o17", "1_000", "9223372036854775807", "-9223372036854775808"]),
+    corpus: || {
+        texts(&[
+            "0",
+            "-42",
+            "0x1F",
+            "0b101",
+            "0o17",
+            "1_000",
+            "9223372036854775807",
+            "-9223372036854775808",
+        ])
+    },
     run: |input| {
         let text = String::from_utf8_lossy(input);
         let mut accepted = checked_ok(gocompat::parse_bool(&text)).is_some();
@@ -39,11 +52,32 @@ fn radix_16(n: i64) -> String {
 pub const DURATIONS: Target = Target {
     name: "go-durations",
     covers: &["go/duration.rs::parse_duration"],
-    shape: Shape::Text(&["h", "m", "s", "ms", "us", "µs", "μs", "ns", ".", "-", "+", "0", "9999999999999999999"]),
+    shape: Shape::Text(&[
+        "h",
+        "m",
+        "s",
+        "ms",
+        "us",
+        "µs",
+        "μs",
+        "ns",
+        ".",
+        "-",
+        "+",
+        "0",
+        "9999999999999999999",
+    ]),
     corpus: || texts(&["0", "1h2m3.5s", "-1.5h", "100ms", "9223372036854775807ns", ".5s", "3µs"]),
     run: |input| {
-        let Some(ns) = checked_ok(gocompat::parse_duration(&String::from_utf8_lossy(input))) else { return false };
-        assert_eq!(gocompat::parse_duration(&gocompat::format_nanoseconds(ns)), Ok(ns), "{}", gocompat::format_nanoseconds(ns));
+        let Some(ns) = checked_ok(gocompat::parse_duration(&String::from_utf8_lossy(input))) else {
+            return false;
+        };
+        assert_eq!(
+            gocompat::parse_duration(&gocompat::format_nanoseconds(ns)),
+            Ok(ns),
+            "{}",
+            gocompat::format_nanoseconds(ns)
+        );
         true
     },
     ..EMPTY
@@ -52,8 +86,23 @@ pub const DURATIONS: Target = Target {
 pub const QUOTED: Target = Target {
     name: "go-quoted",
     covers: &["go/text.rs::unquote", "go/text.rs::number"],
-    shape: Shape::Text(&["\\x", "\\u", "\\U", "\\", "\"", "`", "'", "\\777", "\\ud800", "\\U00110000", "\n", "é"]),
-    corpus: || texts(&[r#""a\n\x01\u00e9\U0001F600\101\"""#, "`raw\\`", r#""""#, r#""\a\b\f\r\t\v\\""#]),
+    shape: Shape::Text(&[
+        "\\x",
+        "\\u",
+        "\\U",
+        "\\",
+        "\"",
+        "`",
+        "'",
+        "\\777",
+        "\\ud800",
+        "\\U00110000",
+        "\n",
+        "é",
+    ]),
+    corpus: || {
+        texts(&[r#""a\n\x01\u00e9\U0001F600\101\"""#, "`raw\\`", r#""""#, r#""\a\b\f\r\t\v\\""#])
+    },
     run: |input| {
         // Quoting and then unquoting must restore any input, even invalid UTF-8.
         assert_eq!(gocompat::unquote(gocompat::quote(input).as_bytes()).as_deref(), Some(input));
@@ -70,12 +119,16 @@ pub const CSV: Target = Target {
     shape: Shape::Text(&["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"]),
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {
-        let Some(parts) = checked_ok(gocompat::split_csv(&String::from_utf8_lossy(input))) else { return false };
-        // Skip the round trip for carriage returns, because they are dropped before a newline, as in Go.
+        let Some(parts) = checked_ok(gocompat::split_csv(&String::from_utf8_lossy(input))) else {
+            return false;
+        };
+        // Skip the round trip for carriage returns, because they are dropped before a newline, as
+        // in Go.
         if parts.is_empty() || parts.iter().any(|part| part.contains('\r')) {
             return true;
         }
-        let quoted: Vec<_> = parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
+        let quoted: Vec<_> =
+            parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
         assert_eq!(gocompat::split_csv(&quoted.join(",")).as_ref(), Ok(&parts));
         true
     },

@@ -1,7 +1,8 @@
-//! Fuzzes the input of etcdctl and etcdutl: transaction scripts, command-line arguments, database files and WAL files.
+//! Fuzzes the input of etcdctl and etcdutl: transaction scripts, command-line arguments, database
+//! files and WAL files.
 
 use super::apply::populated_db;
-use super::{EMPTY, checked_ok, texts, fixtures};
+use super::{EMPTY, checked_ok, fixtures, texts};
 use crate::{Shape, Target};
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -44,14 +45,20 @@ pub const TXN_LINES: Target = Target {
     ]),
     corpus: || {
         texts(&[
-            "mod(\"k\") > \"7\"\nval(\"a\\x01\") = `v`\n\nput k \"a b\" --lease=7d\nget k --prefix\n\ndel a b --range\n\n",
-            "lease(\"k\") = \"7d\"\nver(\"k\") != \"0\"\n\nget a b --limit 3 --order=DESCEND --sort-by=MODIFY\n\n\n",
+            "mod(\"k\") > \"7\"\nval(\"a\\x01\") = `v`\n\nput k \"a b\" --lease=7d\nget k \
+             --prefix\n\ndel a b --range\n\n",
+            "lease(\"k\") = \"7d\"\nver(\"k\") != \"0\"\n\nget a b --limit 3 --order=DESCEND \
+             --sort-by=MODIFY\n\n\n",
         ])
     },
     run: |input| {
         let words = etcdctl::decoders::words(input);
-        assert!(words.iter().map(Vec::len).sum::<usize>() <= 2 * input.len(), "split words should total at most twice the input length");
-        let read = etcdctl::decoders::read_txn(&etcdctl::PROGRAM, &mut &input[..], |_| {}, Duration::ZERO);
+        assert!(
+            words.iter().map(Vec::len).sum::<usize>() <= 2 * input.len(),
+            "split words should total at most twice the input length"
+        );
+        let read =
+            etcdctl::decoders::read_txn(&etcdctl::PROGRAM, &mut &input[..], |_| {}, Duration::ZERO);
         read.map_err(|exit| assert!(exit.error.is_some_and(|text| !text.is_empty()))).is_ok()
     },
     ..EMPTY
@@ -83,7 +90,8 @@ pub const CTL_ARGS: Target = Target {
         "\u{e9}",
     ]),
     corpus: || {
-        // None of these contacts a server. Commands that do have their arguments parsed, but then fail.
+        // None of these contacts a server. Commands that do have their arguments parsed, but then
+        // fail.
         texts(&[
             "version",
             "help",
@@ -98,13 +106,15 @@ pub const CTL_ARGS: Target = Target {
     ..EMPTY
 };
 
-/// Runs etcdctl with one argument per input line. An empty `--cert=` is prepended, so that commands fail before dialing a server. Commands that read stdin or a password are skipped.
+/// Runs etcdctl with one argument per input line. An empty `--cert=` is prepended, so that commands
+/// fail before dialing a server. Commands that read stdin or a password are skipped.
 fn ctl_args(input: &[u8]) -> bool {
     let empty_cert = OsString::from("--cert=");
     let fuzzed_args = input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec()));
     let reads_stdin = |arg: &OsString| {
         let arg = arg.to_string_lossy();
-        ["user", "interactive", "put", "restore"].iter().any(|name| arg.contains(name)) || arg.starts_with("-i")
+        ["user", "interactive", "put", "restore"].iter().any(|name| arg.contains(name))
+            || arg.starts_with("-i")
     };
     let fuzzed_args: Vec<OsString> = fuzzed_args.collect();
     if fuzzed_args.iter().any(reads_stdin) {
@@ -163,19 +173,31 @@ fn snapshot_file(input: &[u8]) -> bool {
     };
     let status = tool(&["snapshot", "status", "--write-out=json"], std::slice::from_ref(&file));
     let hash = tool(&["hashkv", "--write-out=fields"], std::slice::from_ref(&file));
-    assert!(status <= 4 && hash <= 4, "unexpected exit code: snapshot status {status}, hashkv {hash}");
+    assert!(
+        status <= 4 && hash <= 4,
+        "unexpected exit code: snapshot status {status}, hashkv {hash}"
+    );
     status == 0 && hash == 0 && restore_and_check(&temp_dir, file, tool)
 }
 
-/// Restores the snapshot file and, on success, checks that `snapshot status` accepts the restored database.
-fn restore_and_check(temp_dir: &TempDir, file: OsString, tool: impl Fn(&[&str], &[OsString]) -> u8) -> bool {
+/// Restores the snapshot file and, on success, checks that `snapshot status` accepts the restored
+/// database.
+fn restore_and_check(
+    temp_dir: &TempDir,
+    file: OsString,
+    tool: impl Fn(&[&str], &[OsString]) -> u8,
+) -> bool {
     let target = temp_dir.join("restored");
     let mut option = OsString::from("--data-dir=");
     option.push(&target);
     let code = tool(&["snapshot", "restore", "--skip-hash-check"], &[option, file]);
     let database = Path::new(&target).join("member/snap/db");
     if code == 0 {
-        assert_eq!(tool(&["snapshot", "status"], &[database.into()]), 0, "the restored database should pass snapshot status");
+        assert_eq!(
+            tool(&["snapshot", "status"], &[database.into()]),
+            0,
+            "the restored database should pass snapshot status"
+        );
     }
     code == 0
 }
@@ -226,7 +248,8 @@ fn database_pages(input: &[u8]) -> bool {
         "bbolt keys FILE key",
         "bbolt get FILE meta term",
         "bbolt surgery meta validate FILE",
-        "bbolt surgery clear-page-elements FILE --pageId 3 --from-index 1 --to-index 2 --output COPY",
+        "bbolt surgery clear-page-elements FILE --pageId 3 --from-index 1 --to-index 2 --output \
+         COPY",
         "bbolt surgery revert-meta-page FILE --output COPY",
         "bbolt surgery freelist rebuild FILE --output COPY",
     ] {
@@ -255,8 +278,16 @@ pub const DUMPED_RECORDS: Target = Target {
     run: |input| {
         let (key, value) = input.split_at(input.len().min(17));
         for bucket in ["key", "lease", "auth", "authRoles", "authUsers", "meta", "members"] {
-            drop(checked_ok(etcdutl::dump::decoders::format_decoded(bucket.as_bytes(), key, value)));
-            drop(checked_ok(etcdutl::dump::decoders::format_decoded(bucket.as_bytes(), &[b'_'; 17], input)));
+            drop(checked_ok(etcdutl::dump::decoders::format_decoded(
+                bucket.as_bytes(),
+                key,
+                value,
+            )));
+            drop(checked_ok(etcdutl::dump::decoders::format_decoded(
+                bucket.as_bytes(),
+                &[b'_'; 17],
+                input,
+            )));
         }
         drop(checked_ok(etcdutl::decoders::parse_member(input)));
         etcdutl::dump::decoders::decode_normal_entry(&input.to_vec().into()).is_some()
@@ -284,11 +315,16 @@ pub const MEMBER_DIRECTORY: Target = Target {
 fn member_directory(input: &[u8]) -> bool {
     let temp_dir = TempDir::new();
     let (snap, wal) = (temp_dir.join("member/snap"), temp_dir.join("member/wal"));
-    [&snap, &wal].into_iter().for_each(|dir| std::fs::create_dir_all(dir).expect("failed to create the data directory"));
+    [&snap, &wal]
+        .into_iter()
+        .for_each(|dir| std::fs::create_dir_all(dir).expect("failed to create the data directory"));
     let segment = Path::new(&wal).join("0000000000000000-0000000000000000.wal");
     std::fs::write(segment, input).expect("failed to write the WAL segment");
     let database = Path::new(&snap).join("db");
-    drop(store::Store::open(disk::RealDisk::shared(), &database, store::Options::default()).expect("failed to create the database"));
+    drop(
+        store::Store::open(disk::RealDisk::shared(), &database, store::Options::default())
+            .expect("failed to create the database"),
+    );
     let dir = OsString::from(&temp_dir.0);
     let mut data_dir = OsString::from("--data-dir=");
     data_dir.push(&dir);
@@ -300,14 +336,29 @@ fn member_directory(input: &[u8]) -> bool {
     let raw = etcdutl::dump::logs(vec!["-raw".into(), dir.clone()]);
     let recover = tool(&["recover", "-w=json"], &dir);
     let reset = tool(&["auth", "reset-root", "--disable"], &data_dir);
-    assert!(dump <= 1 && raw <= 1 && recover <= 1 && reset <= 1, "unexpected exit code: dump {dump}, raw dump {raw}, recover {recover}, reset-root {reset}");
+    assert!(
+        dump <= 1 && raw <= 1 && recover <= 1 && reset <= 1,
+        "unexpected exit code: dump {dump}, raw dump {raw}, recover {recover}, reset-root {reset}"
+    );
     dump == 0 && recover == 0 && reset == 0
 }
 
 pub const TOOL_FLAGS: Target = Target {
     name: "tool-flags",
     covers: &["etcdutl/dump/goflag.rs::parse"],
-    shape: Shape::Text(&["-", "--", "=", "\n", "raw", "-start\n", "7", "-h", "--dir=", "é", "-raw=false"]),
+    shape: Shape::Text(&[
+        "-",
+        "--",
+        "=",
+        "\n",
+        "raw",
+        "-start\n",
+        "7",
+        "-h",
+        "--dir=",
+        "é",
+        "-raw=false",
+    ]),
     corpus: || texts(&["-raw\n-start=7\na", "--dir\nthere\n--\n-raw"]),
     run: |input| {
         use etcdutl::dump::decoders::{Flag, Kind, flags};
@@ -316,10 +367,14 @@ pub const TOOL_FLAGS: Target = Target {
             Flag { name: "start", kind: Kind::Uint, default: "0", help: "" },
             Flag { name: "dir", kind: Kind::Text, default: "", help: "" },
         ];
-        let args: Vec<OsString> = input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec())).collect();
+        let args: Vec<OsString> =
+            input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec())).collect();
         let arg_count = args.len();
         flags(FLAGS, args).is_ok_and(|read| {
-            assert!(read.args.len() <= arg_count, "the parser returned more arguments than it was given");
+            assert!(
+                read.args.len() <= arg_count,
+                "the parser returned more arguments than it was given"
+            );
             true
         })
     },
@@ -328,7 +383,11 @@ pub const TOOL_FLAGS: Target = Target {
 
 pub const METRICS: Target = Target {
     name: "metrics-text",
-    covers: &["etcdutl/dump/web.rs::decode_chunked", "etcdctl/metrics.rs::parse", "etcdctl/web.rs::parse"],
+    covers: &[
+        "etcdutl/dump/web.rs::decode_chunked",
+        "etcdctl/metrics.rs::parse",
+        "etcdctl/web.rs::parse",
+    ],
     shape: Shape::Text(&[
         "HTTP/1.1 200 OK\r\n",
         "Transfer-Encoding: chunked\r\n",
@@ -355,14 +414,24 @@ pub const METRICS: Target = Target {
     },
     run: |input| {
         let page = etcdctl::decoders::parse_page(input).map(|page| page.body).unwrap_or_default();
-        assert!(page.len() <= 3 * input.len(), "the body should exceed the response size only by UTF-8 replacement characters");
-        let histogram = etcdctl::decoders::Metrics::parse(&String::from_utf8_lossy(input)).histogram("a");
-        assert!(histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()), "a quantile should not be NaN");
+        assert!(
+            page.len() <= 3 * input.len(),
+            "the body should exceed the response size only by UTF-8 replacement characters"
+        );
+        let histogram =
+            etcdctl::decoders::Metrics::parse(&String::from_utf8_lossy(input)).histogram("a");
+        assert!(
+            histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()),
+            "a quantile should not be NaN"
+        );
         let body = etcdutl::dump::decoders::body_of(input);
         let listing = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
         assert!(listing.starts_with("# server version: "));
         body.is_ok_and(|body| {
-            assert!(body.len() <= 3 * input.len(), "the body should exceed the response size only by UTF-8 replacement characters");
+            assert!(
+                body.len() <= 3 * input.len(),
+                "the body should exceed the response size only by UTF-8 replacement characters"
+            );
             etcdutl::dump::decoders::listing(&body).starts_with("# server version: ")
         })
     },

@@ -8,31 +8,38 @@ use std::time::{Duration, Instant};
 
 const USAGE: &str = "\
 usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose] [--keep-going]
-       sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] [--shorten S]
+       sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] \
+                     [--shorten S]
                      [--users]
        sim --story 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
-       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (requires the cargo feature mutants)
+       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (requires the cargo \
+                     feature mutants)
        sim --sweep SEED|FROM..TO [--steps N] [--stride N] [--seconds S] [--at-least N]
        sim --crash-at OPERATION:lose|random|keep --seeds SEED..SEED+1 [--steps N] [--verbose]
 
-  --seeds FROM..TO   run these seeds with random faults, each twice to check that the traces are identical
+  --seeds FROM..TO   run these seeds with random faults, each twice to check that the traces are \
+                     identical
   --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
   --users            run only the seeds whose clusters have users and roles
   --mutants          enable each deliberate bug in turn; fail if no cluster seed detects it
-  --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a trigger never occurs
-  --shorten S        spend up to S seconds shrinking a failure, then print the reproducer and its last events
+  --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
+                     trigger never occurs
+  --shorten S        spend up to S seconds shrinking a failure, then print the reproducer and its \
+                     last events
                      (default 60; 0 with --mutants)
   --story REPRO      replay a reproducer printed by --shorten
   --only NAME        run only this mutant or scenario
-  --sweep SEED       perform a short run without random faults, then repeat it with a crash at each disk
+  --sweep SEED       perform a short run without random faults, then repeat it with a crash at \
+                     each disk
                      operation, in each mode of losing unsynced data
   --crash-at OP:MODE replay one run of a sweep
   --steps N          number of steps per run (default 400; 60 in a sweep)
   --stride N         in a sweep, crash only at every Nth disk operation
   --seconds S        start no more seeds after S seconds
   --at-least N       fail if fewer than N seeds passed or were swept
-  --jobs N           number of threads; does not affect the output (default: number of CPUs; 1 with --verbose)
+  --jobs N           number of threads; does not affect the output (default: number of CPUs; 1 \
+                     with --verbose)
   --verbose          print every event of each seed's first run
   --keep-going       continue after a seed fails";
 
@@ -92,8 +99,13 @@ fn main() -> ExitCode {
 
 /// Runs seeds in parallel until the time limit and returns the number of failures.
 ///
-/// `on_result` receives the results in seed order and returns whether the seed passed. Stops at the first failure unless `--keep-going` is set.
-fn for_each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut on_result: impl FnMut(u64, T) -> bool) -> u64 {
+/// `on_result` receives the results in seed order and returns whether the seed passed. Stops at the
+/// first failure unless `--keep-going` is set.
+fn for_each_seed<T: Send>(
+    args: &Args,
+    run: impl Fn(u64) -> T + Sync,
+    mut on_result: impl FnMut(u64, T) -> bool,
+) -> u64 {
     let (started, mut failed) = (Instant::now(), 0);
     let seeds = args.seeds.clone().filter(|seed| !args.users || sim::cluster::has_users(*seed));
     let seeds = seeds.take_while(|_| started.elapsed() < args.limit);
@@ -107,7 +119,10 @@ fn for_each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut on_res
 
 fn run_seeds(args: &Args) -> u64 {
     let steps = args.steps.unwrap_or(400);
-    let run = |seed| match (sim::world::run(seed, steps, args.verbose), sim::world::run(seed, steps, false)) {
+    let run = |seed| match (
+        sim::world::run(seed, steps, args.verbose),
+        sim::world::run(seed, steps, false),
+    ) {
         (Ok(a), Ok(b)) if a == b => Ok(a),
         (Ok(a), Ok(b)) => Err(format!("runs differ: {a:?} and {b:?}")),
         (Err(a), Err(b)) if a != b => Err(format!("runs differ: {a} and {b}")),
@@ -134,11 +149,15 @@ fn run_seeds(args: &Args) -> u64 {
 
 #[cfg(not(feature = "mutants"))]
 fn mutants(_: &Args) -> u64 {
-    eprintln!("sim: this build has no mutants: cargo run -p oxetcd-sim --features mutants --bin sim -- --mutants");
+    eprintln!(
+        "sim: this build has no mutants: cargo run -p oxetcd-sim --features mutants --bin sim -- \
+         --mutants"
+    );
     1
 }
 
-/// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are not used, because they are tailored to known bugs.
+/// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are
+/// not used, because they are tailored to known bugs.
 #[cfg(feature = "mutants")]
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
@@ -157,25 +176,34 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
 /// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
 #[cfg(feature = "mutants")]
 fn mutants(args: &Args) -> u64 {
-    // Mutants are expected to cause panics. Silence them, because each is reported as the seed's error.
+    // Mutants are expected to cause panics. Silence them, because each is reported as the seed's
+    // error.
     std::panic::set_hook(Box::new(|_| ()));
-    let chosen: Vec<_> = failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.is_selected(name)).collect();
+    let chosen: Vec<_> =
+        failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.is_selected(name)).collect();
     let mut missed = u64::from(chosen.is_empty());
     for (name, description) in chosen {
         match detect_mutant(args, name) {
-            Some((by, error)) => println!("| `{name}` | {description} | {by} | {:.120} |", error.replace('|', "/")),
+            Some((by, error)) => {
+                println!("| `{name}` | {description} | {by} | {:.120} |", error.replace('|', "/"))
+            }
             None => {
                 missed += 1;
-                println!("| `{name}` | {description} | not detected in {} seeds | |", args.seeds.end - args.seeds.start);
+                println!(
+                    "| `{name}` | {description} | not detected in {} seeds | |",
+                    args.seeds.end - args.seeds.start
+                );
             }
         }
     }
     missed
 }
 
-/// Runs the selected scenarios and returns the number of failures. A scenario also fails if its trigger condition never occurs.
+/// Runs the selected scenarios and returns the number of failures. A scenario also fails if its
+/// trigger condition never occurs.
 fn run_scenarios(args: &Args) -> u64 {
-    let chosen: Vec<_> = sim::cluster::SCENARIOS.iter().filter(|scenario| args.is_selected(scenario.name)).collect();
+    let chosen: Vec<_> =
+        sim::cluster::SCENARIOS.iter().filter(|scenario| args.is_selected(scenario.name)).collect();
     let mut failed = u64::from(chosen.is_empty());
     for scenario in chosen {
         let mut triggered = 0;
@@ -188,9 +216,17 @@ fn run_scenarios(args: &Args) -> u64 {
                     Ok(times) => triggered += times,
                     Err(error) => {
                         failed += 1;
-                        let replay_args = format!("--scenarios --only {} --seeds {seed}", scenario.name);
-                        report_failure(&format!("{}, seed {seed}", scenario.name), &error, &replay_args);
-                        shrink(Repro::from_scenario(scenario, seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
+                        let replay_args =
+                            format!("--scenarios --only {} --seeds {seed}", scenario.name);
+                        report_failure(
+                            &format!("{}, seed {seed}", scenario.name),
+                            &error,
+                            &replay_args,
+                        );
+                        shrink(
+                            Repro::from_scenario(scenario, seed),
+                            args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT),
+                        );
                     }
                 }
                 ControlFlow::Continue(())
@@ -210,7 +246,9 @@ fn run_clusters(args: &Args) -> u64 {
         let first = sim::cluster::run(seed, args.verbose);
         // Check determinism: a second run of the same seed must give the same result.
         match (seed % RERUN_EVERY == 0).then(|| sim::cluster::run(seed, false)) {
-            Some(second) if second != first => Err(format!("runs differ: {first:?} and {second:?}")),
+            Some(second) if second != first => {
+                Err(format!("runs differ: {first:?} and {second:?}"))
+            }
             _ => first,
         }
     };
@@ -219,7 +257,11 @@ fn run_clusters(args: &Args) -> u64 {
         match &result {
             Ok(report) => totals.add(report),
             Err(error) => {
-                report_failure(&format!("seed {seed}"), error, &format!("--cluster --seeds {seed}..{}", seed + 1));
+                report_failure(
+                    &format!("seed {seed}"),
+                    error,
+                    &format!("--cluster --seeds {seed}..{}", seed + 1),
+                );
                 shrink(Repro::from_seed(seed), args.shrink_timeout.unwrap_or(SHRINK_TIMEOUT));
             }
         }
@@ -240,7 +282,11 @@ fn report_failure(description: &str, error: &str, replay_args: &str) {
 /// Returns the git commit of the working directory, noting any uncommitted changes.
 fn commit() -> String {
     let git = |args: &[&str]| {
-        let output = std::process::Command::new("git").args(args).output().ok().filter(|o| o.status.success())?;
+        let output = std::process::Command::new("git")
+            .args(args)
+            .output()
+            .ok()
+            .filter(|o| o.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let changed = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
@@ -264,8 +310,8 @@ fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
     shrunk.last.iter().for_each(|line| eprintln!("{line}"));
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
-        "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run -p oxetcd-sim --bin sim -- --story '{}' \
-         --verbose",
+        "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run \
+         -p oxetcd-sim --bin sim -- --story '{}' --verbose",
         shrunk.error,
         shrunk.lines.1,
         shrunk.lines.0,
@@ -298,17 +344,21 @@ fn sweep(args: &Args) -> u64 {
         |seed, result| {
             match &result {
                 Ok(report) => {
-                    (done, runs, operations) = (done + 1, runs + report.runs, operations + report.operations)
+                    (done, runs, operations) =
+                        (done + 1, runs + report.runs, operations + report.operations)
                 }
                 Err(error) => {
-                    let replay_args = format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
+                    let replay_args =
+                        format!("--crash-at OP:MODE --seeds {seed}..{} --steps {steps}", seed + 1);
                     report_failure(&format!("sweep of seed {seed}"), error, &replay_args);
                 }
             }
             result.is_ok()
         },
     );
-    println!("{done} seeds swept: {operations} disk operations, {runs} runs with an injected crash");
+    println!(
+        "{done} seeds swept: {operations} disk operations, {runs} runs with an injected crash"
+    );
     failed + too_few(done, args)
 }
 

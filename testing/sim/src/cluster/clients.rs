@@ -1,6 +1,9 @@
 //! Simulated clients: sends random requests and checks the responses.
 //!
-//! Every acknowledged write must match a log entry proposed after the request, and its response must equal the model's result for that entry. Every linearizable read must see all writes acknowledged before it was sent. Together these rules check linearizability online, without searching the history afterward.
+//! Every acknowledged write must match a log entry proposed after the request, and its response
+//! must equal the model's result for that entry. Every linearizable read must see all writes
+//! acknowledged before it was sent. Together these rules check linearizability online, without
+//! searching the history afterward.
 
 use super::checks::permissions::Window;
 use super::checks::writes::{is_ambiguous, is_refusal};
@@ -10,7 +13,7 @@ use crate::model::normalize;
 use crate::ops::{self, Generator, Op};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
-use member::{Request, Principal, access};
+use member::{Principal, Request, access};
 
 /// The kind of a client request, with the data needed to check its response.
 #[derive(Clone, Debug)]
@@ -68,12 +71,22 @@ impl World {
         match self.rng.below(100) {
             n if n < defragments => {
                 let principal = self.random_principal(node);
-                self.call_as(node, principal, CallKind::Defragment, Request::Defragment(pb::DefragmentRequest {}))
+                self.call_as(
+                    node,
+                    principal,
+                    CallKind::Defragment,
+                    Request::Defragment(pb::DefragmentRequest {}),
+                )
             }
             n if n < defragments + db_snapshots => {
                 let from = self.visible(node)?.index();
                 let principal = self.random_principal(node);
-                self.call_as(node, principal, CallKind::Snapshot { from }, Request::Snapshot(pb::SnapshotRequest {}))
+                self.call_as(
+                    node,
+                    principal,
+                    CallKind::Snapshot { from },
+                    Request::Snapshot(pb::SnapshotRequest {}),
+                )
             }
             _ if self.plan.move_watchers && self.rng.one_in(40) => {
                 self.move_watchers(node);
@@ -92,7 +105,8 @@ impl World {
     }
 
     fn random_running_member(&mut self) -> Option<u64> {
-        let running: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        let running: Vec<u64> =
+            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
         (!running.is_empty()).then(|| running[self.rng.below(running.len() as u64) as usize])
     }
 
@@ -100,14 +114,27 @@ impl World {
         let model = self.history.newest().clone();
         let (serial, plan) = (self.next_call, &self.plan);
         let (ttl, big_values, auth) = (plan.ttl, plan.big_values, plan.auth);
-        generate(&mut Generator { rng: &mut self.rng, model: &model, serial, member_id, ttl, big_values, auth })
+        generate(&mut Generator {
+            rng: &mut self.rng,
+            model: &model,
+            serial,
+            member_id,
+            ttl,
+            big_values,
+            auth,
+        })
     }
 
     fn random_principal(&mut self, node: u64) -> Principal {
-        if self.plan.auth { self.generate(node, |generator| generator.principal()) } else { ops::root() }
+        if self.plan.auth {
+            self.generate(node, |generator| generator.principal())
+        } else {
+            ops::root()
+        }
     }
 
-    /// Decides whether to send an auth request: often until auth is enabled, and occasionally afterward.
+    /// Decides whether to send an auth request: often until auth is enabled, and occasionally
+    /// afterward.
     fn should_send_auth(&mut self) -> bool {
         let often = !self.history.newest().auth.enabled;
         self.rng.one_in(if often { 4 } else { 25 })
@@ -119,7 +146,9 @@ impl World {
         let principal = if self.rng.one_in(4) { self.random_principal(node) } else { ops::root() };
         let kind = match request.action() {
             DowngradeAction::Validate => CallKind::Downgrade,
-            DowngradeAction::Enable | DowngradeAction::Cancel => CallKind::Write(Op::Downgrade(request.clone())),
+            DowngradeAction::Enable | DowngradeAction::Cancel => {
+                CallKind::Write(Op::Downgrade(request.clone()))
+            }
         };
         self.call_as(node, principal, kind, Request::Downgrade(request))
     }
@@ -128,9 +157,19 @@ impl World {
     fn toggle_corrupt_alarm(&mut self, node: u64) -> Result<(), String> {
         use pb::alarm_request::AlarmAction;
         let alarm = pb::AlarmType::Corrupt as i32;
-        let raised = self.history.newest().alarms.iter().find(|(_, kind)| *kind == alarm).map(|(member, _)| *member);
+        let raised = self
+            .history
+            .newest()
+            .alarms
+            .iter()
+            .find(|(_, kind)| *kind == alarm)
+            .map(|(member, _)| *member);
         let action = if raised.is_some() { AlarmAction::Deactivate } else { AlarmAction::Activate };
-        let op = Op::Alarm(pb::AlarmRequest { action: action as i32, member_id: raised.unwrap_or(node), alarm });
+        let op = Op::Alarm(pb::AlarmRequest {
+            action: action as i32,
+            member_id: raised.unwrap_or(node),
+            alarm,
+        });
         self.call(node, CallKind::Write(op.clone()), op.request())
     }
 
@@ -153,7 +192,11 @@ impl World {
             Op::Revoke { id } => self.lease_checker.revocation_requested(*id),
             _ => {}
         }
-        let kind = if op.is_read() { CallKind::Read { linearizable: true } } else { CallKind::Write(op.clone()) };
+        let kind = if op.is_read() {
+            CallKind::Read { linearizable: true }
+        } else {
+            CallKind::Write(op.clone())
+        };
         let principal = self.random_principal(node);
         self.call_as(node, principal, kind, op.request())
     }
@@ -171,24 +214,41 @@ impl World {
         let principal = self.random_principal(node);
         if self.rng.one_in(3) {
             let request = pb::LeaseTimeToLiveRequest { id, keys: self.rng.one_in(2) };
-            return self.call_as(node, principal, CallKind::TimeToLive { id }, Request::LeaseTimeToLive(request));
+            return self.call_as(
+                node,
+                principal,
+                CallKind::TimeToLive { id },
+                Request::LeaseTimeToLive(request),
+            );
         }
         let grant = self.history.newest().lease(id);
         let kind = CallKind::KeepAlive { id, grant };
-        self.call_as(node, principal, kind, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }))
+        self.call_as(
+            node,
+            principal,
+            kind,
+            Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
+        )
     }
 
     /// Sends a Status, LeaseLeases, HashKV, Hash or MemberList request.
     fn send_info_request(&mut self, node: u64) -> Result<(), String> {
         let back = self.rng.below(20) as i64;
-        let revision = if self.rng.one_in(2) { (self.history.newest().revision - back).max(0) } else { 0 };
+        let revision =
+            if self.rng.one_in(2) { (self.history.newest().revision - back).max(0) } else { 0 };
         let linearizable = self.rng.one_in(2);
         let (kind, request) = match self.rng.below(5) {
             0 => (CallKind::Status, Request::Status(pb::StatusRequest {})),
             1 => (CallKind::Leases, Request::LeaseLeases(pb::LeaseLeasesRequest {})),
-            2 => (CallKind::Read { linearizable: false }, Request::HashKv(pb::HashKvRequest { revision })),
+            2 => (
+                CallKind::Read { linearizable: false },
+                Request::HashKv(pb::HashKvRequest { revision }),
+            ),
             3 => (CallKind::Read { linearizable: false }, Request::Hash(pb::HashRequest {})),
-            _ => (CallKind::Read { linearizable }, Request::MemberList(pb::MemberListRequest { linearizable })),
+            _ => (
+                CallKind::Read { linearizable },
+                Request::MemberList(pb::MemberListRequest { linearizable }),
+            ),
         };
         let principal = self.random_principal(node);
         self.call_as(node, principal, kind, request)
@@ -202,15 +262,31 @@ impl World {
         }
         let principal = self.random_principal(node);
         self.report.transfers_requested += 1;
-        self.call_as(node, principal, CallKind::MoveLeader, Request::MoveLeader(pb::MoveLeaderRequest { target_id }))
+        self.call_as(
+            node,
+            principal,
+            CallKind::MoveLeader,
+            Request::MoveLeader(pb::MoveLeaderRequest { target_id }),
+        )
     }
 
     /// Sends a request to `node` as the root user.
-    pub(super) fn call(&mut self, node: u64, kind: CallKind, request: Request) -> Result<(), String> {
+    pub(super) fn call(
+        &mut self,
+        node: u64,
+        kind: CallKind,
+        request: Request,
+    ) -> Result<(), String> {
         self.call_as(node, ops::root(), kind, request)
     }
 
-    fn call_as(&mut self, node: u64, principal: Principal, kind: CallKind, request: Request) -> Result<(), String> {
+    fn call_as(
+        &mut self,
+        node: u64,
+        principal: Principal,
+        kind: CallKind,
+        request: Request,
+    ) -> Result<(), String> {
         let id = self.next_call;
         self.next_call += 1;
         if let CallKind::Write(op) = &kind {
@@ -231,8 +307,12 @@ impl World {
         };
         self.calls.insert(id, pending);
         self.report.requests += 1;
-        // As in the production request handler, an idle single member serves range requests without going through the core.
-        let is_idle = self.nodes[&node].process.as_ref().is_some_and(|p| !p.busy && p.member.can_skip_read_index());
+        // As in the production request handler, an idle single member serves range requests without
+        // going through the core.
+        let is_idle = self.nodes[&node]
+            .process
+            .as_ref()
+            .is_some_and(|p| !p.busy && p.member.can_skip_read_index());
         if let Request::Range(range) = &request
             && is_idle
             && store::validate::check_range(range).is_ok()
@@ -245,8 +325,15 @@ impl World {
     }
 
     /// Checks a member's response to client request `id`.
-    pub(super) fn on_response(&mut self, node: u64, id: u64, mut result: Outcome) -> Result<(), String> {
-        let Some(pending) = self.calls.remove(&id) else { return Err(format!("response to unknown request {id}")) };
+    pub(super) fn on_response(
+        &mut self,
+        node: u64,
+        id: u64,
+        mut result: Outcome,
+    ) -> Result<(), String> {
+        let Some(pending) = self.calls.remove(&id) else {
+            return Err(format!("response to unknown request {id}"));
+        };
         if let Ok(response) = &mut result {
             normalize(response);
         }
@@ -266,36 +353,61 @@ impl World {
         outcome.map_err(|e| format!("{id} {pending:?} returned {result:?}: {e}"))
     }
 
-    /// Returns whether the request was correctly rejected before being proposed. Fails if it should have been rejected but was admitted.
-    fn rejected_at_admission(&mut self, node: u64, pending: &PendingCall, result: &Outcome) -> Result<bool, String> {
+    /// Returns whether the request was correctly rejected before being proposed. Fails if it should
+    /// have been rejected but was admitted.
+    fn rejected_at_admission(
+        &mut self,
+        node: u64,
+        pending: &PendingCall,
+        result: &Outcome,
+    ) -> Result<bool, String> {
         // As in Go etcd, the space and duplicate-key checks run before the permission check.
-        let full = (self.plan.quota > 0 || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
+        let full =
+            (self.plan.quota > 0 || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
         let twice = *result == Err(api::Error::DuplicateKey);
         if full || twice || result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
             return Ok(false);
         }
         let states = pending.applied_index..=self.visible(node)?.index();
         let window = Window { history: &self.history, states };
-        let refused = window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
+        let refused =
+            window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
         self.report.forbidden_at_admission += u64::from(refused);
         match &pending.request {
-            Request::Downgrade(r) if !refused && !r.version.is_empty() => self.check_downgrade(node, pending, r, result),
+            Request::Downgrade(r) if !refused && !r.version.is_empty() => {
+                self.check_downgrade(node, pending, r, result)
+            }
             _ => Ok(refused),
         }
     }
 
-    /// Rechecks the client's permissions before relaying the leader's response to a forwarded request, as the production driver does.
-    pub(super) fn recheck_forwarded(&self, node: u64, id: u64, result: Outcome) -> Result<Outcome, String> {
+    /// Rechecks the client's permissions before relaying the leader's response to a forwarded
+    /// request, as the production driver does.
+    pub(super) fn recheck_forwarded(
+        &self,
+        node: u64,
+        id: u64,
+        result: Outcome,
+    ) -> Result<Outcome, String> {
         let (pending, visible) = (&self.calls[&id], self.visible(node)?);
         Ok(result.and_then(|response| {
-            let checked = access::check_forwarded(&pending.principal, &pending.request, &response, pending.auth_revision, &visible);
+            let checked = access::check_forwarded(
+                &pending.principal,
+                &pending.request,
+                &response,
+                pending.auth_revision,
+                &visible,
+            );
             checked.map(|()| response)
         }))
     }
 
-    /// Checks that the caller of an admitted request was allowed to make it. For example, database snapshots and hashes require root.
+    /// Checks that the caller of an admitted request was allowed to make it. For example, database
+    /// snapshots and hashes require root.
     pub(super) fn check_admitted(&self, node: u64, pending: &PendingCall) -> Result<(), String> {
         let states = pending.applied_index..=self.visible(node)?.index();
-        Window { history: &self.history, states }.check_admission(&pending.principal, &pending.request, None).map(drop)
+        Window { history: &self.history, states }
+            .check_admission(&pending.principal, &pending.request, None)
+            .map(drop)
     }
 }

@@ -1,4 +1,5 @@
-//! Streams database snapshots to clients while the member keeps applying entries, defragments, or installs another database.
+//! Streams database snapshots to clients while the member keeps applying entries, defragments, or
+//! installs another database.
 
 use super::clients::CallKind;
 use super::node::store_options;
@@ -12,16 +13,22 @@ pub struct DbSnapshotTransfer {
     call: u64,
     snapshot: bolt::DbSnapshot,
     bytes: Vec<u8>,
-    /// Minimum index that the snapshot must include: the member's applied index when it was requested.
+    /// Minimum index that the snapshot must include: the member's applied index when it was
+    /// requested.
     from: u64,
 }
 
 impl World {
-    /// Starts streaming a database snapshot, once the member reports that its backend contains the requested state.
+    /// Starts streaming a database snapshot, once the member reports that its backend contains the
+    /// requested state.
     pub(super) fn begin_db_snapshot(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let Some(pending) = self.calls.remove(&call) else { return Err(format!("database snapshot for unknown request {call}")) };
+        let Some(pending) = self.calls.remove(&call) else {
+            return Err(format!("database snapshot for unknown request {call}"));
+        };
         self.check_admitted(id, &pending)?;
-        let CallKind::Snapshot { from } = pending.kind else { return Err(format!("unexpected database snapshot in response to {pending:?}")) };
+        let CallKind::Snapshot { from } = pending.kind else {
+            return Err(format!("unexpected database snapshot in response to {pending:?}"));
+        };
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
         let process = node.process.as_mut().expect("the member is running");
@@ -31,19 +38,26 @@ impl World {
         Ok(())
     }
 
-    /// Sends one chunk of a database snapshot. Occasionally moves the remainder to a temporary copy, as the server does for slow clients.
+    /// Sends one chunk of a database snapshot. Occasionally moves the remainder to a temporary
+    /// copy, as the server does for slow clients.
     pub(super) fn send_chunk(&mut self, id: u64) -> Result<(), String> {
         let moves = self.rng.one_in(4);
         let pause = self.rng.below(2_000_000);
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let (incarnation, disk) = (node.incarnation, node.disk.shared());
-        let Some(mut transfer) = node.process.as_mut().and_then(|process| process.db_snapshots.pop()) else { return Ok(()) };
+        let Some(mut transfer) =
+            node.process.as_mut().and_then(|process| process.db_snapshots.pop())
+        else {
+            return Ok(());
+        };
         let (len, at) = (transfer.snapshot.len(), transfer.bytes.len() as u64);
         if moves && !transfer.snapshot.is_spilled() {
             let path = PathBuf::from(format!("/data/member/snap/tmp.image.{}", transfer.call));
             match transfer.snapshot.spill_to(&*disk, &path, at, &|_| ()) {
                 Ok(()) => self.report.copied_db_snapshots += 1,
-                Err(e) if node.disk.crashed() => return self.on_fatal_error(id, &Fatal::new(e.to_string())),
+                Err(e) if node.disk.crashed() => {
+                    return self.on_fatal_error(id, &Fatal::new(e.to_string()));
+                }
                 // There is no space for the copy, so keep reading from the database file.
                 Err(_) => {}
             }
@@ -56,7 +70,11 @@ impl World {
         match transfer.bytes.len() as u64 == len {
             true => self.check_db_snapshot(id, &transfer),
             false => {
-                let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
+                let process = self
+                    .nodes
+                    .get_mut(&id)
+                    .and_then(|node| node.process.as_mut())
+                    .expect("the member is running");
                 process.db_snapshots.push(transfer);
                 self.queue.schedule(pause, Event::DbSnapshotChunk(id, incarnation));
                 Ok(())
@@ -67,12 +85,21 @@ impl World {
     fn check_db_snapshot(&mut self, id: u64, transfer: &DbSnapshotTransfer) -> Result<(), String> {
         let applied = db_snapshot::open(&transfer.bytes, store_options(&self.plan))?;
         let index = applied.index();
-        self.log_event(|| format!("{id:x}: snapshot {} of entry {index} is complete", transfer.call));
+        self.log_event(|| {
+            format!("{id:x}: snapshot {} of entry {index} is complete", transfer.call)
+        });
         self.report.client_db_snapshots += 1;
         if index < transfer.from {
-            return Err(format!("database snapshot {} is at index {index}, expected at least {}", transfer.call, transfer.from));
+            return Err(format!(
+                "database snapshot {} is at index {index}, expected at least {}",
+                transfer.call, transfer.from
+            ));
         }
-        let model = self.history.model(index).ok_or("database snapshot index is beyond the recorded history")?;
-        db_snapshot::check(&applied, model).map_err(|e| format!("snapshot {} of entry {index}: {e}", transfer.call))
+        let model = self
+            .history
+            .model(index)
+            .ok_or("database snapshot index is beyond the recorded history")?;
+        db_snapshot::check(&applied, model)
+            .map_err(|e| format!("snapshot {} of entry {index}: {e}", transfer.call))
     }
 }

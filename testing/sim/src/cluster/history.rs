@@ -1,6 +1,8 @@
 //! The cluster's committed log, with the model state after each entry.
 //!
-//! The first member to apply an index defines its entry, and every other member must apply the same entry. Responses, reads, states and watch events are compared with the model at the exact index, so no search is needed.
+//! The first member to apply an index defines its entry, and every other member must apply the same
+//! entry. Responses, reads, states and watch events are compared with the model at the exact index,
+//! so no search is needed.
 
 use super::Report;
 use crate::model::{AuthInfo, Model};
@@ -9,16 +11,19 @@ use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, Entry, EntryKind};
 use bytes::Bytes;
+use member::{Request, Response};
 use pb::compare::{CompareResult, TargetUnion};
 use pb::request_op::Request as TxnOp;
 use prost::Message as _;
-use member::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Maximum number of membership changes that a leader may not have applied when it commits an entry.
+/// Maximum number of membership changes that a leader may not have applied when it commits an
+/// entry.
 ///
-/// Raft's rules allow one: a change is proposed only after the previous one is applied, and a member with a committed but unapplied change does not campaign. Peer URL updates also count as changes.
+/// Raft's rules allow one: a change is proposed only after the previous one is applied, and a
+/// member with a committed but unapplied change does not campaign. Peer URL updates also count as
+/// changes.
 const UNAPPLIED_CHANGES_MAX: usize = 2;
 
 /// An entry that a member applied.
@@ -42,7 +47,8 @@ pub struct Committed {
 #[derive(Debug)]
 pub struct WriteAck {
     pub range: std::ops::RangeInclusive<u64>,
-    /// The member that received the write. Its request IDs start with the low 16 bits of its member ID.
+    /// The member that received the write. Its request IDs start with the low 16 bits of its member
+    /// ID.
     pub member: u64,
     pub op: Op,
     pub outcome: Outcome,
@@ -58,11 +64,13 @@ pub struct History {
     models: Vec<Rc<Model>>,
     /// IDs of applied requests, used to detect a request that is applied twice.
     ids: BTreeSet<u64>,
-    /// Number of requests with each tag that may still be applied: those sent, minus those applied or reported as not proposed.
+    /// Number of requests with each tag that may still be applied: those sent, minus those applied
+    /// or reported as not proposed.
     outstanding: BTreeMap<Tag, u64>,
     /// Revisions for which a client has requested a compaction.
     compactions: BTreeSet<i64>,
-    /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach it.
+    /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach
+    /// it.
     fingerprints: BTreeMap<u64, String>,
     /// Index of the latest membership change.
     last_conf_change: u64,
@@ -111,16 +119,23 @@ impl History {
     /// Records that a member applied `entry`, and returns true if it is the first member to do so.
     ///
     /// # Errors
-    /// Fails if another member applied a different entry at this index, or the request was already applied.
+    /// Fails if another member applied a different entry at this index, or the request was already
+    /// applied.
     pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
         if let Some(known) = self.at(entry.index) {
             return match known.entry == *entry {
                 true => Ok(false),
-                false => Err(format!("state machine safety violated: applied {entry:?} instead of {:?}", known.entry)),
+                false => Err(format!(
+                    "state machine safety violated: applied {entry:?} instead of {:?}",
+                    known.entry
+                )),
             };
         }
         if entry.index != self.last_index() + 1 {
-            return Err(format!("{entry:?} was applied out of order; the last applied index is {}", self.last_index()));
+            return Err(format!(
+                "{entry:?} was applied out of order; the last applied index is {}",
+                self.last_index()
+            ));
         }
         let Decoded { id, auth_info, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
@@ -140,29 +155,42 @@ impl History {
         let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index));
         let changed = match entry.kind {
             EntryKind::ConfChange => {
-                let change = ConfChange::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e:?}"))?;
+                let change = ConfChange::decode(entry.data.clone())
+                    .map_err(|e| format!("{entry:?}: {e:?}"))?;
                 Some(Rc::make_mut(&mut model.members).apply(&change))
             }
             EntryKind::Normal | EntryKind::ConfChangeV2 => None,
         };
         self.models.push(Rc::new(model));
-        self.log.push(Committed { entry: entry.clone(), id, op, auth_info, outcome, conf_change_result: changed, ack: None });
+        self.log.push(Committed {
+            entry: entry.clone(),
+            id,
+            op,
+            auth_info,
+            outcome,
+            conf_change_result: changed,
+            ack: None,
+        });
         Ok(true)
     }
 
     /// Adds the statistics derived from the log to `report`.
     pub fn collect_stats(&self, report: &mut Report) {
         report.lease_checkpoints = self.lease_checkpoints;
-        for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..]) {
+        for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..])
+        {
             let ok = committed.outcome.as_ref().is_some_and(Result::is_ok);
             report.versions_lowered += u64::from(model.cluster_version < before.cluster_version);
-            report.versions_raised +=
-                u64::from(before.cluster_version.is_some() && model.cluster_version > before.cluster_version);
+            report.versions_raised += u64::from(
+                before.cluster_version.is_some() && model.cluster_version > before.cluster_version,
+            );
             report.downgrades += u64::from(model.downgrade.is_some() && before.downgrade.is_none());
             report.auth_changes += u64::from(model.auth.revision > before.auth.revision);
             report.auth_enabled += u64::from(model.auth.enabled && !before.auth.enabled);
             match committed.outcome {
-                Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => report.forbidden_at_apply += 1,
+                Some(Err(api::Error::PermissionDenied | api::Error::UserEmpty)) => {
+                    report.forbidden_at_apply += 1
+                }
                 Some(Err(api::Error::AuthOldRevision)) => report.old_auth_revisions += 1,
                 Some(Err(api::Error::Corrupt)) => report.refused_as_corrupt += 1,
                 _ => {}
@@ -170,10 +198,13 @@ impl History {
             match &committed.op {
                 Some(Op::Txn(r)) => {
                     report.failed_txns += u64::from(!ok);
-                    report.compacted_txns += u64::from(committed.outcome == Some(Err(api::Error::Compacted)));
-                    report.future_txns += u64::from(committed.outcome == Some(Err(api::Error::FutureRev)));
+                    report.compacted_txns +=
+                        u64::from(committed.outcome == Some(Err(api::Error::Compacted)));
+                    report.future_txns +=
+                        u64::from(committed.outcome == Some(Err(api::Error::FutureRev)));
                     report.swaps += u64::from(has_swapped(r, committed.outcome.as_ref()));
-                    report.rewritten += u64::from(model.revision > before.revision && rewrites(model));
+                    report.rewritten +=
+                        u64::from(model.revision > before.revision && rewrites(model));
                     report.nested_txns += u64::from(ops::is_nested(r));
                 }
                 Some(Op::Compact(r)) if ok => {
@@ -182,7 +213,11 @@ impl History {
                     let deletes = model.events(r.revision).iter().any(|h| h.delete);
                     report.compacted_deletes += u64::from(deletes);
                 }
-                Some(Op::Alarm(r)) if r.action == pb::alarm_request::AlarmAction::Activate as i32 => report.alarms += 1,
+                Some(Op::Alarm(r))
+                    if r.action == pb::alarm_request::AlarmAction::Activate as i32 =>
+                {
+                    report.alarms += 1
+                }
                 _ => {}
             }
         }
@@ -204,11 +239,16 @@ impl History {
         self.resolve(op)
     }
 
-    /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen lease IDs, are ignored.
+    /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen
+    /// lease IDs, are ignored.
     fn resolve(&mut self, op: &Op) -> Result<(), String> {
         for tag in tags(op) {
             match self.outstanding.get_mut(&tag) {
-                Some(0) => return Err(format!("request was applied but reported as not proposed: {op:?}")),
+                Some(0) => {
+                    return Err(format!(
+                        "request was applied but reported as not proposed: {op:?}"
+                    ));
+                }
                 Some(left) => *left -= 1,
                 None => {}
             }
@@ -216,10 +256,13 @@ impl History {
         Ok(())
     }
 
-    /// Returns the voter sets that may have committed the entry at `index`, newest first. The first `initial_members` log entries bootstrap the cluster.
+    /// Returns the voter sets that may have committed the entry at `index`, newest first. The first
+    /// `initial_members` log entries bootstrap the cluster.
     pub fn voter_sets(&self, index: u64, initial_members: u64) -> Vec<Vec<u64>> {
-        let is_change = |at: &u64| self.at(*at).is_some_and(|committed| committed.conf_change_result.is_some());
-        let changes = (initial_members + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
+        let is_change =
+            |at: &u64| self.at(*at).is_some_and(|committed| committed.conf_change_result.is_some());
+        let changes =
+            (initial_members + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
         let states = std::iter::once(index).chain(changes.map(|at| at - 1));
         states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
     }
@@ -232,18 +275,32 @@ impl History {
         let known = self.fingerprints.entry(index).or_insert_with(|| fingerprint.clone());
         match *known == fingerprint {
             true => Ok(()),
-            false => Err(format!("members disagree after entry {index}: {known} versus {fingerprint}")),
+            false => {
+                Err(format!("members disagree after entry {index}: {known} versus {fingerprint}"))
+            }
         }
     }
 
-    /// Returns whether a membership change at or after index `from` had this outcome and, if it succeeded, resulted in `members`.
-    pub fn has_conf_change(&self, from: u64, outcome: &Result<(), api::Error>, members: &[pb::Member]) -> bool {
-        let changes = (from..=self.last_index())
-            .filter(|index| self.at(*index).is_some_and(|committed| committed.conf_change_result.as_ref() == Some(outcome)));
-        changes.filter_map(|index| self.model(index)).any(|model| outcome.is_err() || model.members.matches(members))
+    /// Returns whether a membership change at or after index `from` had this outcome and, if it
+    /// succeeded, resulted in `members`.
+    pub fn has_conf_change(
+        &self,
+        from: u64,
+        outcome: &Result<(), api::Error>,
+        members: &[pb::Member],
+    ) -> bool {
+        let changes = (from..=self.last_index()).filter(|index| {
+            self.at(*index)
+                .is_some_and(|committed| committed.conf_change_result.as_ref() == Some(outcome))
+        });
+        changes
+            .filter_map(|index| self.model(index))
+            .any(|model| outcome.is_err() || model.members.matches(members))
     }
 
-    /// Matches a write response to a log entry that has no response yet, and returns its index. With two identical requests, the earlier response may have been matched to the wrong entry; it is then reassigned.
+    /// Matches a write response to a log entry that has no response yet, and returns its index.
+    /// With two identical requests, the earlier response may have been matched to the wrong entry;
+    /// it is then reassigned.
     pub fn match_ack(&mut self, ack: WriteAck) -> Option<u64> {
         if let Some(free) = self.find_unmatched(&ack) {
             return self.assign(free, ack);
@@ -268,10 +325,10 @@ impl History {
     }
 
     fn find_unmatched(&self, ack: &WriteAck) -> Option<u64> {
-        ack
-            .range
-            .clone()
-            .find(|index| self.at(*index).is_some_and(|found| found.ack.is_none()) && self.matches_entry(*index, ack))
+        ack.range.clone().find(|index| {
+            self.at(*index).is_some_and(|found| found.ack.is_none())
+                && self.matches_entry(*index, ack)
+        })
     }
 
     fn assign(&mut self, index: u64, ack: WriteAck) -> Option<u64> {
@@ -325,7 +382,8 @@ fn values(r: &pb::TxnRequest) -> BTreeSet<Tag> {
     r.success.iter().chain(&r.failure).flat_map(of).collect()
 }
 
-/// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID, because the member chooses it.
+/// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID,
+/// because the member chooses it.
 fn matches_request(op: &Op, requested: &Op) -> bool {
     let same_ttl = matches!((op, requested), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: requested }) if ttl == requested);
     same_ttl || op == requested
@@ -346,12 +404,14 @@ fn decode(entry: &Entry) -> Result<Decoded, String> {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return Ok(Decoded::default());
     }
-    let r = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
+    let r = pb::InternalRaftRequest::decode(entry.data.clone())
+        .map_err(|e| format!("{entry:?}: {e}"))?;
     let header = r.header.clone().unwrap_or_default();
     let id = if header.id == 0 { r.id } else { header.id };
     let auth_info = AuthInfo { user: header.username, revision: header.auth_revision };
     let checkpoints = r.lease_checkpoint.unwrap_or_default().checkpoints;
-    let lease_checkpoints = checkpoints.iter().filter(|checkpoint| checkpoint.remaining_ttl > 0).count() as u64;
+    let lease_checkpoints =
+        checkpoints.iter().filter(|checkpoint| checkpoint.remaining_ttl > 0).count() as u64;
     let op = r
         .put
         .map(Op::Put)
@@ -386,5 +446,11 @@ fn decode(entry: &Entry) -> Result<Decoded, String> {
         Op::Downgrade(pb::DowngradeRequest { action: action as i32, version: r.ver })
     });
     let op = op.or(auth.map(|request| Op::Auth(Box::new(request)))).or(downgrade);
-    Ok(Decoded { id, auth_info, op, cluster_version: r.cluster_version_set.map(|r| r.ver), lease_checkpoints })
+    Ok(Decoded {
+        id,
+        auth_info,
+        op,
+        cluster_version: r.cluster_version_set.map(|r| r.ver),
+        lease_checkpoints,
+    })
 }

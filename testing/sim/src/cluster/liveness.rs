@@ -1,4 +1,5 @@
-//! The liveness phase: all faults end, and the cluster must converge, serve requests, and have lost no data.
+//! The liveness phase: all faults end, and the cluster must converge, serve requests, and have lost
+//! no data.
 
 use super::checks::{corruption, hashes, state};
 use super::clients::CallKind;
@@ -24,17 +25,20 @@ const OLD_HASHES: u64 = 3;
 /// Maximum duration of the fault phase. It ends earlier once all planned requests have been sent.
 const FAULT_PHASE_US: u64 = 120 * SECOND_US;
 
-/// Progress of the probe requests that verify that every voter serves clients in the liveness phase.
+/// Progress of the probe requests that verify that every voter serves clients in the liveness
+/// phase.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
-    /// Number of completed rounds. The first grants leases; the second renews a lease, writes and reads; the third puts a key.
+    /// Number of completed rounds. The first grants leases; the second renews a lease, writes and
+    /// reads; the third puts a key.
     round: usize,
     /// Total counts of writes, reads and renewals at which the current round is complete.
     wanted: Option<[u64; 3]>,
 }
 
 impl World {
-    /// Runs the whole simulation: the fault phase, a liveness phase, a cluster-wide power loss, and a second liveness phase.
+    /// Runs the whole simulation: the fault phase, a liveness phase, a cluster-wide power loss, and
+    /// a second liveness phase.
     pub(super) fn run(mut self) -> Result<Report, String> {
         let requests = self.plan.requests;
         while self.report.requests < requests && self.queue.now_us() < FAULT_PHASE_US {
@@ -58,11 +62,15 @@ impl World {
         self.report.forbidden_watches = streams.clone().map(|s| s.forbidden).sum();
         self.report.compacted_watches = streams.clone().map(|s| s.compacted).sum();
         self.report.fragments = streams.clone().map(|s| s.fragments).sum();
-        self.report.progress_notifications = streams.clone().map(|s| s.progress_notifications).sum();
+        self.report.progress_notifications =
+            streams.clone().map(|s| s.progress_notifications).sum();
         self.report.full_outboxes = streams.clone().map(|s| s.full_outboxes).sum();
-        self.report.watches = streams.fold(Default::default(), |sum, s| std::array::from_fn(|n| sum[n] + s.option_counts[n]));
+        self.report.watches = streams.fold(Default::default(), |sum, s| {
+            std::array::from_fn(|n| sum[n] + s.option_counts[n])
+        });
         self.report.network = self.net.stats;
-        self.report.drifting = self.nodes.values().filter(|node| node.drift_ppm != 0).count() as u64;
+        self.report.drifting =
+            self.nodes.values().filter(|node| node.drift_ppm != 0).count() as u64;
         self.report.members = self.nodes.len() as u64;
         self.report.simulated_us = self.queue.now_us();
         self.report.entries = self.history.last_index();
@@ -90,12 +98,14 @@ impl World {
         ids.iter().for_each(|id| self.schedule_wake(*id, now_us));
         let expired = self.lease_checker.expired;
         self.converge(now_us + CONVERGE_TIMEOUT_US)?;
-        // Count the leases that expired in this phase. `check_all` reports any that should have expired but did not.
+        // Count the leases that expired in this phase. `check_all` reports any that should have
+        // expired but did not.
         self.report.lease_expiry_checks += self.lease_checker.expired - expired;
         self.check_all()
     }
 
-    /// Runs until every voter has served a write and a read and all members have applied the same index. Fails after `until_us`.
+    /// Runs until every voter has served a write and a read and all members have applied the same
+    /// index. Fails after `until_us`.
     fn converge(&mut self, until_us: u64) -> Result<(), String> {
         let begin_us = self.queue.now_us();
         loop {
@@ -114,12 +124,15 @@ impl World {
         }
     }
 
-    /// Sends the current round of probes to every voter, repeating a round until all respond. Returns true once all rounds are complete.
+    /// Sends the current round of probes to every voter, repeating a round until all respond.
+    /// Returns true once all rounds are complete.
     fn probe_all(&mut self) -> Result<bool, String> {
-        let voters: Vec<u64> = self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
+        let voters: Vec<u64> =
+            self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
         let completed = [self.report.acknowledged, self.report.reads, self.report.renewed];
         if let Some(wanted) = self.probes.wanted {
-            self.probes.round += usize::from(completed.iter().zip(wanted).all(|(n, wanted)| *n >= wanted));
+            self.probes.round +=
+                usize::from(completed.iter().zip(wanted).all(|(n, wanted)| *n >= wanted));
         }
         // There may be no lease if the grants failed for lack of space.
         let lease = self.history.newest().long_lease(MINUTE_S as i64);
@@ -133,7 +146,8 @@ impl World {
             2 => [1, 0, 0],
             _ => return Ok(true),
         };
-        self.probes.wanted = Some(std::array::from_fn(|n| completed[n] + each[n] * voters.len() as u64));
+        self.probes.wanted =
+            Some(std::array::from_fn(|n| completed[n] + each[n] * voters.len() as u64));
         for id in voters {
             let running = self.nodes.get(&id).is_some_and(|node| node.process.is_some());
             if running {
@@ -143,9 +157,11 @@ impl World {
         Ok(false)
     }
 
-    /// Returns whether members may still consider their disks full. They recheck free space only at each tick and when a flush is due.
+    /// Returns whether members may still consider their disks full. They recheck free space only at
+    /// each tick and when a flush is due.
     pub(super) fn disk_may_be_full(&self) -> bool {
-        let was_full = !self.liveness_phase || self.queue.now_us() < self.liveness_since_us + FULL_DISK_RECOVERY_US;
+        let was_full = !self.liveness_phase
+            || self.queue.now_us() < self.liveness_since_us + FULL_DISK_RECOVERY_US;
         was_full && self.plan.faults.contains(&Fault::FullDisk)
     }
 
@@ -156,13 +172,16 @@ impl World {
         }
         // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
         if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.corrupt {
-            // Use a unique value, so that this put is not mistaken for one that another member rejected.
+            // Use a unique value, so that this put is not mistaken for one that another member
+            // rejected.
             let value = format!("{id:x} has room at {}", self.queue.now_us());
-            let request = pb::PutRequest { key: "probe".into(), value: value.into(), ..Default::default() };
+            let request =
+                pb::PutRequest { key: "probe".into(), value: value.into(), ..Default::default() };
             let op = crate::ops::Op::Put(request);
             return self.call(id, CallKind::Write(op.clone()), op.request());
         }
-        // Use a delete as the write probe, because it goes through the raft log even while an alarm is active.
+        // Use a delete as the write probe, because it goes through the raft log even while an alarm
+        // is active.
         let request = pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() };
         let op = crate::ops::Op::Delete(request);
         self.call(id, CallKind::Write(op.clone()), op.request())?;
@@ -170,21 +189,29 @@ impl World {
         self.call(id, CallKind::Read { linearizable: true }, Request::Range(request))?;
         match lease {
             Some(lease) => {
-                let kind = CallKind::KeepAlive { id: lease, grant: self.history.newest().lease(lease) };
-                self.call(id, kind, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: lease }))
+                let kind =
+                    CallKind::KeepAlive { id: lease, grant: self.history.newest().lease(lease) };
+                self.call(
+                    id,
+                    kind,
+                    Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: lease }),
+                )
             }
             None => Ok(()),
         }
     }
 
-    /// Returns whether no request is pending and every member has applied the whole history, so that no acknowledged write is lost.
+    /// Returns whether no request is pending and every member has applied the whole history, so
+    /// that no acknowledged write is lost.
     fn is_converged(&self) -> bool {
         let last = self.history.last_index();
         let up = |id: u64| {
             let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
             process.is_some_and(|process| process.visible.index() == last)
         };
-        self.calls.is_empty() && !self.members.1.is_empty() && self.members.1.iter().all(|m| up(m.id))
+        self.calls.is_empty()
+            && !self.members.1.is_empty()
+            && self.members.1.iter().all(|m| up(m.id))
     }
 
     fn describe_stall(&self) -> String {
@@ -202,7 +229,8 @@ impl World {
         let waiting: Vec<_> = self.calls.values().take(2).collect();
         let members = &self.members;
         format!(
-            "cluster did not converge: {states:?}; last entry {}; pending: {waiting:?}; members {members:?}",
+            "cluster did not converge: {states:?}; last entry {}; pending: {waiting:?}; members \
+             {members:?}",
             self.history.last_index()
         )
     }
@@ -218,7 +246,9 @@ impl World {
             let Some(node) = self.nodes.get_mut(&id) else { continue };
             let now_ms = node.clock_ms(now_us);
             if let Some(streams) = &mut node.streams {
-                quiet &= streams.drain(&model, now_ms, &authorize).map_err(|e| format!("{id:x}: {e}"))?;
+                quiet &= streams
+                    .drain(&model, now_ms, &authorize)
+                    .map_err(|e| format!("{id:x}: {e}"))?;
             }
             self.capture_prev(id);
         }
@@ -227,7 +257,8 @@ impl World {
 
     fn check_all(&mut self) -> Result<(), String> {
         let model = self.history.newest().clone();
-        let old: Vec<_> = self.random_revisions(&model).into_iter().map(|at| (at, model.hash_kv(at))).collect();
+        let old: Vec<_> =
+            self.random_revisions(&model).into_iter().map(|at| (at, model.hash_kv(at))).collect();
         let mut member_hashes = BTreeMap::new();
         for node in self.nodes.values() {
             let visible = self.visible(node.id)?;
@@ -235,8 +266,13 @@ impl World {
             state::check(&visible, &mut self.history).map_err(with_member_id)?;
             let hash = hashes::check(&visible, &self.history).map_err(with_member_id)?;
             let compaction = visible.compaction_hashes().last().copied();
-            member_hashes.insert(node.id, corruption::MemberHashes { revision: visible.revision(), hash, compaction });
-            old.iter().try_for_each(|(at, hash)| hashes::check_at(&visible, *at, *hash)).map_err(with_member_id)?;
+            member_hashes.insert(
+                node.id,
+                corruption::MemberHashes { revision: visible.revision(), hash, compaction },
+            );
+            old.iter()
+                .try_for_each(|(at, hash)| hashes::check_at(&visible, *at, *hash))
+                .map_err(with_member_id)?;
             self.report.hashes += 1 + old.len() as u64;
             if let Some(streams) = &node.streams {
                 streams.check_all_delivered(&model).map_err(with_member_id)?;
@@ -250,7 +286,8 @@ impl World {
 
     /// Checks that every lease whose TTL has elapsed during the liveness phase has been revoked.
     fn check_leases(&self) -> Result<(), String> {
-        // A member may start and become leader late in the liveness phase, which restarts all lease timers.
+        // A member may start and become leader late in the liveness phase, which restarts all lease
+        // timers.
         let quiet_us = self.leases_reset_us.max(self.liveness_since_us);
         match self.lease_checker.overdue(quiet_us, self.queue.now_us()) {
             Some(id) => Err(format!("lease {id} should have expired")),
@@ -258,18 +295,21 @@ impl World {
         }
     }
 
-    /// In some runs, extends the liveness phase until one-minute leases must have expired, and checks that they did.
+    /// In some runs, extends the liveness phase until one-minute leases must have expired, and
+    /// checks that they did.
     fn wait_for_lease_expiry(&mut self) -> Result<(), String> {
         if self.plan.ttl.1 != MINUTE_S || !self.rng.one_in(4) {
             return Ok(());
         }
-        let (until_us, expired) = (self.queue.now_us() + (MINUTE_S + 10) * SECOND_US, self.lease_checker.expired);
+        let (until_us, expired) =
+            (self.queue.now_us() + (MINUTE_S + 10) * SECOND_US, self.lease_checker.expired);
         self.run_until(until_us)?;
         self.report.lease_expiry_checks += self.lease_checker.expired - expired;
         self.check_leases()
     }
 
-    /// Returns a few random revisions after the last compaction, at which every member can compute HashKV.
+    /// Returns a few random revisions after the last compaction, at which every member can compute
+    /// HashKV.
     fn random_revisions(&mut self, model: &Model) -> Vec<i64> {
         let first = model.compacted.max(0) + 1;
         let n = (model.revision - first).max(0) as u64;

@@ -1,6 +1,10 @@
-//! Cluster simulation: production members on simulated machines, disks, clocks and network, with fault injection.
+//! Cluster simulation: production members on simulated machines, disks, clocks and network, with
+//! fault injection.
 //!
-//! A run uses one event queue, one thread and one seed. The effects of a member's step, or of a sync, become visible only when it completes, so a crash before then discards them. A fault phase is followed by a fault-free liveness phase, in which the cluster must converge, serve requests, and have lost no data.
+//! A run uses one event queue, one thread and one seed. The effects of a member's step, or of a
+//! sync, become visible only when it completes, so a crash before then discards them. A fault phase
+//! is followed by a fault-free liveness phase, in which the cluster must converge, serve requests,
+//! and have lost no data.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -18,25 +22,25 @@
 
 mod checks;
 mod clients;
+mod db_snapshots;
 mod faults;
 mod history;
-mod db_snapshots;
+mod liveness;
 mod net;
 mod node;
 mod operator;
 mod plan;
 mod queue;
 mod readers;
-mod scenarios;
-mod liveness;
-mod shadow_wal;
 mod repro;
+mod scenarios;
+mod shadow_wal;
 mod world;
 
 pub(crate) use checks::permissions;
 pub use plan::{FAULTS, Fault};
+pub use repro::{Repro, Shrunk, shrink};
 pub use scenarios::{SCENARIOS, Scenario};
-pub use repro::{Shrunk, Repro, shrink};
 
 use crate::streams::WATCH_OPTIONS;
 use net::NetStats;
@@ -62,7 +66,8 @@ pub struct Report {
     /// Number of writes that were rejected before being proposed.
     pub refused: u64,
     pub reads: u64,
-    /// Number of responses from the small-read fast path and from RangeStream that were compared with the normal read path.
+    /// Number of responses from the small-read fast path and from RangeStream that were compared
+    /// with the normal read path.
     pub alternate_responses: u64,
     pub member_lists: u64,
     /// Number of reads that completed after their member had published a newer state.
@@ -98,7 +103,8 @@ pub struct Report {
     pub confirmed_reads: u64,
     /// Number of linearizable reads checked for staleness.
     pub linearizable_reads: u64,
-    /// Number of linearizable reads that an idle single member served without going through the core.
+    /// Number of linearizable reads that an idle single member served without going through the
+    /// core.
     pub idle_reads: u64,
     /// Leaders that removed themselves from a cluster of two voters.
     pub leaders_removed_from_pairs: u64,
@@ -132,9 +138,11 @@ pub struct Report {
     /// Number of crashes during a compaction while the latest revision contained a deletion.
     pub crashes_compacting_deletes: u64,
     pub crashes_with_alarm: u64,
-    /// Number of power losses after a member had restarted from a backend commit that its killed predecessor had written but not confirmed as durable.
+    /// Number of power losses after a member had restarted from a backend commit that its killed
+    /// predecessor had written but not confirmed as durable.
     pub crashes_after_unconfirmed_flush: u64,
-    /// Number of leaders that were replaced while paused, and stayed paused for longer than the shortest lease TTL.
+    /// Number of leaders that were replaced while paused, and stayed paused for longer than the
+    /// shortest lease TTL.
     pub deposed_while_paused: u64,
     pub elected_with_uncommitted: u64,
     /// Number of installed database snapshots that changed the auth revision.
@@ -148,9 +156,11 @@ pub struct Report {
     /// Number of writes rejected because of a CORRUPT alarm.
     pub refused_as_corrupt: u64,
     pub compacted_watches: u64,
-    /// Number of reads of a state whose latest revision is a deletion not yet flushed to the backend.
+    /// Number of reads of a state whose latest revision is a deletion not yet flushed to the
+    /// backend.
     pub reads_of_deletions: u64,
-    /// Number of database snapshots that arrived during a defragmentation and were installed after it.
+    /// Number of database snapshots that arrived during a defragmentation and were installed after
+    /// it.
     pub installed_after_defragmenting: u64,
     /// Number of database snapshots that arrived before the previous one was installed.
     pub overlapping_db_snapshots: u64,
@@ -190,7 +200,8 @@ pub struct Report {
     pub downgrade_checks: u64,
     /// Number of watchers that resumed on another member.
     pub moved_watchers: u64,
-    /// Number of corruptions injected into WAL segments, `.snap` files and database files, in that order.
+    /// Number of corruptions injected into WAL segments, `.snap` files and database files, in that
+    /// order.
     pub corrupted_files: [u64; 3],
     pub corruptions_survived: u64,
     pub corruptions_detected: u64,
@@ -226,7 +237,8 @@ pub struct Report {
 #[derive(Debug, Default)]
 pub struct Totals {
     pub seeds: u64,
-    /// Hash of the traces of all seeds, in order. Two processes that run the same seeds must compute the same value.
+    /// Hash of the traces of all seeds, in order. Two processes that run the same seeds must
+    /// compute the same value.
     traces: Digest,
     /// The nonzero per-seed values of each statistic, by name.
     stats: BTreeMap<String, Vec<u64>>,
@@ -246,13 +258,21 @@ impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Separate each name from its values by at least two spaces.
         let width = self.stats.keys().map(String::len).max().unwrap_or_default();
-        writeln!(f, "{:<width$}  {:>14} {:>12} {:>14}", "statistic", "total", "% of seeds", "nonzero median")?;
+        writeln!(
+            f,
+            "{:<width$}  {:>14} {:>12} {:>14}",
+            "statistic", "total", "% of seeds", "nonzero median"
+        )?;
         for (name, values) in &self.stats {
             let share = values.len() as f64 * 100.0 / self.seeds as f64;
             let mut sorted = values.clone();
             sorted.sort_unstable();
             let median = sorted.get(sorted.len() / 2).unwrap_or(&0);
-            writeln!(f, "{name:<width$}  {:>14} {share:>12.1} {median:>14}", values.iter().sum::<u64>())?;
+            writeln!(
+                f,
+                "{name:<width$}  {:>14} {share:>12.1} {median:>14}",
+                values.iter().sum::<u64>()
+            )?;
         }
         writeln!(f, "combined trace hash of all seeds: {:016x}", self.traces.0)
     }
@@ -309,7 +329,10 @@ impl Report {
             ("steps that left an entry partially applied", self.partial_applies),
             ("database snapshots installed", self.installed),
             ("database snapshot installs interrupted by a crash", self.crashes_in_install),
-            ("database snapshots installed after a defragmentation", self.installed_after_defragmenting),
+            (
+                "database snapshots installed after a defragmentation",
+                self.installed_after_defragmenting,
+            ),
             ("database snapshots received with an install pending", self.overlapping_db_snapshots),
             ("defragmentations", self.defragmented),
             ("defragmentations, interrupted by a crash", self.crashes_in_defrag),
@@ -373,8 +396,11 @@ impl Report {
             ("messages on a slow link", self.network.slow),
             ("watch response fragments", self.fragments),
         ];
-        let faults = FAULTS.map(|fault| (format!("fault {fault:?}"), self.faults.get(&fault).copied().unwrap_or(0)));
-        let watches = WATCH_OPTIONS.iter().zip(self.watches).map(|((name, _), value)| (*name, value));
+        let faults = FAULTS.map(|fault| {
+            (format!("fault {fault:?}"), self.faults.get(&fault).copied().unwrap_or(0))
+        });
+        let watches =
+            WATCH_OPTIONS.iter().zip(self.watches).map(|((name, _), value)| (*name, value));
         named.into_iter().chain(watches).map(|(name, value)| (name.to_owned(), value)).chain(faults)
     }
 }
@@ -414,7 +440,8 @@ impl std::fmt::Write for Digest {
     }
 }
 
-/// The length and last lines of a trace. Shared with the caller of a run, because a failed run drops its `World`.
+/// The length and last lines of a trace. Shared with the caller of a run, because a failed run
+/// drops its `World`.
 #[derive(Debug, Default)]
 struct Tail {
     line_count: u64,
@@ -474,11 +501,19 @@ pub fn has_users(seed: u64) -> bool {
 }
 
 /// Like [`run`], but lets `configure` modify the generated plan first.
-fn run_configured(seed: u64, verbose: bool, configure: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
+fn run_configured(
+    seed: u64,
+    verbose: bool,
+    configure: impl FnOnce(&mut plan::Plan),
+) -> Result<Report, String> {
     run_traced(seed, Trace::new(verbose, Rc::default()), configure)
 }
 
-fn run_traced(seed: u64, trace: Trace, configure: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
+fn run_traced(
+    seed: u64,
+    trace: Trace,
+    configure: impl FnOnce(&mut plan::Plan),
+) -> Result<Report, String> {
     let run = AssertUnwindSafe(|| World::new(seed, trace, configure).run());
     std::panic::catch_unwind(run).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();

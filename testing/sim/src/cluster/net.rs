@@ -16,7 +16,8 @@ pub struct Net {
     changed_us: BTreeMap<(u64, u64), u64>,
     /// Time at which each link's stream last broke.
     broken_us: BTreeMap<(u64, u64), u64>,
-    /// Arrival time of the last message on each link, used to preserve order unless reordering is enabled.
+    /// Arrival time of the last message on each link, used to preserve order unless reordering is
+    /// enabled.
     last_us: BTreeMap<(u64, u64), u64>,
     delay_us: (u64, u64),
     /// The pair of members whose latency is multiplied by `slow_link`.
@@ -111,14 +112,22 @@ impl Net {
         self.cut.contains_key(&(from, to))
     }
 
-    /// Returns the time since which `a` and `b` have been connected in both directions, or `None` if they are not.
+    /// Returns the time since which `a` and `b` have been connected in both directions, or `None`
+    /// if they are not.
     pub fn connected_since_us(&self, a: u64, b: u64) -> Option<u64> {
         let since = |link: (u64, u64)| self.changed_us.get(&link).copied().unwrap_or(0);
         (!self.is_cut(a, b) && !self.is_cut(b, a)).then(|| since((a, b)).max(since((b, a))))
     }
 
-    /// Decides if and when a message arrives. If `once` is set, the message uses a connection without retries and is never duplicated or stalled.
-    pub fn transmit(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64), once: bool) -> Arrivals {
+    /// Decides if and when a message arrives. If `once` is set, the message uses a connection
+    /// without retries and is never duplicated or stalled.
+    pub fn transmit(
+        &mut self,
+        rng: &mut Rng,
+        now_us: u64,
+        link: (u64, u64),
+        once: bool,
+    ) -> Arrivals {
         if self.cut.contains_key(&link) {
             self.stats.partitioned += 1;
             return Vec::new();

@@ -1,4 +1,5 @@
-//! A simulated machine: a disk, a clock, and a process that runs the production member and WAL writer.
+//! A simulated machine: a disk, a clock, and a process that runs the production member and WAL
+//! writer.
 //!
 //! ```text
 //! inbox ─► core: Member ──Effects──► (visible when the step ends) ─► network, WAL, clients, watch hub
@@ -6,7 +7,8 @@
 //!            │      └── Logged ◄── WAL writer ◄┘   (writes immediately, syncs after a delay)
 //!            └── Flushed ◄── flush thread
 //! ```
-//! A crash discards the effects of steps and syncs in progress. It can leave a backend job not started, interrupted at any disk operation, or durable but not yet reported to the member.
+//! A crash discards the effects of steps and syncs in progress. It can leave a backend job not
+//! started, interrupted at any disk operation, or durable but not yet reported to the member.
 
 use super::db_snapshots::DbSnapshotTransfer;
 use super::plan::Plan;
@@ -18,8 +20,10 @@ use crate::rng::Rng;
 use crate::streams::Streams;
 use api::raft::Message;
 use disk::{SimDisk, SimOptions};
-use member::member::{InitialCluster, BootConfig, FlushDone, FlushJob, Tuning, Config, InitialMember, JobKind};
-use member::{Fatal, WalTask, WalWriter, WalSynced, Member, Output, Policy, Request, Principal};
+use member::member::{
+    BootConfig, Config, FlushDone, FlushJob, InitialCluster, InitialMember, JobKind, Tuning,
+};
+use member::{Fatal, Member, Output, Policy, Principal, Request, WalSynced, WalTask, WalWriter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use store::Applied;
@@ -105,7 +109,8 @@ pub struct Node {
     pub slow: (u64, u64),
     /// Whether a disk fault has been injected and may trigger.
     pub armed: bool,
-    /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in microseconds).
+    /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in
+    /// microseconds).
     pub pending_full_disk: Option<(u64, u64)>,
     /// Whether corruption has been injected into this machine's files.
     pub corrupted: bool,
@@ -170,7 +175,8 @@ impl Node {
         (now_us as i64 + off) as u64 / 1000 + self.jumped_ms
     }
 
-    /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring further drift.
+    /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring
+    /// further drift.
     pub fn delay_until_us(&self, at_ms: u64, now_us: u64) -> u64 {
         at_ms.saturating_sub(self.clock_ms(now_us)) * 1000
     }
@@ -181,13 +187,15 @@ impl Node {
     /// Returns the member's startup error.
     pub fn boot(&mut self, now_us: u64, rng: &mut Rng, plan: &Plan) -> Result<Effects, Fatal> {
         let mut config = self.boot_config(now_us, rng, plan);
-        // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs would repeat.
+        // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs
+        // would repeat.
         while !self.started_ms.insert(config.wall_ms) {
             config.wall_ms += 1;
         }
         let (mut member, wal, _warnings) = Member::boot(config)?;
         let mut effects = effects(&mut member);
-        // Drop the intermediate states of WAL replay, because clients only see the state after startup.
+        // Drop the intermediate states of WAL replay, because clients only see the state after
+        // startup.
         effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
         let visible = member.applied().clone();
         self.incarnation += 1;
@@ -220,20 +228,32 @@ impl Node {
         let storage = process.member.raft().storage();
         let (first, last) = (storage.first_index(), storage.last_index());
         let state = process.member.raft().basic_status().hard_state;
-        ShadowWal::recovered(first - 1, storage.entries(first, last + 1, u64::MAX), (state.term, state.vote))
+        ShadowWal::recovered(
+            first - 1,
+            storage.entries(first, last + 1, u64::MAX),
+            (state.term, state.vote),
+        )
     }
 
     fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
         let now_ms = self.clock_ms(now_us);
-        let off_ms = if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
+        let off_ms =
+            if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
         BootConfig {
             disk: self.disk.shared(),
             data_dir: "/data".into(),
             wal_dir: None,
-            wal: wal::WalOptions { segment_bytes: plan.segment_bytes, ..wal::WalOptions::default() },
+            wal: wal::WalOptions {
+                segment_bytes: plan.segment_bytes,
+                ..wal::WalOptions::default()
+            },
             store: store_options(plan),
             member: self.member_config(rng, plan),
-            initial: Ok(InitialCluster { cluster_id: CLUSTER_ID, id: self.id, members: self.initial_members.clone() }),
+            initial: Ok(InitialCluster {
+                cluster_id: CLUSTER_ID,
+                id: self.id,
+                members: self.initial_members.clone(),
+            }),
             force_new_cluster: None,
             now_ms,
             wall_ms: 1_700_000_000_000 + now_ms + off_ms - plan.wall_clock_skew_ms / 2,
@@ -311,7 +331,9 @@ impl Process {
     fn handle_input(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
         let member = &mut self.member;
         match input {
-            Input::Call(responder, principal, request) => member.call_as(now_ms, responder, &principal, request),
+            Input::Call(responder, principal, request) => {
+                member.call_as(now_ms, responder, &principal, request)
+            }
             Input::Raft(message) => member.receive(message),
             Input::Unreachable(peer) => member.report_unreachable(peer),
             Input::Snapshot { to, arrived } => member.report_snapshot(to, arrived),

@@ -1,4 +1,5 @@
-//! A simulated operator that adds, promotes and removes members, and replaces permanently failed ones.
+//! A simulated operator that adds, promotes and removes members, and replaces permanently failed
+//! ones.
 
 use super::clients::CallKind;
 use super::node::Node;
@@ -11,12 +12,13 @@ use member::Request;
 /// Maximum size to which the operator grows a cluster.
 const MEMBERS_MAX: usize = 5;
 
-/// How long a removed member keeps running. The server waits one second and then drains its connections, which is
-/// longer than an election can take with a short `--election-timeout`.
+/// How long a removed member keeps running. The server waits one second and then drains its
+/// connections, which is longer than an election can take with a short `--election-timeout`.
 const EXIT_DELAY_US: u64 = 4_000_000;
 
 impl World {
-    /// Requests a random membership change and schedules the next one. Sometimes also starts or stops machines to match the membership.
+    /// Requests a random membership change and schedules the next one. Sometimes also starts or
+    /// stops machines to match the membership.
     pub(super) fn operate(&mut self) -> Result<(), String> {
         if self.liveness_phase || !self.plan.reconfigure {
             return Ok(());
@@ -26,7 +28,8 @@ impl World {
         if self.rng.one_in(2) {
             self.reconcile()?;
         }
-        let ids: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        let ids: Vec<u64> =
+            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
         if ids.is_empty() {
             return Ok(());
         }
@@ -40,7 +43,9 @@ impl World {
             (0..=1, _) if members.len() < members_max => self.member_add_request(),
             _ if members.len() > 2 || members.len() == 2 && self.plan.shrink_to_one => {
                 let target = &members[self.rng.below(members.len() as u64) as usize];
-                // Do not normally remove one of two voters. If the remaining voter crashes before it learns that the removal is committed, it needs the removed member's vote forever. This is inherent in the protocol and also affects Go etcd.
+                // Do not normally remove one of two voters. If the remaining voter crashes before
+                // it learns that the removal is committed, it needs the removed member's vote
+                // forever. This is inherent in the protocol and also affects Go etcd.
                 let voters = members.iter().filter(|m| !m.is_learner).count();
                 let voters_min = if self.plan.shrink_to_one { 1 } else { 2 };
                 if voters <= voters_min && !target.is_learner {
@@ -53,19 +58,28 @@ impl World {
         self.call(at, CallKind::Member, request)
     }
 
-    /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown member ID or a peer URL that is taken.
+    /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown
+    /// member ID or a peer URL that is taken.
     pub(super) fn update_peer_url(&mut self, at: u64) -> Result<(), String> {
         let members = &self.members.1;
-        let Some(member) = members.get(self.rng.below(members.len() as u64) as usize) else { return Ok(()) };
+        let Some(member) = members.get(self.rng.below(members.len() as u64) as usize) else {
+            return Ok(());
+        };
         let taken = members.first().map(|m| m.peer_ur_ls.clone()).unwrap_or_default();
         let id = if self.rng.one_in(8) { member.id ^ 2 } else { member.id };
         let peer_ur_ls = if self.rng.one_in(4) { taken } else { vec![self.new_url()] };
-        self.call(at, CallKind::Member, Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls }))
+        self.call(
+            at,
+            CallKind::Member,
+            Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls }),
+        )
     }
 
-    /// Performs the next step of replacing a member with corrupted data, as described in docs/operations: remove it, then add a new member.
+    /// Performs the next step of replacing a member with corrupted data, as described in
+    /// docs/operations: remove it, then add a new member.
     pub(super) fn replace(&mut self, id: u64) -> Result<(), String> {
-        let ids: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
+        let ids: Vec<u64> =
+            self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
         let is_member = self.members.1.iter().any(|m| m.id == id);
         let wanted = self.plan.members as usize;
         if is_member || self.members.1.len() < wanted {
@@ -79,10 +93,15 @@ impl World {
         }
         let at = ids[self.rng.below(ids.len() as u64) as usize];
         if is_member {
-            return self.call(at, CallKind::Member, Request::MemberRemove(pb::MemberRemoveRequest { id }));
+            return self.call(
+                at,
+                CallKind::Member,
+                Request::MemberRemove(pb::MemberRemoveRequest { id }),
+            );
         }
         self.reconcile()?;
-        // The chosen member was itself removed and has just been stopped. The next attempt picks another.
+        // The chosen member was itself removed and has just been stopped. The next attempt picks
+        // another.
         if self.visible(at).is_err() {
             return Ok(());
         }
@@ -126,27 +145,34 @@ impl World {
         }
         let is_removed = |id: &u64| !members.contains(id) && !self.exiting.contains(id);
         let removed: Vec<u64> = self.nodes.keys().copied().filter(is_removed).collect();
-        // A new member is listed even before it learns of its own addition, so any unlisted member has been removed.
+        // A new member is listed even before it learns of its own addition, so any unlisted member
+        // has been removed.
         removed.into_iter().for_each(|id| self.retire(id));
         members.into_iter().try_for_each(|id| self.add_node(id))
     }
 
-    /// Moves the watch clients of a removed member to other members, if the plan lets watchers move.
+    /// Moves the watch clients of a removed member to other members, if the plan lets watchers
+    /// move.
     fn reassign_watchers(&mut self, from: u64, streams: Option<Streams>) {
         let runs = |node: &&Node| node.process.is_some() && node.streams.is_some();
         let others: Vec<u64> = self.nodes.values().filter(runs).map(|node| node.id).collect();
-        let Some(mut streams) = streams.filter(|_| self.plan.move_watchers && !others.is_empty()) else { return };
+        let Some(mut streams) = streams.filter(|_| self.plan.move_watchers && !others.is_empty())
+        else {
+            return;
+        };
         while let Some(client) = streams.detach_client(&mut self.rng) {
             let to = others[self.rng.below(others.len() as u64) as usize];
             self.attach_client(from, to, client);
         }
     }
 
-    /// A member has applied its own removal. As in the server, it keeps serving clients and peers until it exits.
+    /// A member has applied its own removal. As in the server, it keeps serving clients and peers
+    /// until it exits.
     pub(super) fn begin_exit(&mut self, id: u64) {
         if self.exiting.insert(id) {
             let voters = self.members.1.iter().filter(|m| !m.is_learner).count();
-            self.report.leaders_removed_from_pairs += u64::from(voters == 1 && self.nodes[&id].leader() == id);
+            self.report.leaders_removed_from_pairs +=
+                u64::from(voters == 1 && self.nodes[&id].leader() == id);
             self.queue.schedule(EXIT_DELAY_US, Event::Exit(id));
         }
     }

@@ -1,4 +1,5 @@
-//! The configuration generated from a seed. This is swarm testing: each seed enables only a few kinds of fault, so that one kind does not mask another.
+//! The configuration generated from a seed. This is swarm testing: each seed enables only a few
+//! kinds of fault, so that one kind does not mask another.
 
 use crate::rng::Rng;
 use crate::streams::OUTBOX_MAX;
@@ -22,7 +23,8 @@ pub enum Fault {
     OneWay,
     /// The streams between two members break, and raft messages in flight are lost.
     Break,
-    /// Disk syncs are slow, which delays the WAL, flushes, defragmentation and database snapshot installation.
+    /// Disk syncs are slow, which delays the WAL, flushes, defragmentation and database snapshot
+    /// installation.
     SlowDisk,
     /// A read, write or sync fails, or power is lost in the middle of writing.
     BadDisk,
@@ -67,8 +69,9 @@ pub struct Plan {
     pub requests: u64,
     /// Whether the operator adds, promotes and removes members.
     pub reconfigure: bool,
-    /// A cluster of two voters may lose one of them. That is safe only without faults and message loss: the remaining
-    /// voter needs the removed one's vote until it learns that the removal is committed.
+    /// A cluster of two voters may lose one of them. That is safe only without faults and message
+    /// loss: the remaining voter needs the removed one's vote until it learns that the removal is
+    /// committed.
     pub shrink_to_one: bool,
     pub move_leader: bool,
     /// Percentage of client requests that are defragmentations.
@@ -108,7 +111,8 @@ pub struct Plan {
     pub auth: bool,
     /// Whether clients enable and cancel downgrades.
     pub downgrade: bool,
-    /// Whether clients toggle the CORRUPT alarm. Requires long lease TTLs because, as in Go etcd, the alarm prevents expired leases from being revoked, and renewing such a lease blocks.
+    /// Whether clients toggle the CORRUPT alarm. Requires long lease TTLs because, as in Go etcd,
+    /// the alarm prevents expired leases from being revoked, and renewing such a lease blocks.
     pub corrupt: bool,
     /// Whether watch clients move between members.
     pub move_watchers: bool,
@@ -134,10 +138,12 @@ pub struct Plan {
 
 impl Plan {
     pub fn random(rng: &mut Rng) -> Plan {
-        // Newer options use a separate generator, so that adding one does not change the rest of an existing seed's plan.
+        // Newer options use a separate generator, so that adding one does not change the rest of an
+        // existing seed's plan.
         let mut extra_rng = Rng::new(rng.clone().next_u64());
         let later = [Fault::FullDisk, Fault::Rot, Fault::Jump];
-        let faults = FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
+        let faults =
+            FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
         let mut plan = Plan {
             members: [1, 3, 3, 3, 4, 5, 5][rng.below(7) as usize],
             faults,
@@ -158,7 +164,8 @@ impl Plan {
             sync_us: [(50, 300), (200, 3_000), (1_000, 60_000)][rng.below(3) as usize],
             drift_ppm: if rng.one_in(2) { rng.below(20_000) } else { 0 },
             pre_vote: !rng.one_in(4),
-            // Keep lease checkpoints infrequent, so that all members are sometimes at the same index.
+            // Keep lease checkpoints infrequent, so that all members are sometimes at the same
+            // index.
             lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + extra_rng.below(20_000)),
             streams: rng.below(4),
             ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
@@ -188,7 +195,8 @@ impl Plan {
             misdelivered: 0,
             segment_bytes: 0,
         };
-        // A corrupted member gets replaced, which could lose the quorum if other membership changes ran concurrently.
+        // A corrupted member gets replaced, which could lose the quorum if other membership changes
+        // ran concurrently.
         if extra_rng.one_in(4) && plan.members >= 3 && !plan.reconfigure {
             plan.faults.push(Fault::Rot);
         }
@@ -203,8 +211,10 @@ impl Plan {
         plan.page_size = [4096, 4096, 1024, 16_384][extra_rng.below(4) as usize];
         plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][extra_rng.below(4) as usize];
         plan.slow_link = if extra_rng.one_in(4) { 10 } else { 1 };
-        plan.auto_compaction_ms = if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
-        // As in Go etcd, an auto-compaction rejected by the CORRUPT alarm is retried forever, so the cluster would never become idle.
+        plan.auto_compaction_ms =
+            if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
+        // As in Go etcd, an auto-compaction rejected by the CORRUPT alarm is retried forever, so
+        // the cluster would never become idle.
         plan.corrupt = extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
         plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
         if extra_rng.one_in(4) {
@@ -224,7 +234,8 @@ impl Plan {
         (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
         self.faults.clear();
         (self.lost, self.late, self.slow_link) = (0, 0, 1);
-        // Members refuse reconfiguration during their first five seconds, so the clients must last longer than that.
+        // Members refuse reconfiguration during their first five seconds, so the clients must last
+        // longer than that.
         self.request_every_us = 40_000;
     }
 }

@@ -1,4 +1,5 @@
-//! The event queue, ordered by simulated time. Simultaneous events run in the order in which they were scheduled.
+//! The event queue, ordered by simulated time. Simultaneous events run in the order in which they
+//! were scheduled.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ impl<E> Queue<E> {
         self.events.insert((self.now_us + delay_us, self.sequence), event);
     }
 
-    /// Removes the next event due by `until_us` and advances the clock to it. If there is none, advances the clock to `until_us`.
+    /// Removes the next event due by `until_us` and advances the clock to it. If there is none,
+    /// advances the clock to `until_us`.
     pub fn pop_until(&mut self, until_us: u64) -> Option<E> {
         let next = self.events.first_entry().filter(|next| next.key().0 <= until_us);
         match next {

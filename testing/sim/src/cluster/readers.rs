@@ -1,11 +1,13 @@
-//! Simulated reader threads. Each read pins its member's latest published state and must be served from it, even if the member meanwhile applies entries, flushes, compacts, defragments or installs a database snapshot.
+//! Simulated reader threads. Each read pins its member's latest published state and must be served
+//! from it, even if the member meanwhile applies entries, flushes, compacts, defragments or
+//! installs a database snapshot.
 
-use super::clients::{PendingCall, CallKind};
+use super::clients::{CallKind, PendingCall};
 use super::world::{Event, World};
 use crate::model::{is_filtered, normalize};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
-use member::{Fatal, Request, Response, Principal, access, read};
+use member::{Fatal, Principal, Request, Response, access, read};
 use std::sync::Arc;
 use store::Applied;
 
@@ -27,18 +29,40 @@ pub struct PendingRead {
 
 impl World {
     /// Starts a read that the member has cleared to run.
-    pub(super) fn begin_read(&mut self, id: u64, call: u64, principal: &Principal, request: &Request) -> Result<(), String> {
-        let Some(pending) = self.calls.remove(&call) else { return Err(format!("read for unknown request {call}")) };
+    pub(super) fn begin_read(
+        &mut self,
+        id: u64,
+        call: u64,
+        principal: &Principal,
+        request: &Request,
+    ) -> Result<(), String> {
+        let Some(pending) = self.calls.remove(&call) else {
+            return Err(format!("read for unknown request {call}"));
+        };
         self.check_admitted(id, &pending)?;
-        // Skip the quorum check after a membership change, because the leader's current voter set is not known here.
-        if matches!(pending.kind, CallKind::Read { linearizable: true }) && self.history.last_conf_change() <= self.plan.members {
+        // Skip the quorum check after a membership change, because the leader's current voter set
+        // is not known here.
+        if matches!(pending.kind, CallKind::Read { linearizable: true })
+            && self.history.last_conf_change() <= self.plan.members
+        {
             self.report.confirmed_reads += u64::from(self.plan.members > 1);
-            self.confirmations.check(pending.sent_us, self.plan.members).map_err(|e| format!("{id:x}: {e}"))?;
+            self.confirmations
+                .check(pending.sent_us, self.plan.members)
+                .map_err(|e| format!("{id:x}: {e}"))?;
         }
-        let pending_read = PendingRead { pending, principal: principal.clone(), request: request.clone(), state: self.visible(id)? };
+        let pending_read = PendingRead {
+            pending,
+            principal: principal.clone(),
+            request: request.clone(),
+            state: self.visible(id)?,
+        };
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
-        node.process.as_mut().expect("the member is running").pending_reads.insert(call, pending_read);
+        node.process
+            .as_mut()
+            .expect("the member is running")
+            .pending_reads
+            .insert(call, pending_read);
         if !self.rng.one_in(SLOW_ONE_IN) {
             return self.finish_read(id, call);
         }
@@ -49,16 +73,27 @@ impl World {
 
     /// Runs a pending read on its pinned state and checks the result.
     pub(super) fn finish_read(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
-        let PendingRead { pending, principal, request, state } = process.pending_reads.remove(&call).expect("the read is pending");
+        let process = self
+            .nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut())
+            .expect("the member is running");
+        let PendingRead { pending, principal, request, state } =
+            process.pending_reads.remove(&call).expect("the read is pending");
         self.report.old_reads += u64::from(process.visible.index() > state.index());
-        let model = self.history.model(state.index()).ok_or("applied index is beyond the recorded history")?.clone();
-        let allowed = access::check_read(&principal, &request, &state).map_err(store::Error::Refused);
-        let (seen, alternate_responses) = match allowed.and_then(|()| run_read_paths(&state, &request)) {
-            Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
-            Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
-            Err(store::Error::Fatal(e)) => return self.on_fatal_error(id, &Fatal::new(e)),
-        };
+        let model = self
+            .history
+            .model(state.index())
+            .ok_or("applied index is beyond the recorded history")?
+            .clone();
+        let allowed =
+            access::check_read(&principal, &request, &state).map_err(store::Error::Refused);
+        let (seen, alternate_responses) =
+            match allowed.and_then(|()| run_read_paths(&state, &request)) {
+                Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
+                Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
+                Err(store::Error::Fatal(e)) => return self.on_fatal_error(id, &Fatal::new(e)),
+            };
         self.trace.mix_debug(&(call, &seen));
         self.log_event(|| format!("{id:x}: read {call} at {}: {seen:?}", state.index()));
         let unflushed = state.index() > self.nodes[&id].flushed_index;
@@ -87,13 +122,20 @@ impl World {
     }
 }
 
-/// Returns the response of the normal read path, and those of the small-read fast path and RangeStream where they apply.
-fn run_read_paths(state: &Arc<Applied>, request: &Request) -> Result<(Response, Vec<Response>), store::Error> {
+/// Returns the response of the normal read path, and those of the small-read fast path and
+/// RangeStream where they apply.
+fn run_read_paths(
+    state: &Arc<Applied>,
+    request: &Request,
+) -> Result<(Response, Vec<Response>), store::Error> {
     let primary = read::run(state, request.clone(), &|_| true)?;
     let quick = read::try_inline(state, request).transpose()?;
     let streamed = match request {
         // RangeStream rejects other sort orders and revision filters.
-        Request::Range(r) if (r.sort_order == 0 || (r.sort_order, r.sort_target) == (1, 0)) && !is_filtered(r) => {
+        Request::Range(r)
+            if (r.sort_order == 0 || (r.sort_order, r.sort_target) == (1, 0))
+                && !is_filtered(r) =>
+        {
             Some(collect_range_stream(state, r)?)
         }
         _ => None,
@@ -106,7 +148,10 @@ fn run_read_paths(state: &Arc<Applied>, request: &Request) -> Result<(Response, 
 }
 
 /// Runs a RangeStream and merges its chunks, as a client would.
-fn collect_range_stream(state: &Arc<Applied>, r: &pb::RangeRequest) -> Result<Response, store::Error> {
+fn collect_range_stream(
+    state: &Arc<Applied>,
+    r: &pb::RangeRequest,
+) -> Result<Response, store::Error> {
     let mut stream = state.range_stream(r, CHUNK_BYTES)?;
     let mut whole = pb::RangeResponse::default();
     while let Some(mut chunk) = stream.next_chunk(state, &|_| ())? {

@@ -1,6 +1,9 @@
-//! Shrinks a failing seed to a small reproducer, by simplifying its plan as long as the same check still fails.
+//! Shrinks a failing seed to a small reproducer, by simplifying its plan as long as the same check
+//! still fails.
 //!
-//! Any change to the plan alters all later random choices, so each simplification is tried with the failing run seed and then with a few others. The result consists of the plan seed, a run seed and a list of overrides. It is printed as one line that `--story` replays.
+//! Any change to the plan alters all later random choices, so each simplification is tried with the
+//! failing run seed and then with a few others. The result consists of the plan seed, a run seed
+//! and a list of overrides. It is printed as one line that `--story` replays.
 
 use super::plan::{FAULTS, Fault, Plan};
 use super::{SCENARIOS, Scenario, Tail, Trace, run_traced};
@@ -48,7 +51,9 @@ const SIMPLIFICATIONS: [Simplification; 17] = [
 impl Override {
     fn apply(&self, plan: &mut Plan) {
         match self {
-            Override::Scenario(name) => SCENARIOS.iter().filter(|s| s.name == *name).for_each(|s| (s.configure)(plan)),
+            Override::Scenario(name) => {
+                SCENARIOS.iter().filter(|s| s.name == *name).for_each(|s| (s.configure)(plan))
+            }
             Override::Requests(requests) => plan.requests = *requests,
             Override::Members(members) => plan.members = *members,
             Override::Without(fault) => plan.faults.retain(|kept| kept != fault),
@@ -76,7 +81,9 @@ impl Override {
             return Ok(Override::Scenario(scenario.name));
         }
         let known = SIMPLIFICATIONS.iter().find(|(name, _)| *name == text);
-        known.map(|(name, _)| Override::Simplify(name)).ok_or(format!("unknown override {text} in --story"))
+        known
+            .map(|(name, _)| Override::Simplify(name))
+            .ok_or(format!("unknown override {text} in --story"))
     }
 }
 
@@ -109,7 +116,11 @@ impl std::str::FromStr for Repro {
             word.parse().map_err(|e| format!("{word}: {e}"))
         };
         let (seed, run_seed) = (number("a plan seed")?, number("a plan seed and a run seed")?);
-        Ok(Repro { seed, run_seed, overrides: words.map(Override::parse).collect::<Result<_, _>>()? })
+        Ok(Repro {
+            seed,
+            run_seed,
+            overrides: words.map(Override::parse).collect::<Result<_, _>>()?,
+        })
     }
 }
 
@@ -154,12 +165,20 @@ impl Repro {
         run_traced(self.run_seed, Trace::new(verbose, Rc::default()), |plan| *plan = self.plan())
     }
 
-    /// Runs the reproducer and returns its failure with the last `keep` trace lines, or `None` if it passes.
+    /// Runs the reproducer and returns its failure with the last `keep` trace lines, or `None` if
+    /// it passes.
     fn capture_failure(&self, keep: usize) -> Option<Failure> {
         let tail = Rc::new(RefCell::new(Tail { keep, ..Tail::default() }));
-        let error = run_traced(self.run_seed, Trace::new(false, tail.clone()), |plan| *plan = self.plan()).err()?;
+        let error =
+            run_traced(self.run_seed, Trace::new(false, tail.clone()), |plan| *plan = self.plan())
+                .err()?;
         let tail = std::mem::take(&mut *tail.borrow_mut());
-        Some(Failure { error, line_count: tail.line_count, now_us: tail.now_us, lines: tail.lines.into() })
+        Some(Failure {
+            error,
+            line_count: tail.line_count,
+            now_us: tail.now_us,
+            lines: tail.lines.into(),
+        })
     }
 }
 
@@ -177,7 +196,8 @@ pub struct Shrunk {
     pub last: Vec<String>,
 }
 
-/// Searches for a smaller reproducer until no simplification helps or `should_stop` returns true. Returns `None` if `repro` does not fail.
+/// Searches for a smaller reproducer until no simplification helps or `should_stop` returns true.
+/// Returns `None` if `repro` does not fail.
 pub fn shrink(repro: Repro, keep: usize, mut should_stop: impl FnMut() -> bool) -> Option<Shrunk> {
     let mut best = repro;
     let first = best.capture_failure(0)?;
@@ -191,7 +211,9 @@ pub fn shrink(repro: Repro, keep: usize, mut should_stop: impl FnMut() -> bool) 
                     return finish(best, keep, &first);
                 }
                 let tried = Repro { run_seed, ..with_override(&best, &change) };
-                let failure = tried.capture_failure(0).filter(|failure| failure.line_count < line_count && error_signature(&failure.error) == check);
+                let failure = tried.capture_failure(0).filter(|failure| {
+                    failure.line_count < line_count && error_signature(&failure.error) == check
+                });
                 if let Some(failure) = failure {
                     (best, line_count, better) = (tried, failure.line_count, true);
                     break;
@@ -218,7 +240,8 @@ fn run_seeds(first: u64) -> impl Iterator<Item = u64> {
     (0..SEEDS_PER_CANDIDATE).map(move |n| first.wrapping_add(n * 1_000_003))
 }
 
-/// Returns `repro` with one more override. A numeric override replaces an earlier one of the same kind.
+/// Returns `repro` with one more override. A numeric override replaces an earlier one of the same
+/// kind.
 fn with_override(repro: &Repro, change: &Override) -> Repro {
     let kind = std::mem::discriminant(change);
     let replaced = matches!(change, Override::Requests(_) | Override::Members(_));
@@ -230,14 +253,23 @@ fn with_override(repro: &Repro, change: &Override) -> Repro {
 
 /// Returns the overrides that could simplify `plan`, most promising first.
 fn candidates(plan: &Plan, overrides: &[Override]) -> Vec<Override> {
-    let requests = [plan.requests / 8, plan.requests / 2, plan.requests * 3 / 4].into_iter().filter(|n| *n > 0).map(Override::Requests);
+    let requests = [plan.requests / 8, plan.requests / 2, plan.requests * 3 / 4]
+        .into_iter()
+        .filter(|n| *n > 0)
+        .map(Override::Requests);
     let members = [1, 3].into_iter().filter(|n| *n < plan.members).map(Override::Members);
     let faults = plan.faults.iter().map(|fault| Override::Without(*fault));
     let simplifications = SIMPLIFICATIONS.iter().map(|(name, _)| Override::Simplify(name));
-    requests.chain(members).chain(faults).chain(simplifications).filter(|change| !overrides.contains(change)).collect()
+    requests
+        .chain(members)
+        .chain(faults)
+        .chain(simplifications)
+        .filter(|change| !overrides.contains(change))
+        .collect()
 }
 
-/// Identifies the check that produced `error` by its first five words, skipping words with digits because they vary between runs.
+/// Identifies the check that produced `error` by its first five words, skipping words with digits
+/// because they vary between runs.
 fn error_signature(error: &str) -> String {
     let differs = |word: &&str| word.contains(|c: char| c.is_ascii_digit());
     let words = error.split_whitespace().filter(|word| !differs(word));
@@ -264,13 +296,19 @@ mod tests {
     #[test]
     fn repro_without_overrides_matches_seed_run() {
         assert_eq!(Repro::from_seed(7).run(false), super::super::run(7, false));
-        assert!(shrink(Repro::from_seed(7), 0, || false).is_none(), "a passing seed cannot be shrunk");
+        assert!(
+            shrink(Repro::from_seed(7), 0, || false).is_none(),
+            "a passing seed cannot be shrunk"
+        );
     }
 
     #[test]
     fn scenario_repro_matches_scenario_run() {
         let repro: Repro = Repro::from_scenario(&SCENARIOS[0], 7).to_string().parse().unwrap();
-        assert_eq!(repro.run(false), super::super::run_configured(7, false, SCENARIOS[0].configure));
+        assert_eq!(
+            repro.run(false),
+            super::super::run_configured(7, false, SCENARIOS[0].configure)
+        );
     }
 
     #[test]

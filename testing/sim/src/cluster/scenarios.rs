@@ -1,6 +1,8 @@
-//! Scenarios that recreate the conditions of known etcd bugs (T1 to T27 in docs/TESTING.md, which also lists related tests).
+//! Scenarios that recreate the conditions of known etcd bugs (T1 to T27 in docs/TESTING.md, which
+//! also lists related tests).
 //!
-//! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a counter that shows that it occurred.
+//! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a
+//! counter that shows that it occurred.
 
 use super::plan::{Fault, Plan};
 use super::{Report, run_configured};
@@ -35,7 +37,8 @@ fn baseline(plan: &mut Plan) {
     (plan.reconfigure, plan.shrink_to_one) = (false, false);
     plan.move_leader = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
-    (plan.auth, plan.downgrade, plan.move_watchers, plan.update_peer_urls) = (false, false, false, false);
+    (plan.auth, plan.downgrade, plan.move_watchers, plan.update_peer_urls) =
+        (false, false, false, false);
     (plan.slow_link, plan.late, plan.misdelivered) = (1, 0, 0);
     plan.segment_bytes = 16 << 10;
     plan.members = plan.members.max(3);
@@ -67,7 +70,8 @@ pub const SCENARIOS: &[Scenario] = &[
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
-            // With slow syncs, peers often persist an entry first, so it is committed before this member can apply it.
+            // With slow syncs, peers often persist an entry first, so it is committed before this
+            // member can apply it.
             plan.sync_us = (1_000, 60_000);
         },
         trigger_count: |report| report.crashes_before_apply,
@@ -138,7 +142,10 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.requests = 3000;
         },
         trigger_count: |report| {
-            let refused = report.old_auth_revisions.min(report.forbidden_at_apply).min(report.forbidden_watches);
+            let refused = report
+                .old_auth_revisions
+                .min(report.forbidden_at_apply)
+                .min(report.forbidden_watches);
             refused.min(report.expired)
         },
     },
@@ -156,7 +163,8 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "b02_killed_before_a_meta_page_is_durable",
-        bug: "a restarted process overwrites pages that the last durable meta page needs, then power is lost",
+        bug: "a restarted process overwrites pages that the last durable meta page needs, then \
+              power is lost",
         configure: |plan| {
             with_faults(plan, &[Fault::BadDisk]);
             plan.members = 1;
@@ -205,7 +213,8 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "r09_old_answers_reach_a_leader_that_is_cut_off",
-        bug: "a heartbeat response for an older read confirms a newer read, which misses the next leader's writes",
+        bug: "a heartbeat response for an older read confirms a newer read, which misses the next \
+              leader's writes",
         configure: |plan| {
             with_faults(plan, &[Fault::Isolate]);
             plan.members = 3;
@@ -244,7 +253,8 @@ pub const SCENARIOS: &[Scenario] = &[
         configure: |plan| {
             with_faults(plan, &[Fault::Blackout]);
             plan.members = 5;
-            // Leave enough time between faults to elect a leader, and slow down syncs so that every WAL always has unsynced entries.
+            // Leave enough time between faults to elect a leader, and slow down syncs so that every
+            // WAL always has unsynced entries.
             plan.fault_every_us = 5_000_000;
             plan.max_fault_us = 500_000;
             plan.sync_us = (30_000, 60_000);
@@ -265,7 +275,8 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t12_killed_while_compacting",
-        bug: "the revision decreased because the latest revisions were tombstones that compaction had deleted",
+        bug: "the revision decreased because the latest revisions were tombstones that compaction \
+              had deleted",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;

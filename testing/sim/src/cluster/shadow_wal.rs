@@ -25,7 +25,8 @@ impl ShadowWal {
         ShadowWal { entries, base, last, synced: last, ballot, synced_ballot: ballot }
     }
 
-    /// Records a task that is about to be passed to the WAL writer. Its data counts as durable only after [`ShadowWal::sync`].
+    /// Records a task that is about to be passed to the WAL writer. Its data counts as durable only
+    /// after [`ShadowWal::sync`].
     pub fn record(&mut self, task: &WalTask) {
         if let WalTask::Append(message) = task {
             self.append(message);
@@ -76,7 +77,8 @@ impl ShadowWal {
 
     /// Returns whether the entry, or a raft snapshot that covers it, is durable.
     pub fn is_durable(&self, index: u64, term: u64) -> bool {
-        let is_there = || index <= self.base || self.entries.get(&index).is_some_and(|e| e.term == term);
+        let is_there =
+            || index <= self.base || self.entries.get(&index).is_some_and(|e| e.term == term);
         index <= self.synced && is_there()
     }
 
@@ -86,7 +88,10 @@ impl ShadowWal {
     /// Fails if a durable entry, term or vote was lost or changed.
     pub fn check_recovered(&self, found: &ShadowWal) -> Result<(), String> {
         if found.last < self.synced {
-            return Err(format!("the WAL was durable up to index {}, but was recovered only up to {}", self.synced, found.last));
+            return Err(format!(
+                "the WAL was durable up to index {}, but was recovered only up to {}",
+                self.synced, found.last
+            ));
         }
         let ((term, vote), (found_term, found_vote)) = (self.synced_ballot, found.ballot);
         if found_term < term || found_term == term && vote != 0 && found_vote != vote {

@@ -1,29 +1,32 @@
 //! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
 
 use super::checks::leases::LeaseChecker;
-use super::checks::{index, raft::RaftChecker, read_index::Confirmations, state, writes::is_ambiguous};
+use super::checks::{
+    index, raft::RaftChecker, read_index::Confirmations, state, writes::is_ambiguous,
+};
 use super::clients::PendingCall;
 use super::history::History;
+use super::liveness::Probes;
 use super::net::Net;
 use super::node::{Effects, Input, Node, Responder, initial_member, peer_url};
 use super::plan::Plan;
 use super::queue::Queue;
-use super::liveness::Probes;
 use super::{Report, Trace};
 use crate::rng::Rng;
-use crate::streams::{Client, Authorization, Streams};
+use crate::streams::{Authorization, Client, Streams};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{Crash, OpenOptions};
 use member::member::{FlushDone, JobKind, db_snapshot_name};
-use member::{Fatal, WalTask, Output, Request, Principal, access};
+use member::{Fatal, Output, Principal, Request, WalTask, access};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use store::Applied;
 
-/// A scheduled event. Events for a process start with its member ID and incarnation, and are ignored if that process has exited.
+/// A scheduled event. Events for a process start with its member ID and incarnation, and are
+/// ignored if that process has exited.
 #[derive(Debug)]
 pub enum Event {
     /// The member's core runs a step to handle its inputs.
@@ -45,7 +48,8 @@ pub enum Event {
     Restart(u64, Crash),
     /// The watch hub or one of its clients performs a random action.
     Watch(u64, u64),
-    /// A member retries forwarding a request to the leader. The fields are the call ID and the attempt number.
+    /// A member retries forwarding a request to the leader. The fields are the call ID and the
+    /// attempt number.
     RetryForward(u64, u64),
     ForwardTimeout(u64),
     /// A client sends a random request.
@@ -81,7 +85,8 @@ pub enum Packet {
     Local(u64, Input),
 }
 
-/// Total timeout for forwarding a request to the leader. This and the next two constants mirror `crates/server/src/runtime/forward.rs`.
+/// Total timeout for forwarding a request to the leader. This and the next two constants mirror
+/// `crates/server/src/runtime/forward.rs`.
 const FORWARD_TIMEOUT_US: u64 = 7_000_000;
 const ATTEMPT_TIMEOUT_US: u64 = 2_000_000;
 const RETRY_BACKOFF_US: u64 = 50_000;
@@ -95,7 +100,8 @@ pub(super) const SALT: u64 = 0x636c_7573_7465_7273;
 /// Maximum number of inputs queued for a member's core. Further raft messages are dropped.
 const INBOX_MAX: usize = 4096;
 
-/// Maximum number of events in a run, about 50 times the typical count. Without it, an endless message exchange over duplicating links would hang the simulator instead of being reported.
+/// Maximum number of events in a run, about 50 times the typical count. Without it, an endless
+/// message exchange over duplicating links would hang the simulator instead of being reported.
 const EVENTS_MAX: u64 = 3_000_000;
 
 pub struct World {
@@ -113,7 +119,8 @@ pub struct World {
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
     pub(super) confirmations: Confirmations,
-    /// Time of the last leader election or member start, either of which may have restarted lease timers.
+    /// Time of the last leader election or member start, either of which may have restarted lease
+    /// timers.
     pub(super) leases_reset_us: u64,
     pub(super) lease_checker: LeaseChecker,
     pub(super) calls: BTreeMap<u64, PendingCall>,
@@ -166,9 +173,11 @@ impl World {
     fn bootstrap(&mut self) {
         let plan = self.plan.clone();
         self.log_event(|| format!("{plan:?}"));
-        // Use large, unordered IDs like real ones. Peer URLs derive from the IDs and must be unique, because a member with a duplicate URL would be rejected (found by seed 9545).
+        // Use large, unordered IDs like real ones. Peer URLs derive from the IDs and must be
+        // unique, because a member with a duplicate URL would be rejected (found by seed 9545).
         let mut urls = BTreeSet::new();
-        let ids = std::iter::repeat_with(|| self.rng.next_u64() | 1).filter(|id| urls.insert(peer_url(*id)));
+        let ids = std::iter::repeat_with(|| self.rng.next_u64() | 1)
+            .filter(|id| urls.insert(peer_url(*id)));
         let ids: Vec<u64> = ids.take(plan.members as usize).collect();
         let initial_members: Vec<_> = ids.iter().map(|id| initial_member(*id)).collect();
         if let [a, b, ..] = ids[..]
@@ -197,7 +206,9 @@ impl World {
         while let Some(event) = self.queue.pop_until(until_us) {
             self.report.events += 1;
             if self.report.events > EVENTS_MAX {
-                return Err(format!("possible livelock: exceeded {EVENTS_MAX} events; the next is {event:?}"));
+                return Err(format!(
+                    "possible livelock: exceeded {EVENTS_MAX} events; the next is {event:?}"
+                ));
             }
             self.handle_event(event)?;
         }
@@ -208,7 +219,9 @@ impl World {
         let now_us = self.queue.now_us();
         match event {
             Event::Wake(id, incarnation) if self.is_running(id, incarnation) => self.wake(id),
-            Event::StepDone(id, incarnation, effects) if self.is_running(id, incarnation) => self.finish_step(id, *effects),
+            Event::StepDone(id, incarnation, effects) if self.is_running(id, incarnation) => {
+                self.finish_step(id, *effects)
+            }
             Event::Synced(id, incarnation) if self.is_running(id, incarnation) => self.sync_wal(id),
             Event::Flush(id, incarnation) if self.is_running(id, incarnation) => self.run_flush(id),
             Event::FlushDone(id, incarnation, done) if self.is_running(id, incarnation) => {
@@ -219,8 +232,12 @@ impl World {
                 self.enqueue(id, Input::Flushed(done));
                 Ok(())
             }
-            Event::DbSnapshotChunk(id, incarnation) if self.is_running(id, incarnation) => self.send_chunk(id),
-            Event::Read(id, incarnation, call) if self.is_running(id, incarnation) => self.finish_read(id, call),
+            Event::DbSnapshotChunk(id, incarnation) if self.is_running(id, incarnation) => {
+                self.send_chunk(id)
+            }
+            Event::Read(id, incarnation, call) if self.is_running(id, incarnation) => {
+                self.finish_read(id, call)
+            }
             Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
             Event::Wake(..)
             | Event::StepDone(..)
@@ -265,7 +282,9 @@ impl World {
     }
 
     pub(super) fn is_running(&self, id: u64, incarnation: u64) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.incarnation == incarnation && node.process.is_some())
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.incarnation == incarnation && node.process.is_some())
     }
 
     pub(super) fn visible(&self, id: u64) -> Result<Arc<Applied>, String> {
@@ -276,12 +295,15 @@ impl World {
     /// Queues an input for the member and wakes its core. Does nothing if the member is down.
     pub(super) fn enqueue(&mut self, id: u64, input: Input) {
         let now_us = self.queue.now_us();
-        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
+        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
+            return;
+        };
         process.inbox.push_back(input);
         self.schedule_wake(id, now_us);
     }
 
-    /// Schedules a step of the member's core at `at_us`, unless it is busy or an earlier step is scheduled.
+    /// Schedules a step of the member's core at `at_us`, unless it is busy or an earlier step is
+    /// scheduled.
     pub(super) fn schedule_wake(&mut self, id: u64, at_us: u64) {
         let now_us = self.queue.now_us();
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -297,7 +319,8 @@ impl World {
         let now_us = self.queue.now_us();
         let active = self.active_peers(id);
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (now_ms, incarnation, paused_us) = (node.clock_ms(now_us), node.incarnation, node.paused_until_us);
+        let (now_ms, incarnation, paused_us) =
+            (node.clock_ms(now_us), node.incarnation, node.paused_until_us);
         let crashed = node.disk.crashed();
         let process = node.process.as_mut().expect("the member is running");
         if process.busy || process.wake_us != Some(now_us) {
@@ -315,7 +338,8 @@ impl World {
             Ok(effects) => {
                 process.busy = true;
                 self.report.partial_applies += u64::from(process.member.is_mid_apply());
-                let cost = if self.rng.one_in(50) { self.rng.below(30_000) } else { self.rng.below(100) };
+                let cost =
+                    if self.rng.one_in(50) { self.rng.below(30_000) } else { self.rng.below(100) };
                 self.queue.schedule(cost, Event::StepDone(id, incarnation, Box::new(effects)));
                 Ok(())
             }
@@ -323,7 +347,8 @@ impl World {
         }
     }
 
-    /// Returns the time since which the member has been connected to each peer, on the member's clock.
+    /// Returns the time since which the member has been connected to each peer, on the member's
+    /// clock.
     fn active_peers(&self, id: u64) -> BTreeMap<u64, u64> {
         let own = &self.nodes[&id];
         let started = |node: &Node| node.process.as_ref().map(|process| process.started_us);
@@ -339,18 +364,31 @@ impl World {
     pub(super) fn finish_step(&mut self, id: u64, effects: Effects) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let incarnation = self.nodes[&id].incarnation;
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
+        let process = self
+            .nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut())
+            .expect("the member is running");
         process.busy = false;
         process.queued.extend(effects.tasks);
         let term = process.member.raft().basic_status().hard_state.term;
-        self.raft_checker.check_state(id, process.member.raft(), process.member.applied().index())?;
+        self.raft_checker.check_state(
+            id,
+            process.member.raft(),
+            process.member.applied().index(),
+        )?;
         let leaders = self.raft_checker.leaders();
         for message in effects.messages {
             self.raft_checker.check_sent(&message, term, &self.nodes[&id].shadow)?;
             self.confirmations.sent(&message, now_us);
             let own = || self.calls.values().filter(|pending| pending.node == id);
-            let is_requested = |lease| own().any(|pending| matches!(pending.request, Request::LeaseRevoke(r) if r.id == lease));
-            self.report.revocations_forwarded += self.lease_checker.check_sent(&message, is_requested)?;
+            let is_requested = |lease| {
+                own().any(
+                    |pending| matches!(pending.request, Request::LeaseRevoke(r) if r.id == lease),
+                )
+            };
+            self.report.revocations_forwarded +=
+                self.lease_checker.check_sent(&message, is_requested)?;
             self.send(message);
         }
         if self.raft_checker.leaders() > leaders {
@@ -382,12 +420,16 @@ impl World {
 
     fn note_election(&mut self, id: u64) {
         let (now_us, lease_us) = (self.queue.now_us(), self.plan.ttl.0 * 1_000_000);
-        let is_paused_leader =
-            |node: &&Node| node.id != id && node.leader() == node.id && node.paused_until_us > now_us + lease_us;
-        self.report.deposed_while_paused += self.nodes.values().filter(is_paused_leader).count() as u64;
-        let raft = self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
+        let is_paused_leader = |node: &&Node| {
+            node.id != id && node.leader() == node.id && node.paused_until_us > now_us + lease_us
+        };
+        self.report.deposed_while_paused +=
+            self.nodes.values().filter(is_paused_leader).count() as u64;
+        let raft =
+            self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
         // Ignore the last entry, which the new leader has just appended.
-        self.report.elected_with_uncommitted += u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
+        self.report.elected_with_uncommitted +=
+            u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
     }
 
     fn send(&mut self, message: Message) {
@@ -396,7 +438,16 @@ impl World {
             return;
         }
         let Message { index, log_term, commit, ref entries, .. } = message;
-        let fields = [message.kind as u64, link.0, link.1, message.term, index, log_term, commit, entries.len() as u64];
+        let fields = [
+            message.kind as u64,
+            link.0,
+            link.1,
+            message.term,
+            index,
+            log_term,
+            commit,
+            entries.len() as u64,
+        ];
         self.trace.mix(&fields);
         // Proposals are sent on a stream, which never duplicates messages.
         let once = message.kind == MessageType::MsgProp;
@@ -408,16 +459,26 @@ impl World {
             self.report.messages += 1;
             self.schedule_arrival(at_us - now_us, link.1, Packet::Raft(message.clone(), now_us));
         }
-        if !self.liveness_phase && self.plan.misdelivered > 0 && self.rng.below(1000) < self.plan.misdelivered {
+        if !self.liveness_phase
+            && self.plan.misdelivered > 0
+            && self.rng.below(1000) < self.plan.misdelivered
+        {
             self.misdeliver(message);
         }
     }
 
-    /// Also delivers the message to a third member, as if that member had taken over the recipient's address.
+    /// Also delivers the message to a third member, as if that member had taken over the
+    /// recipient's address.
     fn misdeliver(&mut self, message: Message) {
-        if let Some(other) = self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id)) {
+        if let Some(other) =
+            self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id))
+        {
             self.report.misdelivered += 1;
-            self.schedule_arrival(self.plan.delay_us.0, other, Packet::Raft(message, self.queue.now_us()));
+            self.schedule_arrival(
+                self.plan.delay_us.0,
+                other,
+                Packet::Raft(message, self.queue.now_us()),
+            );
         }
     }
 
@@ -432,23 +493,36 @@ impl World {
             return self.undeliverable(id, packet);
         };
         match packet {
-            Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {}
+            Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {
+            }
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.enqueue(id, Input::Raft(message)),
             // The forwarding member has already authorized the client.
-            Packet::Request(responder, request) => self.enqueue(id, Input::Call(responder, Principal::Member, request)),
-            Packet::Local(incarnation, input) if incarnation == 0 || incarnation == node.incarnation => self.enqueue(id, input),
+            Packet::Request(responder, request) => {
+                self.enqueue(id, Input::Call(responder, Principal::Member, request))
+            }
+            Packet::Local(incarnation, input)
+                if incarnation == 0 || incarnation == node.incarnation =>
+            {
+                self.enqueue(id, input)
+            }
             // The recipient is no longer the leader or gave no definite result, so retry.
-            Packet::Response { incarnation, id: call, result: Err(e) } if incarnation == node.incarnation && is_ambiguous(&e) => {
+            Packet::Response { incarnation, id: call, result: Err(e) }
+                if incarnation == node.incarnation && is_ambiguous(&e) =>
+            {
                 let attempt = self.calls.get(&call).map_or(0, |pending| pending.attempt);
                 self.queue.schedule(RETRY_BACKOFF_US, Event::RetryForward(call, attempt));
             }
-            Packet::Response { incarnation, id: call, result } if incarnation == node.incarnation && self.calls.contains_key(&call) => {
+            Packet::Response { incarnation, id: call, result }
+                if incarnation == node.incarnation && self.calls.contains_key(&call) =>
+            {
                 let result = self.recheck_forwarded(id, call, result)?;
                 return self.on_response(id, call, result);
             }
             Packet::Local(..) | Packet::Response { .. } => {}
-            Packet::DbSnapshot(message, db_snapshot) => return self.receive_db_snapshot(id, message, &db_snapshot),
+            Packet::DbSnapshot(message, db_snapshot) => {
+                return self.receive_db_snapshot(id, message, &db_snapshot);
+            }
         }
         Ok(())
     }
@@ -465,8 +539,14 @@ impl World {
         Ok(())
     }
 
-    /// Saves a received database snapshot next to the current database, then passes the message to raft, as the production transport does.
-    fn receive_db_snapshot(&mut self, id: u64, message: Message, db_snapshot: &[u8]) -> Result<(), String> {
+    /// Saves a received database snapshot next to the current database, then passes the message to
+    /// raft, as the production transport does.
+    fn receive_db_snapshot(
+        &mut self,
+        id: u64,
+        message: Message,
+        db_snapshot: &[u8],
+    ) -> Result<(), String> {
         let index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
         let disk = self.nodes[&id].disk.shared();
         let dir = Path::new("/data/member/snap");
@@ -481,11 +561,16 @@ impl World {
             disk.sync_dir(dir)
         };
         let stored = store();
-        self.log_event(|| format!("{id:x}: received database snapshot at index {index}: {stored:?}"));
+        self.log_event(|| {
+            format!("{id:x}: received database snapshot at index {index}: {stored:?}")
+        });
         self.report_snapshot_status(&message, stored.is_ok());
         if stored.is_ok() {
             self.report.db_snapshots += 1;
-            let before = std::mem::replace(&mut self.nodes.get_mut(&id).expect("the node exists").install_pending, true);
+            let before = std::mem::replace(
+                &mut self.nodes.get_mut(&id).expect("the node exists").install_pending,
+                true,
+            );
             self.report.overlapping_db_snapshots += u64::from(before);
             self.enqueue(id, Input::Raft(message));
         }
@@ -521,7 +606,8 @@ impl World {
         }
         process.writing = true;
         let (synced, last) = (node.shadow.synced(), node.shadow.last());
-        self.trace.log(now_us, || format!("{id:x}: WAL written up to {last}, durable up to {synced}"));
+        self.trace
+            .log(now_us, || format!("{id:x}: WAL written up to {last}, durable up to {synced}"));
         let (low, high) = self.plan.sync_us;
         let cost = low + self.rng.below(high - low + 1);
         let delay = self.disk_delay(id);
@@ -530,7 +616,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0 otherwise.
+    /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0
+    /// otherwise.
     fn disk_delay(&mut self, id: u64) -> u64 {
         let (most, until_us) = self.nodes[&id].slow;
         if until_us > self.queue.now_us() { self.rng.below(most) } else { 0 }
@@ -544,7 +631,8 @@ impl World {
             Ok(done) => {
                 node.shadow.sync();
                 let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
-                node.snapshot_index = node.snapshot_index.max(done.recorded_snapshot.max(received).unwrap_or(0));
+                node.snapshot_index =
+                    node.snapshot_index.max(done.recorded_snapshot.max(received).unwrap_or(0));
                 let last = node.shadow.last();
                 self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
                 self.enqueue(id, Input::Logged(done));
@@ -557,7 +645,9 @@ impl World {
     fn run_flush(&mut self, id: u64) -> Result<(), String> {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
-        let Some(job) = node.process.as_mut().and_then(|process| process.job.take()) else { return Ok(()) };
+        let Some(job) = node.process.as_mut().and_then(|process| process.job.take()) else {
+            return Ok(());
+        };
         if let Some((left, duration_us)) = node.pending_full_disk.take() {
             self.fill_disk(id, left, duration_us);
         }
@@ -566,7 +656,8 @@ impl World {
                 let (cost, delay) = (self.rng.below(50_000), self.disk_delay(id));
                 self.report.flushes += 1;
                 self.report.slow_jobs += u64::from(delay > 0);
-                self.queue.schedule(cost + delay, Event::FlushDone(id, incarnation, Box::new(done)));
+                self.queue
+                    .schedule(cost + delay, Event::FlushDone(id, incarnation, Box::new(done)));
                 Ok(())
             }
             Err(e) => self.on_fatal_error(id, &e),
@@ -577,27 +668,41 @@ impl World {
 
     fn deliver(&mut self, id: u64, output: Output<Responder>) -> Result<(), String> {
         match output {
-            Output::Reply { responder: Responder::Client(call), result } => self.on_response(id, call, result),
-            Output::Reply { responder: Responder::Forwarded { from, incarnation, id: call }, result } => {
+            Output::Reply { responder: Responder::Client(call), result } => {
+                self.on_response(id, call, result)
+            }
+            Output::Reply {
+                responder: Responder::Forwarded { from, incarnation, id: call },
+                result,
+            } => {
                 self.send_once(id, from, Packet::Response { incarnation, id: call, result });
                 Ok(())
             }
-            Output::Read { responder: Responder::Client(call), principal, request } => self.begin_read(id, call, &principal, &request),
+            Output::Read { responder: Responder::Client(call), principal, request } => {
+                self.begin_read(id, call, &principal, &request)
+            }
             Output::Read { .. } => Err("a read was forwarded".into()),
             Output::Published { applied, changes } => {
                 self.publish(id, &applied)?;
-                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
+                if let Some(streams) =
+                    &mut self.nodes.get_mut(&id).expect("the member is running").streams
+                {
                     streams.publish(&applied, changes);
                 }
                 Ok(())
             }
             Output::Replaced { applied } => {
                 let node = &self.nodes[&id];
-                let before = node.process.as_ref().expect("the member is running").visible.auth().revision();
-                self.report.installs_changing_auth += u64::from(before != applied.auth().revision());
-                self.report.installs_with_watchers += u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
+                let before =
+                    node.process.as_ref().expect("the member is running").visible.auth().revision();
+                self.report.installs_changing_auth +=
+                    u64::from(before != applied.auth().revision());
+                self.report.installs_with_watchers +=
+                    u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
                 self.publish(id, &applied)?;
-                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
+                if let Some(streams) =
+                    &mut self.nodes.get_mut(&id).expect("the member is running").streams
+                {
                     streams.on_state_replaced(&applied);
                 }
                 Ok(())
@@ -609,8 +714,15 @@ impl World {
                 Ok(())
             }
             Output::Forward { responder: Responder::Client(call), .. } => self.forward(id, call),
-            Output::Forward { responder: Responder::Forwarded { from, incarnation, id: call }, .. } => {
-                self.send_once(id, from, Packet::Response { incarnation, id: call, result: Err(api::Error::NotLeader) });
+            Output::Forward {
+                responder: Responder::Forwarded { from, incarnation, id: call },
+                ..
+            } => {
+                self.send_once(
+                    id,
+                    from,
+                    Packet::Response { incarnation, id: call, result: Err(api::Error::NotLeader) },
+                );
                 Ok(())
             }
             Output::Removed => {
@@ -622,7 +734,9 @@ impl World {
                 self.log_event(|| format!("{id:x}: {text}"));
                 Ok(())
             }
-            Output::Snapshot { responder: Responder::Client(call) } => self.begin_db_snapshot(id, call),
+            Output::Snapshot { responder: Responder::Client(call) } => {
+                self.begin_db_snapshot(id, call)
+            }
             Output::Snapshot { .. } => Err("a snapshot was forwarded".into()),
             Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
         }
@@ -650,7 +764,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles a failed state check: crashes the member if an injected disk fault caused the failure, and fails the run otherwise.
+    /// Handles a failed state check: crashes the member if an injected disk fault caused the
+    /// failure, and fails the run otherwise.
     pub(super) fn on_state_error(&mut self, id: u64, e: String) -> Result<(), String> {
         match self.nodes[&id].disk.crashed() || e.contains(disk::BAD_SECTOR) {
             true => self.on_fatal_error(id, &Fatal::new(e)),
@@ -669,7 +784,8 @@ impl World {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }
         process.job_kind = Some(kind);
-        // An install that starts right after a defragmentation was either waiting for it or arrived as it completed.
+        // An install that starts right after a defragmentation was either waiting for it or arrived
+        // as it completed.
         let waited = |(kind, at_us)| kind == JobKind::Defragment && now_us - at_us < MAX_STEP_US;
         if kind == JobKind::Install && node.last_job.is_some_and(waited) {
             self.report.installed_after_defragmenting += 1;
@@ -682,7 +798,8 @@ impl World {
     /// Records that a backend job failed because the disk was full.
     fn job_refused(&mut self, id: u64) {
         self.report.flushes_refused += 1;
-        if let Some(process) = &mut self.nodes.get_mut(&id).expect("the member is running").process {
+        if let Some(process) = &mut self.nodes.get_mut(&id).expect("the member is running").process
+        {
             process.job_kind = None;
         }
     }
@@ -691,7 +808,9 @@ impl World {
     fn job_done(&mut self, id: u64) {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let Some(kind) = node.process.as_mut().and_then(|process| process.job_kind.take()) else { return };
+        let Some(kind) = node.process.as_mut().and_then(|process| process.job_kind.take()) else {
+            return;
+        };
         node.flushed_index = node.flushed_index.max(node.flushing_index);
         match kind {
             JobKind::Flush => {}
@@ -706,7 +825,8 @@ impl World {
 
     fn send_db_snapshot(&mut self, message: &Message, applied: &Applied) -> Result<(), String> {
         let db_snapshot = applied.db_snapshot();
-        let mut bytes = vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
+        let mut bytes =
+            vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
         if let Err(e) = db_snapshot.read_at(&mut bytes, 0) {
             return self.on_fatal_error(message.from, &Fatal::new(e.to_string()));
         }
@@ -714,7 +834,11 @@ impl World {
         let pause = self.rng.below(300_000);
         match self.net.transmit(&mut self.rng, now_us + pause, link, true).first() {
             Some(at_us) if self.nodes.contains_key(&link.1) => {
-                self.schedule_arrival(at_us - now_us, link.1, Packet::DbSnapshot(message.clone(), bytes));
+                self.schedule_arrival(
+                    at_us - now_us,
+                    link.1,
+                    Packet::DbSnapshot(message.clone(), bytes),
+                );
             }
             _ => self.report_snapshot_status(message, false),
         }
@@ -739,16 +863,21 @@ impl World {
         Ok(())
     }
 
-    /// Makes one attempt to forward a request to the leader. Schedules a retry, because the leader may be unknown, unreachable or deposed.
+    /// Makes one attempt to forward a request to the leader. Schedules a retry, because the leader
+    /// may be unknown, unreachable or deposed.
     fn try_forward(&mut self, call: u64, attempt: u64) {
-        let Some(pending) = self.calls.get_mut(&call).filter(|pending| pending.attempt == attempt) else { return };
+        let Some(pending) = self.calls.get_mut(&call).filter(|pending| pending.attempt == attempt)
+        else {
+            return;
+        };
         let next = attempt + 1;
         pending.attempt = next;
         let (id, request) = (pending.node, pending.request.clone());
         let node = &self.nodes[&id];
         let leader = node.leader();
         let responder = Responder::Forwarded { from: id, incarnation: node.incarnation, id: call };
-        // Do not retry a promotion in flight: the retry would fail because the member is no longer a learner.
+        // Do not retry a promotion in flight: the retry would fail because the member is no longer
+        // a learner.
         let once = matches!(request, Request::MemberPromote(_));
         if leader != id && self.nodes.contains_key(&leader) {
             self.send_once(id, leader, Packet::Request(responder, request));
@@ -763,7 +892,8 @@ impl World {
     fn on_forward_timeout(&mut self, call: u64) -> Result<(), String> {
         let Some(pending) = self.calls.get(&call) else { return Ok(()) };
         let id = pending.node;
-        let late = if self.nodes[&id].leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+        let late =
+            if self.nodes[&id].leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
         self.on_response(id, call, Err(late))
     }
 
@@ -779,14 +909,16 @@ impl World {
         self.schedule_arrival(delay, id, Packet::Local(incarnation, Input::Versions(versions)));
     }
 
-    // ---- watch streams ----------------------------------------------------------------------------------------
+    // ---- watch streams
+    // ----------------------------------------------------------------------------------------
 
     fn watch(&mut self, id: u64) -> Result<(), String> {
         let (now_us, plan) = (self.queue.now_us(), &self.plan);
         let model = self.history.newest().clone();
         let authorize = self.watch_authorizer(id)?;
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (incarnation, now_ms, paused) = (node.incarnation, node.clock_ms(now_us), node.paused_until_us > now_us);
+        let (incarnation, now_ms, paused) =
+            (node.incarnation, node.clock_ms(now_us), node.paused_until_us > now_us);
         let pause = 1 + self.rng.below(4 * plan.request_every_us);
         self.queue.schedule(pause, Event::Watch(id, incarnation));
         let Some(streams) = node.streams.as_mut().filter(|_| !paused) else { return Ok(()) };
@@ -794,8 +926,15 @@ impl World {
             0 if !self.liveness_phase => {
                 let (serial, ttl, auth) = (self.next_call, plan.ttl, plan.auth);
                 let rng = &mut self.rng;
-                let mut generator =
-                    crate::ops::Generator { rng, model: &model, serial, member_id: id, ttl, big_values: false, auth };
+                let mut generator = crate::ops::Generator {
+                    rng,
+                    model: &model,
+                    serial,
+                    member_id: id,
+                    ttl,
+                    big_values: false,
+                    auth,
+                };
                 streams.act(&mut generator, now_ms);
             }
             1..=2 => streams.read(&mut self.rng, &model).map_err(|e| format!("{id:x}: {e}"))?,
@@ -809,13 +948,18 @@ impl World {
         Ok(())
     }
 
-    /// Returns a function that authorizes a watch on member `id`, with both the production check and the model.
+    /// Returns a function that authorizes a watch on member `id`, with both the production check
+    /// and the model.
     pub(super) fn watch_authorizer(
         &self,
         id: u64,
     ) -> Result<impl Fn(&Principal, &pb::WatchCreateRequest) -> Authorization + use<>, String> {
         let visible = self.visible(id)?;
-        let model = self.history.model(visible.index()).ok_or("applied index is beyond the recorded history")?.clone();
+        let model = self
+            .history
+            .model(visible.index())
+            .ok_or("applied index is beyond the recorded history")?
+            .clone();
         Ok(move |principal: &Principal, r: &pb::WatchCreateRequest| Authorization {
             seen: access::check_watch(principal, r, &visible),
             expected: model.check_watch(principal, r),
@@ -826,7 +970,9 @@ impl World {
     pub(super) fn read_history(&mut self, id: u64) -> Result<(), String> {
         let visible = self.visible(id)?;
         let streams = self.nodes.get_mut(&id).and_then(|node| node.streams.as_mut());
-        let Some((streams, job)) = streams.and_then(|streams| streams.take_job().map(|job| (streams, job))) else {
+        let Some((streams, job)) =
+            streams.and_then(|streams| streams.take_job().map(|job| (streams, job)))
+        else {
             return Ok(());
         };
         match job.run(&*visible) {
@@ -849,7 +995,12 @@ impl World {
 
     /// Moves a random watch client from another member, running or not, to member `to`.
     pub(super) fn move_watchers(&mut self, to: u64) {
-        let from: Vec<u64> = self.nodes.values().filter(|n| n.id != to && n.streams.is_some()).map(|n| n.id).collect();
+        let from: Vec<u64> = self
+            .nodes
+            .values()
+            .filter(|n| n.id != to && n.streams.is_some())
+            .map(|n| n.id)
+            .collect();
         if from.is_empty() {
             return;
         }
@@ -863,7 +1014,9 @@ impl World {
 
     pub(super) fn attach_client(&mut self, from: u64, to: u64, client: Client) {
         let (now_us, watchers) = (self.queue.now_us(), client.watchers());
-        self.log_event(|| format!("a client with {watchers} watchers moves from {from:x} to {to:x}"));
+        self.log_event(|| {
+            format!("a client with {watchers} watchers moves from {from:x} to {to:x}")
+        });
         let node = self.nodes.get_mut(&to).expect("the member is running");
         let now_ms = node.clock_ms(now_us);
         if let Some(streams) = &mut node.streams {
@@ -880,7 +1033,9 @@ impl World {
         let process = node.process.as_ref().expect("the member is running");
         match &mut node.streams {
             Some(streams) => streams.restart(&process.visible, now_ms),
-            None => node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible)),
+            None => {
+                node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible))
+            }
         }
         if streams > 0 {
             self.queue.schedule(1000, Event::Watch(id, incarnation));
@@ -895,7 +1050,8 @@ mod tests {
     #[test]
     fn initial_members_have_unique_peer_urls() {
         // With 1,000 random IDs, some share the low 16 bits from which peer URLs are derived.
-        let world = World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
+        let world =
+            World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
         assert_eq!(world.nodes.keys().map(|id| peer_url(*id)).collect::<BTreeSet<_>>().len(), 1000);
     }
 }

@@ -1,4 +1,5 @@
-//! The model of users, roles and permissions, which checks keys and ranges by scanning the granted permissions.
+//! The model of users, roles and permissions, which checks keys and ranges by scanning the granted
+//! permissions.
 
 use super::{Model, covers};
 use crate::ops::Op;
@@ -6,7 +7,7 @@ use api::Error;
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use member::{Request, Response, Principal};
+use member::{Principal, Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -54,7 +55,9 @@ type AuthResult = Result<(), Error>;
 
 fn stored_password(hashed: &str) -> Bytes {
     let found = PASSWORDS.iter().find(|(text, _)| *text == hashed);
-    found.map(|(_, bytes)| Bytes::from_static(bytes)).expect("clients only use passwords from PASSWORDS")
+    found
+        .map(|(_, bytes)| Bytes::from_static(bytes))
+        .expect("clients only use passwords from PASSWORDS")
 }
 
 impl Auth {
@@ -73,7 +76,11 @@ impl Auth {
 
     fn require_user(&self, principal: &Principal) -> Result<AuthInfo, Error> {
         let auth_info = self.auth_info(principal)?;
-        if self.enabled && matches!(principal, Principal::Anonymous) { Err(Error::UserEmpty) } else { Ok(auth_info) }
+        if self.enabled && matches!(principal, Principal::Anonymous) {
+            Err(Error::UserEmpty)
+        } else {
+            Ok(auth_info)
+        }
     }
 
     fn is_root(&self, name: &str) -> bool {
@@ -106,7 +113,8 @@ impl Auth {
         }
     }
 
-    /// Returns whether user `name` has the given access to the key or range. The auth revision is not checked.
+    /// Returns whether user `name` has the given access to the key or range. The auth revision is
+    /// not checked.
     pub fn is_permitted(&self, name: &str, key: &Bytes, end: &Bytes, access: Access) -> bool {
         let Some(user) = self.users.get(name) else { return false };
         if self.is_root(name) {
@@ -114,14 +122,19 @@ impl Auth {
         }
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role)).flatten();
         let excluded = if access == Access::Read { Type::Write } else { Type::Read };
-        let granted: Vec<&Permission> = granted.filter(|p| p.perm_type != excluded as i32).collect();
+        let granted: Vec<&Permission> =
+            granted.filter(|p| p.perm_type != excluded as i32).collect();
         if end.is_empty() {
             return granted.iter().any(|p| covers(&p.key, &p.range_end, key));
         }
-        // Walk through adjacent or overlapping permissions until the range is covered or there is a gap.
+        // Walk through adjacent or overlapping permissions until the range is covered or there is a
+        // gap.
         let mut at = key.clone();
         loop {
-            let reach = granted.iter().filter(|p| covers(&p.key, &p.range_end, &at)).map(|p| exclusive_end(p));
+            let reach = granted
+                .iter()
+                .filter(|p| covers(&p.key, &p.range_end, &at))
+                .map(|p| exclusive_end(p));
             let Some(reach) = reach.max_by(|a, b| order(a).cmp(&order(b))) else { return false };
             match (end.as_ref(), &reach) {
                 (_, None) => return true,
@@ -133,7 +146,8 @@ impl Auth {
         }
     }
 
-    /// Requires the root role unless `own` is set, which means that the caller is querying their own user or role.
+    /// Requires the root role unless `own` is set, which means that the caller is querying their
+    /// own user or role.
     fn check_admin_or_own(&self, auth_info: &AuthInfo, own: bool) -> AuthResult {
         self.check_admin(auth_info).or_else(|e| if own { Ok(()) } else { Err(e) })
     }
@@ -170,13 +184,19 @@ impl Model {
             Request::AssignToken(_) | Request::Range(_) | Request::MemberList(_) => Ok(()),
             Request::Txn(r) if Op::Txn(r.clone()).is_read() => Ok(()),
             Request::LeaseGrant(_) | Request::LeaseRevoke(_) => require_user().map(drop),
-            Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => require_user().map(drop),
+            Request::Alarm(r) if r.action == pb::alarm_request::AlarmAction::Get as i32 => {
+                require_user().map(drop)
+            }
             Request::LeaseKeepAlive(r) => self.check_lease(&require_user()?, r.id, Access::Write),
-            Request::LeaseTimeToLive(r) if r.keys => self.check_lease(&require_user()?, r.id, Access::Read),
+            Request::LeaseTimeToLive(r) if r.keys => {
+                self.check_lease(&require_user()?, r.id, Access::Read)
+            }
             Request::LeaseTimeToLive(_) | Request::Status(_) => require_user().map(drop),
             Request::LeaseLeases(_) => {
                 let auth_info = require_user()?;
-                self.lease_ids().into_iter().try_for_each(|id| self.check_lease(&auth_info, id, Access::Read))
+                self.lease_ids()
+                    .into_iter()
+                    .try_for_each(|id| self.check_lease(&auth_info, id, Access::Read))
             }
             Request::Compact(_)
             | Request::Alarm(_)
@@ -222,22 +242,42 @@ impl Model {
         self.auth.check(&self.auth.auth_info(principal)?, &key, &r.range_end, Access::Read)
     }
 
-    pub(super) fn check_put_permission(&self, auth_info: &AuthInfo, r: &pb::PutRequest) -> AuthResult {
+    pub(super) fn check_put_permission(
+        &self,
+        auth_info: &AuthInfo,
+        r: &pb::PutRequest,
+    ) -> AuthResult {
         self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Write)?;
         self.check_lease(auth_info, r.lease, Access::Write)?;
-        if r.prev_kv { self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Read) } else { Ok(()) }
+        if r.prev_kv {
+            self.auth.check(auth_info, &r.key, &Bytes::new(), Access::Read)
+        } else {
+            Ok(())
+        }
     }
 
-    pub(super) fn check_delete(&self, auth_info: &AuthInfo, r: &pb::DeleteRangeRequest) -> AuthResult {
+    pub(super) fn check_delete(
+        &self,
+        auth_info: &AuthInfo,
+        r: &pb::DeleteRangeRequest,
+    ) -> AuthResult {
         self.auth.check(auth_info, &r.key, &r.range_end, Access::Write)?;
-        if r.prev_kv { self.auth.check(auth_info, &r.key, &r.range_end, Access::Read) } else { Ok(()) }
+        if r.prev_kv {
+            self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn check_txn(&self, auth_info: &AuthInfo, r: &pb::TxnRequest) -> AuthResult {
         use pb::request_op::Request as Op;
-        r.compare.iter().try_for_each(|c| self.auth.check(auth_info, &c.key, &c.range_end, Access::Read))?;
+        r.compare
+            .iter()
+            .try_for_each(|c| self.auth.check(auth_info, &c.key, &c.range_end, Access::Read))?;
         r.success.iter().chain(&r.failure).try_for_each(|op| match &op.request {
-            Some(Op::RequestRange(r)) => self.auth.check(auth_info, &r.key, &r.range_end, Access::Read),
+            Some(Op::RequestRange(r)) => {
+                self.auth.check(auth_info, &r.key, &r.range_end, Access::Read)
+            }
             Some(Op::RequestPut(r)) => self.check_put_permission(auth_info, r),
             Some(Op::RequestDeleteRange(r)) => self.check_delete(auth_info, r),
             Some(Op::RequestTxn(r)) => self.check_txn(auth_info, r),
@@ -249,14 +289,24 @@ impl Model {
         if self.auth.check_admin(auth_info).is_ok() || !self.leases.contains_key(&id) {
             return Ok(());
         }
-        self.attached(id).iter().try_for_each(|key| self.auth.check(auth_info, key, &Bytes::new(), access))
+        self.attached(id)
+            .iter()
+            .try_for_each(|key| self.auth.check(auth_info, key, &Bytes::new(), access))
     }
 
     /// Applies an auth request, which is the log entry at `index`.
-    pub(super) fn apply_auth(&mut self, request: &Request, auth_info: &AuthInfo, index: u64) -> Result<Response, Error> {
+    pub(super) fn apply_auth(
+        &mut self,
+        request: &Request,
+        auth_info: &AuthInfo,
+        index: u64,
+    ) -> Result<Response, Error> {
         let allows_non_admin = matches!(
             request,
-            Request::AssignToken(_) | Request::AuthStatus(_) | Request::UserGet(_) | Request::RoleGet(_)
+            Request::AssignToken(_)
+                | Request::AuthStatus(_)
+                | Request::UserGet(_)
+                | Request::RoleGet(_)
         );
         if !allows_non_admin {
             self.auth.check_admin(auth_info)?;
@@ -316,10 +366,16 @@ impl Model {
             }
             Request::UserChangePassword(r) => {
                 let user = auth.user(&r.name)?;
-                user.password = if user.no_password { Bytes::new() } else { stored_password(&r.hashed_password) };
+                user.password = if user.no_password {
+                    Bytes::new()
+                } else {
+                    stored_password(&r.hashed_password)
+                };
                 // The auth revision advances even if the password is unchanged.
                 auth.revision += 1;
-                return Ok(Response::UserChangePassword(pb::AuthUserChangePasswordResponse { header }));
+                return Ok(Response::UserChangePassword(pb::AuthUserChangePasswordResponse {
+                    header,
+                }));
             }
             Request::UserGrantRole(r) => {
                 let known = r.role == "root" || auth.roles.contains_key(&r.role);
@@ -350,7 +406,10 @@ impl Model {
                 Response::RoleAdd(pb::AuthRoleAddResponse { header })
             }
             Request::RoleGet(r) => {
-                let held = auth.users.get(&auth_info.user).is_some_and(|user| user.roles.contains(&r.role));
+                let held = auth
+                    .users
+                    .get(&auth_info.user)
+                    .is_some_and(|user| user.roles.contains(&r.role));
                 auth.check_admin_or_own(auth_info, held)?;
                 let granted = auth.roles.get(&r.role).ok_or(Error::RoleNotFound)?;
                 let all = Permission {
@@ -377,11 +436,14 @@ impl Model {
                 auth.grant(r)?;
                 // The auth revision advances even if the permission was already granted.
                 auth.revision += 1;
-                return Ok(Response::RoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header }));
+                return Ok(Response::RoleGrantPermission(pb::AuthRoleGrantPermissionResponse {
+                    header,
+                }));
             }
             Request::RoleRevokePermission(r) => {
                 let granted = auth.roles.get_mut(&r.role).ok_or(Error::RoleNotFound)?;
-                let at = granted.iter().position(|p| (&p.key, &p.range_end) == (&r.key, &r.range_end));
+                let at =
+                    granted.iter().position(|p| (&p.key, &p.range_end) == (&r.key, &r.range_end));
                 granted.remove(at.ok_or(Error::PermissionNotGranted)?);
                 Response::RoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
             }
@@ -407,10 +469,12 @@ impl Auth {
         Ok(())
     }
 
-    /// Grants a permission to a role, replacing any with the same start key. Comparing start keys suffices because simulated clients use one range end per key.
+    /// Grants a permission to a role, replacing any with the same start key. Comparing start keys
+    /// suffices because simulated clients use one range end per key.
     fn grant(&mut self, r: &pb::AuthRoleGrantPermissionRequest) -> AuthResult {
         let new = r.perm.clone().ok_or(Error::PermissionNotGiven)?;
-        let ends = new.range_end.is_empty() || new.range_end.as_ref() == [0] || new.range_end > new.key;
+        let ends =
+            new.range_end.is_empty() || new.range_end.as_ref() == [0] || new.range_end > new.key;
         if new.key.is_empty() || !ends {
             return Err(Error::InvalidAuthMgmt);
         }
@@ -429,13 +493,30 @@ mod tests {
     #[test]
     fn adjacent_and_unbounded_permissions_cover_ranges() {
         let mut auth = Auth { enabled: true, ..Auth::default() };
-        let permission =
-            |key: &'static str, end: &'static str| Permission { perm_type: 0, key: key.into(), range_end: end.into() };
-        let granted = vec![permission("a", "c"), permission("c", "e"), permission("g", ""), permission("x", "\0")];
+        let permission = |key: &'static str, end: &'static str| Permission {
+            perm_type: 0,
+            key: key.into(),
+            range_end: end.into(),
+        };
+        let granted = vec![
+            permission("a", "c"),
+            permission("c", "e"),
+            permission("g", ""),
+            permission("x", "\0"),
+        ];
         auth.roles.insert("r".into(), granted);
         auth.users.insert("u".into(), User { roles: ["r".to_owned()].into(), ..User::default() });
-        let may = |key: &'static str, end: &'static str| auth.is_permitted("u", &key.into(), &end.into(), Access::Read);
-        assert!(may("a", "e") && may("b", "d") && may("d", "") && may("g", "g\0") && may("x", "\0") && may("y", "z"));
+        let may = |key: &'static str, end: &'static str| {
+            auth.is_permitted("u", &key.into(), &end.into(), Access::Read)
+        };
+        assert!(
+            may("a", "e")
+                && may("b", "d")
+                && may("d", "")
+                && may("g", "g\0")
+                && may("x", "\0")
+                && may("y", "z")
+        );
         assert!(!may("a", "g") && !may("e", "") && !may("a", "\0") && !may("g", "h"));
         assert!(!auth.is_permitted("u", &"a".into(), &"".into(), Access::Write));
     }

@@ -6,11 +6,13 @@ use prost::Message as _;
 use std::collections::BTreeSet;
 
 impl Model {
-    /// Computes HashKV at an uncompacted revision, following Go etcd's `server/storage/mvcc/hash.go`.
+    /// Computes HashKV at an uncompacted revision, following Go etcd's
+    /// `server/storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> u32 {
         let mut hash = crc32c_update(0, b"key");
         let records = || self.records.iter().filter(|r| r.main <= revision);
-        // Equivalent of Go etcd's `index.Keep(revision)`: the latest revision of every key that existed then. An empty set is ignored.
+        // Equivalent of Go etcd's `index.Keep(revision)`: the latest revision of every key that
+        // existed then. An empty set is ignored.
         let newest: BTreeSet<_> = self.newest_at(revision).into_values().collect();
         let lived = records().filter(|r| r.kv.is_some()).map(|r| (r.main, r.sub));
         let keep: BTreeSet<_> = lived.filter(|at| newest.contains(at)).collect();
@@ -27,7 +29,9 @@ impl Model {
             if r.kv.is_none() {
                 key.push(b't');
             }
-            let value = r.kv.clone().unwrap_or_else(|| KeyValue { key: r.key.clone(), ..KeyValue::default() });
+            let value =
+                r.kv.clone()
+                    .unwrap_or_else(|| KeyValue { key: r.key.clone(), ..KeyValue::default() });
             hash = crc32c_update(hash, &key);
             hash = crc32c_update(hash, &value.encode_to_vec());
         }

@@ -1,4 +1,5 @@
-//! The model of cluster membership, derived from the raft log. Each member has exactly one peer URL.
+//! The model of cluster membership, derived from the raft log. Each member has exactly one peer
+//! URL.
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
@@ -46,7 +47,8 @@ impl Members {
         use ConfChangeKind as Kind;
         let (id, context) = (change.node_id, String::from_utf8_lossy(&change.context));
         let url = after(&context, r#""peerURLs":[""#).to_owned();
-        let taken = !url.is_empty() && self.present.iter().any(|(other, member)| *other != id && member.url == url);
+        let taken = !url.is_empty()
+            && self.present.iter().any(|(other, member)| *other != id && member.url == url);
         let learners = self.present.values().filter(|member| member.learner).count();
         let only_voter = self.voters() == [id];
         let promotes = context.contains(r#""isPromote":true"#);
@@ -58,7 +60,9 @@ impl Members {
                 false => return Err(api::Error::MemberNotLearner),
             },
             (Kind::AddNode | Kind::AddLearnerNode, Some(_)) => return Err(api::Error::MemberExist),
-            (Kind::RemoveNode, Some(_)) if only_voter => return Err(api::Error::MemberNotEnoughStarted),
+            (Kind::RemoveNode, Some(_)) if only_voter => {
+                return Err(api::Error::MemberNotEnoughStarted);
+            }
             (Kind::RemoveNode, Some(_)) => {
                 self.present.remove(&id);
                 self.removed.insert(id);
@@ -66,7 +70,9 @@ impl Members {
             (Kind::UpdateNode | Kind::RemoveNode, None) => return Err(api::Error::MemberNotFound),
             _ if taken => return Err(api::Error::PeerURLExist),
             (Kind::UpdateNode, Some(member)) => member.url = url,
-            (Kind::AddLearnerNode, None) if learners >= MAX_LEARNERS => return Err(api::Error::TooManyLearners),
+            (Kind::AddLearnerNode, None) if learners >= MAX_LEARNERS => {
+                return Err(api::Error::TooManyLearners);
+            }
             (kind @ (Kind::AddNode | Kind::AddLearnerNode), None) => {
                 self.present.insert(id, Member { url, learner: kind == Kind::AddLearnerNode });
             }
@@ -92,17 +98,29 @@ mod tests {
     #[test]
     fn membership_changes_follow_etcd_rules() {
         use ConfChangeKind as Kind;
-        let (a, b) = (r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#, r#"{"id":2,"peerURLs":["http://b:1"]}"#);
+        let (a, b) = (
+            r#"{"id":1,"peerURLs":["http://a:1"],"name":"a"}"#,
+            r#"{"id":2,"peerURLs":["http://b:1"]}"#,
+        );
         let mut members = Members::default();
         assert_eq!(members.apply(&change(Kind::AddNode, 1, a)), Ok(()));
-        assert_eq!(members.apply(&change(Kind::AddLearnerNode, 2, a)), Err(api::Error::PeerURLExist));
+        assert_eq!(
+            members.apply(&change(Kind::AddLearnerNode, 2, a)),
+            Err(api::Error::PeerURLExist)
+        );
         assert_eq!(members.apply(&change(Kind::AddLearnerNode, 2, b)), Ok(()));
         assert_eq!(members.apply(&change(Kind::UpdateNode, 2, a)), Err(api::Error::PeerURLExist));
-        assert_eq!(members.apply(&change(Kind::UpdateNode, 2, r#"{"id":2,"peerURLs":["http://c:1"]}"#)), Ok(()));
+        assert_eq!(
+            members.apply(&change(Kind::UpdateNode, 2, r#"{"id":2,"peerURLs":["http://c:1"]}"#)),
+            Ok(())
+        );
         assert_eq!(members.present[&2], Member { url: "http://c:1".into(), learner: true });
         let promotion = r#"{"id":2,"peerURLs":null,"isPromote":true}"#;
         assert_eq!(members.apply(&change(Kind::AddNode, 2, promotion)), Ok(()));
-        assert_eq!(members.apply(&change(Kind::AddNode, 2, promotion)), Err(api::Error::MemberNotLearner));
+        assert_eq!(
+            members.apply(&change(Kind::AddNode, 2, promotion)),
+            Err(api::Error::MemberNotLearner)
+        );
         assert_eq!(members.apply(&change(Kind::RemoveNode, 2, "")), Ok(()));
         assert_eq!(members.apply(&change(Kind::AddNode, 2, b)), Err(api::Error::MemberNotFound));
         assert_eq!(members.present.len(), 1);

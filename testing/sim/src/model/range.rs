@@ -1,4 +1,5 @@
-//! The model of range requests: selects the keys in the range, then filters, sorts and applies the limit.
+//! The model of range requests: selects the keys in the range, then filters, sorts and applies the
+//! limit.
 
 use super::{Model, covers};
 use api::pb::etcdserverpb as pb;
@@ -15,14 +16,25 @@ impl Model {
         if r.revision > 0 && r.revision < self.compacted {
             return Err(api::Error::Compacted);
         }
-        let all = if r.revision <= 0 { self.live.values().cloned().collect() } else { self.at(r.revision) };
-        let mut kvs: Vec<KeyValue> = all.into_iter().filter(|kv| covers(&r.key, &r.range_end, &kv.key)).collect();
+        let all = if r.revision <= 0 {
+            self.live.values().cloned().collect()
+        } else {
+            self.at(r.revision)
+        };
+        let mut kvs: Vec<KeyValue> =
+            all.into_iter().filter(|kv| covers(&r.key, &r.range_end, &kv.key)).collect();
         let count = kvs.len() as i64;
         if r.count_only {
-            return Ok(pb::RangeResponse { header: self.header(), kvs: Vec::new(), more: false, count });
+            return Ok(pb::RangeResponse {
+                header: self.header(),
+                kvs: Vec::new(),
+                more: false,
+                count,
+            });
         }
         let limit = if r.limit > 0 { r.limit as usize } else { usize::MAX };
-        // Without a sort order or filters, Go etcd fetches only `limit + 1` keys and sorts just those, whatever the sort target.
+        // Without a sort order or filters, Go etcd fetches only `limit + 1` keys and sorts just
+        // those, whatever the sort target.
         if r.sort_order() == SortOrder::None && !is_filtered(r) {
             kvs.truncate(limit.saturating_add(1));
         }
@@ -32,7 +44,8 @@ impl Model {
         kvs.truncate(limit);
         if r.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-            // Since etcd 3.7, keys-only ranges are served from the key index, which has no lease IDs, unless they sort by value.
+            // Since etcd 3.7, keys-only ranges are served from the key index, which has no lease
+            // IDs, unless they sort by value.
             let indexed = r.sort_target() != SortTarget::Value;
             kvs.iter_mut().filter(|_| indexed).for_each(|kv| kv.lease = 0);
         }

@@ -1,4 +1,5 @@
-//! The model of transactions: evaluates all comparisons, then validates all operations, then applies them.
+//! The model of transactions: evaluates all comparisons, then validates all operations, then
+//! applies them.
 
 use super::{Model, WriteTxn, covers};
 use api::pb::etcdserverpb as pb;
@@ -29,19 +30,24 @@ struct WriteSet<'r> {
 }
 
 impl<'r> WriteSet<'r> {
-    /// Collects the writes of `ops`, or returns `None` if etcd would reject them with a duplicate key error.
+    /// Collects the writes of `ops`, or returns `None` if etcd would reject them with a duplicate
+    /// key error.
     fn from_ops(ops: &'r [pb::RequestOp]) -> Option<WriteSet<'r>> {
         let requests = || ops.iter().filter_map(|op| op.request.as_ref());
-        let deletes = requests().filter_map(|op| if let Request::RequestDeleteRange(r) = op { Some(r) } else { None });
+        let deletes = requests()
+            .filter_map(|op| if let Request::RequestDeleteRange(r) = op { Some(r) } else { None });
         let mut all = WriteSet { puts: Vec::new(), deletes: deletes.collect() };
-        for r in requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None }) {
+        for r in
+            requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None })
+        {
             let (then, other) = (WriteSet::from_ops(&r.success)?, WriteSet::from_ops(&r.failure)?);
             // Only one branch runs, so both may put the same key.
             let only_there = other.puts.iter().filter(|key| !then.puts.contains(key));
             then.puts.iter().chain(only_there).try_for_each(|key| all.put(key))?;
             all.deletes.extend(then.deletes.iter().chain(&other.deletes));
         }
-        let mut puts = requests().filter_map(|op| if let Request::RequestPut(r) = op { Some(&r.key) } else { None });
+        let mut puts = requests()
+            .filter_map(|op| if let Request::RequestPut(r) = op { Some(&r.key) } else { None });
         puts.try_for_each(|key| all.put(key))?;
         Some(all)
     }
@@ -79,14 +85,17 @@ impl Model {
     fn choose(&self, r: &pb::TxnRequest) -> Path {
         let succeeded = r.compare.iter().all(|c| self.compare(c));
         let mut path = Path { succeeded, nested: Vec::new() };
-        let nested = path.ops(r).filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None });
+        let nested = path
+            .ops(r)
+            .filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None });
         path.nested = nested.map(|r| self.choose(r)).collect();
         path
     }
 
     /// Validates the operations on the chosen path. `deleted` collects the deletes seen so far.
     ///
-    /// A put with `ignore_value` or `ignore_lease` fails the whole transaction if an earlier operation deleted its key. Go etcd panics on every member in that case.
+    /// A put with `ignore_value` or `ignore_lease` fails the whole transaction if an earlier
+    /// operation deleted its key. Go etcd panics on every member in that case.
     fn check_path<'r>(
         &self,
         r: &'r pb::TxnRequest,
@@ -96,18 +105,26 @@ impl Model {
         let mut nested = path.nested.iter();
         for op in path.ops(r) {
             match op {
-                Request::RequestRange(r) if r.revision > self.revision => return Err(api::Error::FutureRev),
+                Request::RequestRange(r) if r.revision > self.revision => {
+                    return Err(api::Error::FutureRev);
+                }
                 Request::RequestRange(r) if r.revision != 0 && r.revision < self.compacted => {
                     return Err(api::Error::Compacted);
                 }
                 Request::RequestPut(r) => {
                     self.check_put(r)?;
                     let keeps = r.ignore_value || r.ignore_lease;
-                    if keeps && deleted.iter().any(|deleted| covers(&deleted.key, &deleted.range_end, &r.key)) {
+                    if keeps
+                        && deleted
+                            .iter()
+                            .any(|deleted| covers(&deleted.key, &deleted.range_end, &r.key))
+                    {
                         return Err(api::Error::KeyNotFound);
                     }
                 }
-                Request::RequestTxn(r) => self.check_path(r, nested.next().expect("each nested txn has a path"), deleted)?,
+                Request::RequestTxn(r) => {
+                    self.check_path(r, nested.next().expect("each nested txn has a path"), deleted)?
+                }
                 Request::RequestDeleteRange(r) => deleted.push(r),
                 Request::RequestRange(_) => {}
             }
@@ -115,9 +132,11 @@ impl Model {
         Ok(())
     }
 
-    /// Evaluates a comparison, which every key in its range must satisfy. For a missing key, value comparisons fail and numeric fields are 0.
+    /// Evaluates a comparison, which every key in its range must satisfy. For a missing key, value
+    /// comparisons fail and numeric fields are 0.
     fn compare(&self, c: &pb::Compare) -> bool {
-        let inside: Vec<_> = self.live.values().filter(|kv| covers(&c.key, &c.range_end, &kv.key)).collect();
+        let inside: Vec<_> =
+            self.live.values().filter(|kv| covers(&c.key, &c.range_end, &kv.key)).collect();
         if inside.is_empty() {
             return match c.target() {
                 CompareTarget::Value => false,
@@ -168,24 +187,30 @@ impl WriteTxn<'_> {
                 Request::RequestRange(r) => Response::ResponseRange(self.range(r)),
                 Request::RequestPut(r) => Response::ResponsePut(self.put(r)),
                 Request::RequestDeleteRange(r) => Response::ResponseDeleteRange(self.delete(r)),
-                Request::RequestTxn(r) => Response::ResponseTxn(self.txn(r, nested.next().expect("each nested txn has a path"))),
+                Request::RequestTxn(r) => Response::ResponseTxn(
+                    self.txn(r, nested.next().expect("each nested txn has a path")),
+                ),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
         }
         pb::TxnResponse { header: None, succeeded: path.succeeded, responses }
     }
 
-    /// Runs a range inside the transaction. At the current revision, it sees the transaction's earlier writes.
+    /// Runs a range inside the transaction. At the current revision, it sees the transaction's
+    /// earlier writes.
     fn range(&self, r: &pb::RangeRequest) -> pb::RangeResponse {
         let response = self.model.range(r).expect("the path was checked");
         pb::RangeResponse { header: None, ..response }
     }
 }
 
-/// Normalizes a response for comparison with the model: keeps only the revision in its header, and removes nested headers.
+/// Normalizes a response for comparison with the model: keeps only the revision in its header, and
+/// removes nested headers.
 pub fn normalize(response: &mut member::Response) {
     let keep = |header: &mut Option<pb::ResponseHeader>| {
-        *header = header.take().map(|h| pb::ResponseHeader { revision: h.revision, ..Default::default() });
+        *header = header
+            .take()
+            .map(|h| pb::ResponseHeader { revision: h.revision, ..Default::default() });
     };
     match response {
         member::Response::Put(r) => keep(&mut r.header),
@@ -248,7 +273,11 @@ mod tests {
     }
 
     fn put(key: &'static str) -> Request {
-        Request::RequestPut(pb::PutRequest { key: key.into(), value: "new".into(), ..Default::default() })
+        Request::RequestPut(pb::PutRequest {
+            key: key.into(),
+            value: "new".into(),
+            ..Default::default()
+        })
     }
 
     fn delete(key: &'static str, end: &'static str) -> Request {
@@ -267,10 +296,19 @@ mod tests {
         assert!(refused(vec![put("b"), delete("a", "c")]));
         assert!(refused(vec![nested(vec![delete("b", "")]), put("b")]));
         assert!(refused(vec![nested(vec![put("b")]), nested(vec![put("b")])]));
-        assert!(!refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]), "a delete in a later nested txn is not a conflict");
-        assert!(!refused(vec![delete("a", "\0"), put("b")]), "an unbounded delete is not a conflict");
+        assert!(
+            !refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]),
+            "a delete in a later nested txn is not a conflict"
+        );
+        assert!(
+            !refused(vec![delete("a", "\0"), put("b")]),
+            "an unbounded delete is not a conflict"
+        );
         let both = pb::TxnRequest { failure: txn(vec![put("b")]).success, ..txn(vec![put("b")]) };
-        assert!(!has_duplicate_key(&both) && !refused(vec![Request::RequestTxn(both)]), "only one branch runs");
+        assert!(
+            !has_duplicate_key(&both) && !refused(vec![Request::RequestTxn(both)]),
+            "only one branch runs"
+        );
     }
 
     #[test]
@@ -278,7 +316,8 @@ mod tests {
         let mut model = Model::default();
         let old = pb::PutRequest { key: "b".into(), value: "old".into(), ..Default::default() };
         model.apply(&Op::Put(old.clone())).unwrap();
-        let keep = Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..old });
+        let keep =
+            Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..old });
         assert_eq!(model.txn(&txn(vec![delete("a", "\0"), keep])), Err(api::Error::KeyNotFound));
         model.txn(&txn(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])])).unwrap();
         let previous = model.events(3).iter().map(|h| h.prev.as_ref().unwrap().value.clone());

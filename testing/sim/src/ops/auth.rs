@@ -6,13 +6,14 @@ use api::pb::authpb::{Permission, UserAddOptions};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use member::access::{Client, User};
-use member::{Request, Principal};
+use member::{Principal, Request};
 use std::sync::Arc;
 
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 4] = ["root", "low", "high", "some"];
 
-/// Valid permission ranges. Each start key has one end, because Go etcd's behavior with several depends on its sort algorithm.
+/// Valid permission ranges. Each start key has one end, because Go etcd's behavior with several
+/// depends on its sort algorithm.
 const RANGES: [(&str, &str); 9] = [
     ("\0", "\0"),
     ("k00", "k04"),
@@ -56,7 +57,8 @@ impl Generator<'_> {
             n => {
                 let name = self.one_of(&USERS);
                 let revision = match n {
-                    // Simulate a JWT with an old or the latest auth revision. The latest may be ahead of the receiving member.
+                    // Simulate a JWT with an old or the latest auth revision. The latest may be
+                    // ahead of the receiving member.
                     16..=18 => Some(auth.saturating_sub(1 + self.rng.below(3)).max(1)),
                     19..=25 => Some(auth),
                     _ => None,
@@ -78,15 +80,21 @@ impl Generator<'_> {
         (Op::Auth(Box::new(request)), principal)
     }
 
-    /// Returns the next request needed to set up users with different permissions and enable auth, or `None` if setup is complete.
+    /// Returns the next request needed to set up users with different permissions and enable auth,
+    /// or `None` if setup is complete.
     pub fn next_setup_request(&mut self) -> Option<Request> {
         let auth: &Auth = &self.model.auth;
         let user = USERS.iter().find(|name| !auth.users.contains_key(**name));
         let role = ROLES[1..].iter().find(|name| !auth.roles.contains_key(**name));
-        let incomplete_role = auth.roles.iter().find(|(name, granted)| *name != "root" && granted.len() < 2);
+        let incomplete_role =
+            auth.roles.iter().find(|(name, granted)| *name != "root" && granted.len() < 2);
         let roleless_user = auth.users.iter().find(|(_, user)| user.roles.is_empty());
-        let (user, role) = (user.map(|name| (*name).to_owned()), role.map(|name| (*name).to_owned()));
-        let (incomplete_role, roleless_user) = (incomplete_role.map(|(name, _)| name.clone()), roleless_user.map(|(name, _)| name.clone()));
+        let (user, role) =
+            (user.map(|name| (*name).to_owned()), role.map(|name| (*name).to_owned()));
+        let (incomplete_role, roleless_user) = (
+            incomplete_role.map(|(name, _)| name.clone()),
+            roleless_user.map(|(name, _)| name.clone()),
+        );
         let enabled = auth.enabled;
         if let Some(name) = user {
             return Some(self.add_user(name));
@@ -108,7 +116,12 @@ impl Generator<'_> {
         let no_password = self.rng.one_in(4);
         let hashed_password = if no_password { String::new() } else { self.password() };
         let options = (no_password || self.rng.one_in(2)).then_some(UserAddOptions { no_password });
-        Request::UserAdd(pb::AuthUserAddRequest { name, password: String::new(), options, hashed_password })
+        Request::UserAdd(pb::AuthUserAddRequest {
+            name,
+            password: String::new(),
+            options,
+            hashed_password,
+        })
     }
 
     fn password(&mut self) -> String {
@@ -139,7 +152,11 @@ impl Generator<'_> {
             4..=5 => {
                 let hashed_password = self.password();
                 let password = String::new();
-                Request::UserChangePassword(pb::AuthUserChangePasswordRequest { name, password, hashed_password })
+                Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                    name,
+                    password,
+                    hashed_password,
+                })
             }
             6..=9 => Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: name, role }),
             10..=13 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role }),
@@ -148,7 +165,11 @@ impl Generator<'_> {
             16..=21 => self.grant(role),
             22..=25 => {
                 let (key, range_end) = self.range();
-                Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
+                Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest {
+                    role,
+                    key,
+                    range_end,
+                })
             }
             26..=27 => Request::AuthEnable(pb::AuthEnableRequest {}),
             28 => Request::AuthDisable(pb::AuthDisableRequest {}),
@@ -160,7 +181,11 @@ impl Generator<'_> {
             _ => {
                 let simple_token = format!("token{}", self.serial);
                 let password = String::new();
-                Request::AssignToken(pb::InternalAuthenticateRequest { name, password, simple_token })
+                Request::AssignToken(pb::InternalAuthenticateRequest {
+                    name,
+                    password,
+                    simple_token,
+                })
             }
         }
     }

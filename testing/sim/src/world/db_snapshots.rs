@@ -1,4 +1,5 @@
-//! Checks that streaming database snapshots and pinned states stay unchanged while the member keeps running.
+//! Checks that streaming database snapshots and pinned states stay unchanged while the member keeps
+//! running.
 
 use super::World;
 use super::requests::Call;
@@ -26,17 +27,26 @@ pub(super) struct Pin {
 }
 
 impl World {
-    /// Starts streaming a database snapshot, once the member reports that its backend contains all writes before the request.
+    /// Starts streaming a database snapshot, once the member reports that its backend contains all
+    /// writes before the request.
     pub(super) fn begin_db_snapshot(&mut self, call_id: u64) -> Result<(), String> {
         let Some(Call::Snapshot { revision }) = self.calls.remove(&call_id) else {
             return Err(format!("database snapshot for unknown request {call_id}"));
         };
         if self.frozen.revision < revision {
-            return Err(format!("database snapshot {call_id} must include revision {revision}, but is at {}", self.frozen.revision));
+            return Err(format!(
+                "database snapshot {call_id} must include revision {revision}, but is at {}",
+                self.frozen.revision
+            ));
         }
-        let snapshot = self.member.as_ref().ok_or("the member is not running")?.applied().db_snapshot();
+        let snapshot =
+            self.member.as_ref().ok_or("the member is not running")?.applied().db_snapshot();
         self.log_event(|| format!("snapshot {call_id}: {} bytes", snapshot.len()));
-        self.db_snapshots.push(DbSnapshotTransfer { snapshot, bytes: Vec::new(), model: self.frozen.clone() });
+        self.db_snapshots.push(DbSnapshotTransfer {
+            snapshot,
+            bytes: Vec::new(),
+            model: self.frozen.clone(),
+        });
         Ok(())
     }
 
@@ -50,7 +60,8 @@ impl World {
         Ok(())
     }
 
-    /// Streams one chunk of a database snapshot, and checks that the oldest pinned state is unchanged.
+    /// Streams one chunk of a database snapshot, and checks that the oldest pinned state is
+    /// unchanged.
     pub(super) fn poll_snapshots_and_pins(&mut self) -> Result<(), String> {
         if let Some(mut transfer) = self.db_snapshots.pop() {
             match self.stream(&mut transfer) {
@@ -73,7 +84,9 @@ impl World {
         let expected = pin.model.range(&range).map(Response::Range);
         match seen == expected {
             true => Ok(()),
-            false => Err(format!("{range:?} on a pinned state returned {seen:?}, expected {expected:?}")),
+            false => {
+                Err(format!("{range:?} on a pinned state returned {seen:?}, expected {expected:?}"))
+            }
         }
     }
 
@@ -87,7 +100,8 @@ impl World {
         Ok(transfer.bytes.len() as u64 == len)
     }
 
-    /// Opens a downloaded database snapshot with the production store and compares it with the model.
+    /// Opens a downloaded database snapshot with the production store and compares it with the
+    /// model.
     fn check_db_snapshot(&mut self, transfer: DbSnapshotTransfer) -> Result<(), String> {
         let DbSnapshotTransfer { bytes, model, .. } = transfer;
         self.report.db_snapshots += 1;
@@ -97,7 +111,8 @@ impl World {
 
     /// Checks HashKV at the current revision. `idle` is true if no compaction is in progress.
     pub(super) fn check_hash(&mut self, idle: bool) -> Result<(), String> {
-        // As in Go etcd, when no keys exist HashKV includes compacted revisions that have not been deleted yet. The hash is then predictable only after compaction finishes.
+        // As in Go etcd, when no keys exist HashKV includes compacted revisions that have not been
+        // deleted yet. The hash is then predictable only after compaction finishes.
         if self.model.is_empty() && !idle {
             return Ok(());
         }
@@ -107,13 +122,20 @@ impl World {
             Err(e) => return self.on_fatal_error(&Fatal::new(e.to_string())),
         };
         if hash.revision != self.model.revision || hash.compact_revision > self.model.compacted {
-            return Err(format!("HashKV returned {hash:?}, but the model is at revision {}", self.model.revision));
+            return Err(format!(
+                "HashKV returned {hash:?}, but the model is at revision {}",
+                self.model.revision
+            ));
         }
         if hash.compact_revision < self.model.compacted {
-            // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
+            // At exactly the compaction revision, HashKV returns the hash stored by that
+            // compaction.
             return match hash.revision == self.model.compacted {
                 true => Ok(()),
-                false => Err(format!("HashKV returned {hash:?}, but the compact revision is {}", self.model.compacted)),
+                false => Err(format!(
+                    "HashKV returned {hash:?}, but the compact revision is {}",
+                    self.model.compacted
+                )),
             };
         }
         let expected = self.model.hash_kv(self.model.revision);

@@ -1,6 +1,9 @@
 //! Crashes and restarts the single member, and checks the recovered state.
 
-use super::{CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, TIMEOUT_MS, World};
+use super::{
+    CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, TIMEOUT_MS,
+    World,
+};
 use crate::files;
 use crate::model::MIN_LEASE_TTL;
 use crate::ops::REQUEST_BYTES_MAX;
@@ -8,7 +11,9 @@ use crate::streams::OUTBOX_MAX;
 use crate::streams::Streams;
 use crate::verify::{self, Observation};
 use disk::{Crash, Fault};
-use member::member::{InitialCluster, BootConfig, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES};
+use member::member::{
+    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
+};
 use member::{Member, Output};
 use store::History as _;
 use store::lessor::CHECKPOINT_MS;
@@ -50,7 +55,11 @@ impl World {
     }
 
     fn reboot(&mut self, mut crash: Crash) -> Result<(), String> {
-        let crashes = if self.plan.faults && self.rng.one_in(3) { self.rng.below(BOOT_CRASHES_MAX + 1) } else { 0 };
+        let crashes = if self.plan.faults && self.rng.one_in(3) {
+            self.rng.below(BOOT_CRASHES_MAX + 1)
+        } else {
+            0
+        };
         for attempt in 0.. {
             if self.crash_at == Some(self.disk.operations()) {
                 // The sweep's scheduled crash has just occurred.
@@ -78,7 +87,8 @@ impl World {
         self.on_started()
     }
 
-    /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was scheduled.
+    /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was
+    /// scheduled.
     pub(super) fn arm_sweep(&mut self) -> bool {
         let left = self.crash_at.and_then(|at| at.checked_sub(self.disk.operations()));
         match left {
@@ -96,7 +106,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the recovered state contains all acknowledged writes and a prefix of the pending ones, then restarts the watch hub and its clients.
+    /// Checks that the recovered state contains all acknowledged writes and a prefix of the pending
+    /// ones, then restarts the watch hub and its clients.
     fn on_started(&mut self) -> Result<(), String> {
         let member = self.member.as_mut().ok_or("the member is not running")?;
         let applied = member.applied().clone();
@@ -130,8 +141,11 @@ impl World {
             }
             Err(e) => {
                 let (acknowledged, n) = (self.model.revision, pending.len());
-                let summary = format!("revision {acknowledged} acknowledged, {n} operations pending");
-                return Err(format!("no valid execution explains the state after the crash ({summary}): {e}"));
+                let summary =
+                    format!("revision {acknowledged} acknowledged, {n} operations pending");
+                return Err(format!(
+                    "no valid execution explains the state after the crash ({summary}): {e}"
+                ));
             }
         };
         (self.disk_full, self.wal_full_ms) = (false, None);
@@ -143,7 +157,10 @@ impl World {
         self.last_step_ms = self.now_ms;
         match &mut self.streams {
             Some(streams) => streams.restart(&applied, self.now_ms),
-            None => self.streams = Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied)),
+            None => {
+                self.streams =
+                    Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied))
+            }
         }
         for output in outputs {
             if !matches!(output, Output::Reply { .. }) {

@@ -1,9 +1,10 @@
-//! Sends client requests to the single member, and checks the responses to reads, lease requests and maintenance requests.
+//! Sends client requests to the single member, and checks the responses to reads, lease requests
+//! and maintenance requests.
 
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::model::normalize;
 use crate::ops::Op;
-use crate::verify::{PendingOp, Outcome};
+use crate::verify::{Outcome, PendingOp};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use member::{Request, Response, read};
@@ -19,7 +20,8 @@ pub(super) enum Call {
         grant: Option<(i64, u64)>,
         sent_ms: u64,
     },
-    /// A LeaseTimeToLive request. `before` holds the granted TTL and keys at request time, and `left` the bounds of the remaining TTL then, in seconds.
+    /// A LeaseTimeToLive request. `before` holds the granted TTL and keys at request time, and
+    /// `left` the bounds of the remaining TTL then, in seconds.
     TimeToLive {
         id: i64,
         keys: bool,
@@ -65,7 +67,9 @@ impl World {
         let sent_ms = self.now_ms;
         match op.is_read() {
             true => drop(self.calls.insert(call_id, Call::Read { sent_ms })),
-            false => self.pending.push_back(PendingOp { call_id, op, sent_ms, wal_full, reply: None }),
+            false => {
+                self.pending.push_back(PendingOp { call_id, op, sent_ms, wal_full, reply: None })
+            }
         }
         if self.rng.one_in(3) { self.step_member() } else { Ok(()) }
     }
@@ -86,7 +90,8 @@ impl World {
         let (call_id, sent_ms) = (self.new_call_id(), self.now_ms);
         let (request, call) = match self.rng.below(8) {
             0..=4 => {
-                // Remember the current grant, so that this renewal is not credited to a later lease with the same ID.
+                // Remember the current grant, so that this renewal is not credited to a later lease
+                // with the same ID.
                 let grant = self.model.lease(id);
                 self.clocks.renewal_requested(id, sent_ms);
                 let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
@@ -95,7 +100,8 @@ impl World {
             5..=6 => {
                 let keys = self.rng.one_in(2);
                 let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys });
-                let (before, left) = (self.lease_and_keys(id, keys), self.clocks.ttl_bounds(id, sent_ms));
+                let (before, left) =
+                    (self.lease_and_keys(id, keys), self.clocks.ttl_bounds(id, sent_ms));
                 (request, Call::TimeToLive { id, keys, before, left, sent_ms })
             }
             _ => {
@@ -111,7 +117,10 @@ impl World {
 
     /// Returns the lease's granted TTL and, if `keys` is set, its attached keys.
     fn lease_and_keys(&self, id: i64, keys: bool) -> (Option<i64>, Vec<Bytes>) {
-        (self.model.lease(id).map(|(ttl, _)| ttl), if keys { self.model.attached(id) } else { Vec::new() })
+        (
+            self.model.lease(id).map(|(ttl, _)| ttl),
+            if keys { self.model.attached(id) } else { Vec::new() },
+        )
     }
 
     pub(super) fn send_maintenance(&mut self) -> Result<(), String> {
@@ -139,7 +148,8 @@ impl World {
         self.step_member()
     }
 
-    /// Runs a read and checks it against the latest model state. No newer state is published, and any older one would be stale.
+    /// Runs a read and checks it against the latest model state. No newer state is published, and
+    /// any older one would be stale.
     pub(super) fn check_read(&mut self, call_id: u64, request: Request) -> Result<(), String> {
         let Some(Call::Read { .. }) = self.calls.remove(&call_id) else {
             return Err(format!("read for unknown request {call_id}"));
@@ -162,36 +172,53 @@ impl World {
         self.log_event(|| format!("read {call_id}: {seen:?}"));
         match seen == expected {
             true => Ok(()),
-            false => Err(format!("read {call_id} {request:?} returned {seen:?}, expected {expected:?}")),
+            false => {
+                Err(format!("read {call_id} {request:?} returned {seen:?}, expected {expected:?}"))
+            }
         }
     }
 
     pub(super) fn check_call(&mut self, call: &Call, result: &Outcome) -> Result<(), String> {
         match (call, result) {
-            (Call::Read { sent_ms }, Err(api::Error::Timeout)) if self.now_ms >= sent_ms + TIMEOUT_MS => Ok(()),
+            (Call::Read { sent_ms }, Err(api::Error::Timeout))
+                if self.now_ms >= sent_ms + TIMEOUT_MS =>
+            {
+                Ok(())
+            }
             (Call::KeepAlive { id, grant, sent_ms }, Ok(Response::LeaseKeepAlive(r))) => {
                 self.check_keep_alive(*id, *grant, *sent_ms, r)
             }
-            (Call::KeepAlive { sent_ms, .. }, Err(api::Error::Timeout)) if self.now_ms >= sent_ms + TIMEOUT_MS => {
+            (Call::KeepAlive { sent_ms, .. }, Err(api::Error::Timeout))
+                if self.now_ms >= sent_ms + TIMEOUT_MS =>
+            {
                 Ok(())
             }
-            // Like a linearizable read, the response may reflect the state at request time or a newer one.
-            (Call::TimeToLive { id, keys, before, left, sent_ms }, Ok(Response::LeaseTimeToLive(r))) => {
-                let seen = ((r.ttl >= 0 || r.granted_ttl > 0).then_some(r.granted_ttl), r.keys.clone());
+            // Like a linearizable read, the response may reflect the state at request time or a
+            // newer one.
+            (
+                Call::TimeToLive { id, keys, before, left, sent_ms },
+                Ok(Response::LeaseTimeToLive(r)),
+            ) => {
+                let seen =
+                    ((r.ttl >= 0 || r.granted_ttl > 0).then_some(r.granted_ttl), r.keys.clone());
                 let known = seen == *before || seen == self.lease_and_keys(*id, *keys);
                 let passed = (self.now_ms - sent_ms).div_ceil(1000) as i64;
                 let then = left.map(|(low, high)| low - passed..=high);
                 // A renewal that is still pending may have just taken effect.
-                if self.calls.values().any(|call| matches!(call, Call::KeepAlive { id: renewed, .. } if renewed == id))
-                {
+                if self.calls.values().any(
+                    |call| matches!(call, Call::KeepAlive { id: renewed, .. } if renewed == id),
+                ) {
                     self.clocks.renewal_requested(*id, self.now_ms);
                 }
                 let now = self.clocks.ttl_bounds(*id, self.now_ms).map(|(low, high)| low..=high);
                 let bounds: Vec<_> = then.into_iter().chain(now).collect();
-                let valid = known && (seen.0.is_none() || bounds.iter().any(|bounds| bounds.contains(&r.ttl)));
+                let valid = known
+                    && (seen.0.is_none() || bounds.iter().any(|bounds| bounds.contains(&r.ttl)));
                 ensure(valid, "the lease's TTL or keys do not match the model")
             }
-            (Call::TimeToLive { sent_ms, .. }, Err(api::Error::Timeout)) if self.now_ms >= sent_ms + TIMEOUT_MS => {
+            (Call::TimeToLive { sent_ms, .. }, Err(api::Error::Timeout))
+                if self.now_ms >= sent_ms + TIMEOUT_MS =>
+            {
                 Ok(())
             }
             (Call::Leases { ids }, Ok(Response::LeaseLeases(r))) => {
@@ -200,18 +227,28 @@ impl World {
                 ensure(seen == *ids, "the lease list does not match the model")
             }
             (Call::Status { errors }, Ok(Response::Status(r))) => {
-                let valid = r.errors.len() == *errors && r.leader == MEMBER_ID && r.raft_applied_index <= r.raft_index;
-                ensure(valid && r.db_size_in_use <= r.db_size, "the status does not match the member's state")
+                let valid = r.errors.len() == *errors
+                    && r.leader == MEMBER_ID
+                    && r.raft_applied_index <= r.raft_index;
+                ensure(
+                    valid && r.db_size_in_use <= r.db_size,
+                    "the status does not match the member's state",
+                )
             }
             (Call::Defragment, Ok(Response::Defragment(_))) => {
                 self.report.defragmented += 1;
                 Ok(())
             }
-            (Call::Defragment, Err(_)) => ensure(self.fault_injected, "defragmentation failed although no fault was injected"),
-            (Call::Snapshot { .. }, Err(api::Error::Other(_))) => ensure(self.disk_full, "database snapshot failed although the disk is not full"),
-            (Call::Physical { revision }, Ok(Response::Compact(_)) | Err(api::Error::Compacted)) => {
-                ensure(*revision <= self.model.compacted, "nothing was compacted")
+            (Call::Defragment, Err(_)) => {
+                ensure(self.fault_injected, "defragmentation failed although no fault was injected")
             }
+            (Call::Snapshot { .. }, Err(api::Error::Other(_))) => {
+                ensure(self.disk_full, "database snapshot failed although the disk is not full")
+            }
+            (
+                Call::Physical { revision },
+                Ok(Response::Compact(_)) | Err(api::Error::Compacted),
+            ) => ensure(*revision <= self.model.compacted, "nothing was compacted"),
             _ => Err("unexpected response for this request".into()),
         }
     }
@@ -225,14 +262,18 @@ impl World {
     ) -> Result<(), String> {
         let now = self.model.lease(id);
         if r.ttl <= 0 {
-            // A TTL of 0 is valid only if the lease does not exist, or has expired and is about to be revoked.
+            // A TTL of 0 is valid only if the lease does not exist, or has expired and is about to
+            // be revoked.
             let gone = grant.is_none() || now != grant || self.clocks.may_expire(id, self.now_ms);
             return ensure(gone && r.id == id, "a live lease was reported as expired");
         }
         if now == grant {
             self.clocks.renewed(id, sent_ms, self.now_ms);
         }
-        ensure(grant.is_some_and(|(ttl, _)| ttl == r.ttl), "the renewed lease does not exist or has a different TTL")
+        ensure(
+            grant.is_some_and(|(ttl, _)| ttl == r.ttl),
+            "the renewed lease does not exist or has a different TTL",
+        )
     }
 }
 

@@ -9,14 +9,18 @@ use std::collections::BTreeMap;
 use store::Change;
 
 impl World {
-    /// Runs one step of the member and checks its outputs. A fatal error is treated as a process crash.
+    /// Runs one step of the member and checks its outputs. A fatal error is treated as a process
+    /// crash.
     pub(super) fn step_member(&mut self) -> Result<(), String> {
         if self.disk.crashed() {
-            // Stop the member explicitly, because it may have treated the power loss as a nonfatal defragmentation error.
+            // Stop the member explicitly, because it may have treated the power loss as a nonfatal
+            // defragmentation error.
             return self.on_fatal_error(&Fatal::new("simulated power loss"));
         }
         let now = self.now_ms;
-        let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else { return Err("the member is not running".into()) };
+        let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
+            return Err("the member is not running".into());
+        };
         member.tick(now);
         match member.step_with(wal) {
             Ok(()) => self.take_outputs(),
@@ -46,18 +50,23 @@ impl World {
         let before = self.model.lease_ids();
         self.model = match verify::find_execution(&self.model, &pending, &observed) {
             Ok((model, _)) => model,
-            // The state is unreadable. Keep the responses and check them against the state recovered after the restart.
+            // The state is unreadable. Keep the responses and check them against the state
+            // recovered after the restart.
             Err(e) if self.disk.crashed() => {
                 self.pending = pending.into();
                 return self.on_fatal_error(&Fatal::new(e));
             }
             Err(e) => return Err(e),
         };
-        self.report.expired += before.iter().filter(|id| self.model.lease(**id).is_none()).count() as u64;
+        self.report.expired +=
+            before.iter().filter(|id| self.model.lease(**id).is_none()).count() as u64;
         self.clocks.update(&self.model, self.now_ms);
         self.last_step_ms = self.now_ms;
         if let Some(id) = self.clocks.overdue(self.now_ms) {
-            return Err(format!("lease {id} should have been revoked: {:?}", self.clocks.ttl_bounds(id, self.now_ms)));
+            return Err(format!(
+                "lease {id} should have been revoked: {:?}",
+                self.clocks.ttl_bounds(id, self.now_ms)
+            ));
         }
         for op in pending {
             self.complete_op(op);
@@ -71,8 +80,12 @@ impl World {
         Ok(())
     }
 
-    /// Attaches responses to their pending operations and returns the published changes. Fails if a response precedes the publication of its revision.
-    fn match_responses(&mut self, outputs: &mut Vec<Output<u64>>) -> Result<BTreeMap<i64, Change>, String> {
+    /// Attaches responses to their pending operations and returns the published changes. Fails if a
+    /// response precedes the publication of its revision.
+    fn match_responses(
+        &mut self,
+        outputs: &mut Vec<Output<u64>>,
+    ) -> Result<BTreeMap<i64, Change>, String> {
         let mut changes = BTreeMap::new();
         let mut published = self.model.revision;
         for output in std::mem::take(outputs) {
@@ -83,8 +96,13 @@ impl World {
                     outputs.push(output);
                 }
                 Output::Reply { responder: call_id, result } => {
-                    if let Some(revision) = result.as_ref().ok().and_then(header_revision).filter(|r| *r > published) {
-                        return Err(format!("request {call_id} returned revision {revision}, but only {published} is published"));
+                    if let Some(revision) =
+                        result.as_ref().ok().and_then(header_revision).filter(|r| *r > published)
+                    {
+                        return Err(format!(
+                            "request {call_id} returned revision {revision}, but only {published} \
+                             is published"
+                        ));
                     }
                     match self.pending.iter_mut().find(|a| a.call_id == call_id) {
                         Some(pending) if pending.reply.is_none() => pending.reply = Some(result),
@@ -98,7 +116,8 @@ impl World {
         Ok(changes)
     }
 
-    /// Records the outcome of a verified operation. A physical compaction without a response stays pending until its deletions finish.
+    /// Records the outcome of a verified operation. A physical compaction without a response stays
+    /// pending until its deletions finish.
     fn complete_op(&mut self, pending: verify::PendingOp) {
         let call_id = pending.call_id;
         match &pending.reply {
@@ -141,14 +160,19 @@ impl World {
             | Output::Forward { .. }
             | Output::FetchVersions
             | Output::SendSnapshot { .. }
-            | Output::Replaced { .. } => Err("unexpected output for a single-member cluster".into()),
+            | Output::Replaced { .. } => {
+                Err("unexpected output for a single-member cluster".into())
+            }
         }
     }
 
     fn check_reply(&mut self, call_id: u64, result: Outcome) -> Result<(), String> {
-        let Some(call) = self.calls.remove(&call_id) else { return Err(format!("response to unknown request {call_id}")) };
+        let Some(call) = self.calls.remove(&call_id) else {
+            return Err(format!("response to unknown request {call_id}"));
+        };
         self.log_event(|| format!("response {call_id}: {result:?}"));
-        self.check_call(&call, &result).map_err(|e| format!("{call_id} {call:?} returned {result:?}: {e}"))
+        self.check_call(&call, &result)
+            .map_err(|e| format!("{call_id} {call:?} returned {result:?}: {e}"))
     }
 }
 

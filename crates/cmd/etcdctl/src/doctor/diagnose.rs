@@ -1,29 +1,35 @@
-//! The diagnostic rules of `check doctor`. They are pure functions of the collected data, so they can be tested without a cluster.
+//! The diagnostic rules of `check doctor`. They are pure functions of the collected data, so they
+//! can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Diagnostics, Finding, Member, State};
 use crate::hints;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes for little gain.
+/// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes
+/// for little gain.
 const VOTERS_MAX: usize = 7;
 /// Fractions of the backend quota at which the database size is a warning, and critical.
 const QUOTA_WARNING: f64 = 0.8;
 const QUOTA_CRITICAL: f64 = 0.95;
-/// A defrag is suggested when free space is at least this fraction of the file and at least `FREE_BYTES_MIN`.
+/// A defrag is suggested when free space is at least this fraction of the file and at least
+/// `FREE_BYTES_MIN`.
 const FREE_SHARE: f64 = 0.5;
 const FREE_BYTES_MIN: i64 = 100 << 20;
 /// Remaining certificate lifetimes, in days, below which the finding is a warning, and critical.
 const DAYS_WARNING: i64 = 30;
 const DAYS_CRITICAL: i64 = 3;
-/// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or leases.
+/// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or
+/// leases.
 const CLOCK_SKEW_MAX_S: f64 = 1.0;
-/// Tolerated lag, in entries or revisions. Some lag is expected, because members are not sampled at the same instant.
+/// Tolerated lag, in entries or revisions. Some lag is expected, because members are not sampled at
+/// the same instant.
 const LAG_MAX: u64 = 1000;
 /// Numbers of revisions at which a cluster that was never compacted gets a note, and a warning.
 const HISTORY_NOTE: i64 = 1000;
 const HISTORY_WARNING: i64 = 100_000;
-/// Number of revisions since the last compaction that triggers a note. Most clusters write fewer between periodic compactions.
+/// Number of revisions since the last compaction that triggers a note. Most clusters write fewer
+/// between periodic compactions.
 const HISTORY_SINCE: i64 = 100_000;
 /// p99 latency limits that etcd recommends for WAL fsyncs and backend commits, in seconds.
 const WAL_FSYNC_S: f64 = 0.010;
@@ -75,12 +81,29 @@ impl Member {
         problem: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Finding {
-        Finding { severity, check, member: self.display_name(), problem: problem.into(), remedy: remedy.into() }
+        Finding {
+            severity,
+            check,
+            member: self.display_name(),
+            problem: problem.into(),
+            remedy: remedy.into(),
+        }
     }
 }
 
-fn cluster_finding(severity: Severity, check: &'static str, problem: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { severity, check, member: String::new(), problem: problem.into(), remedy: remedy.into() }
+fn cluster_finding(
+    severity: Severity,
+    check: &'static str,
+    problem: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Finding {
+    Finding {
+        severity,
+        check,
+        member: String::new(),
+        problem: problem.into(),
+        remedy: remedy.into(),
+    }
 }
 
 fn states(diagnostics: &Diagnostics) -> impl Iterator<Item = (&Member, &State)> {
@@ -99,45 +122,68 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     members.into_iter().map(Member::display_name).collect::<Vec<_>>().join(", ")
 }
 
-/// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the most data.
-const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, stop all remaining members and pass all their data directories to etcdutl recover, which picks the newest";
+/// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the
+/// most data.
+const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, \
+                             stop all remaining members and pass all their data directories to \
+                             etcdutl recover, which picks the newest";
 
-/// Finds two groups with the same cluster ID and different leaders, where one group does not list the other group's leader.
+/// Finds two groups with the same cluster ID and different leaders, where one group does not list
+/// the other group's leader.
 fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
-    let led = || states(diagnostics).filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader));
-    let is_split = |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);
-    let (a, b) = led().find_map(|(_, a)| led().find(|(_, b)| is_split(a, b)).map(|(_, b)| (a, b)))?;
+    let led = || {
+        states(diagnostics)
+            .filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader))
+    };
+    let is_split =
+        |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);
+    let (a, b) =
+        led().find_map(|(_, a)| led().find(|(_, b)| is_split(a, b)).map(|(_, b)| (a, b)))?;
     let [a, b] = [a, b].map(|side| {
-        let followers = names(led().filter(|(_, state)| state.leader == side.leader).map(|(member, _)| member));
+        let followers =
+            names(led().filter(|(_, state)| state.leader == side.leader).map(|(member, _)| member));
         format!("{followers} (leader {:x}, revision {})", side.leader, side.revision)
     });
-    let problem = format!("split brain: {a} and {b} have different member lists and accept writes independently");
-    let remedy = "if no member was removed just now, --force-new-cluster is the likely cause. Stop all clients and save a \
-                snapshot of each side, because each may have writes that the other lacks. Then stop one side, and add its \
-                members to the other with empty data directories";
+    let problem = format!(
+        "split brain: {a} and {b} have different member lists and accept writes independently"
+    );
+    let remedy = "if no member was removed just now, --force-new-cluster is the likely cause. \
+                  Stop all clients and save a snapshot of each side, because each may have writes \
+                  that the other lacks. Then stop one side, and add its members to the other with \
+                  empty data directories";
     Some(cluster_finding(Critical, "split-brain", problem, remedy))
 }
 
-/// Finds members that have applied the same log entries and yet have different revisions. Hashes miss this, because they
-/// are taken at the lowest revision.
+/// Finds members that have applied the same log entries and yet have different revisions. Hashes
+/// miss this, because they are taken at the lowest revision.
 fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let mut by_index: BTreeMap<u64, BTreeMap<i64, Vec<&Member>>> = BTreeMap::new();
-    for (member, state) in states(diagnostics).filter(|(member, state)| member.is_listed && state.is_idle) {
+    for (member, state) in
+        states(diagnostics).filter(|(member, state)| member.is_listed && state.is_idle)
+    {
         by_index.entry(state.applied).or_default().entry(state.revision).or_default().push(member);
     }
-    for (index, by_revision) in by_index.into_iter().filter(|(_, by_revision)| by_revision.len() > 1) {
-        let sides: Vec<_> =
-            by_revision.into_iter().map(|(revision, m)| format!("{revision} on {}", names(m))).collect();
-        let problem = format!("members hold different data: the revision at raft index {index} is {}", sides.join("; "));
-        let remedy = "they may have been restored from different snapshots. Save a snapshot of each member, choose one, and \
-                    restore all members from it";
+    for (index, by_revision) in
+        by_index.into_iter().filter(|(_, by_revision)| by_revision.len() > 1)
+    {
+        let sides: Vec<_> = by_revision
+            .into_iter()
+            .map(|(revision, m)| format!("{revision} on {}", names(m)))
+            .collect();
+        let problem = format!(
+            "members hold different data: the revision at raft index {index} is {}",
+            sides.join("; ")
+        );
+        let remedy = "they may have been restored from different snapshots. Save a snapshot of \
+                      each member, choose one, and restore all members from it";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
     }
 }
 
 /// Finds servers that share a member ID, and servers that the cluster does not list.
 fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let listed_cluster = states(diagnostics).find(|(member, _)| member.is_listed).map(|(_, state)| state.cluster);
+    let listed_cluster =
+        states(diagnostics).find(|(member, _)| member.is_listed).map(|(_, state)| state.cluster);
     let mut by_id: BTreeMap<(u64, u64), Vec<&Member>> = BTreeMap::new();
     for (member, state) in states(diagnostics) {
         by_id.entry((state.cluster, member.id)).or_default().push(member);
@@ -145,49 +191,74 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     for ((cluster, id), servers) in by_id {
         match servers[..] {
             [member] if !member.is_listed && Some(cluster) == listed_cluster => {
-                let problem = format!("it runs as member {id:x}, which the cluster no longer lists: its data is stale");
-                let remedy = "stop it and take it out of all endpoint lists; do not recover from its data directory";
+                let problem = format!(
+                    "it runs as member {id:x}, which the cluster no longer lists: its data is \
+                     stale"
+                );
+                let remedy = "stop it and take it out of all endpoint lists; do not recover from \
+                              its data directory";
                 findings.push(member.finding(Critical, "unlisted", problem, remedy));
             }
             [_] => {}
             _ => {
-                let endpoints: Vec<&str> = servers.iter().map(|member| member.endpoint.as_str()).collect();
+                let endpoints: Vec<&str> =
+                    servers.iter().map(|member| member.endpoint.as_str()).collect();
                 let problem = format!(
-                    "{} are separate servers with the same member ID {id:x}: they do not replicate to each other",
+                    "{} are separate servers with the same member ID {id:x}: they do not \
+                     replicate to each other",
                     endpoints.join(", ")
                 );
-                let remedy = "stop them all, save a snapshot of the one whose data you want, and restore it for each member with \
-                            its own --name and --initial-advertise-peer-urls and a common --initial-cluster";
+                let remedy = "stop them all, save a snapshot of the one whose data you want, and \
+                              restore it for each member with its own --name and \
+                              --initial-advertise-peer-urls and a common --initial-cluster";
                 findings.push(cluster_finding(Critical, "duplicate-id", problem, remedy));
             }
         }
     }
     if !diagnostics.is_listed && states(diagnostics).any(|(member, _)| !member.is_learner) {
-        let problem = "no endpoint returned the member list, so quorum and cluster size were not checked";
-        findings.push(cluster_finding(Warning, "members", problem, "run the check again, with a longer --command-timeout"));
+        let problem =
+            "no endpoint returned the member list, so quorum and cluster size were not checked";
+        findings.push(cluster_finding(
+            Warning,
+            "members",
+            problem,
+            "run the check again, with a longer --command-timeout",
+        ));
     }
 }
 
-/// Returns whether the member failed the Status call and its metrics, which need no login, show that it has no leader.
+/// Returns whether the member failed the Status call and its metrics, which need no login, show
+/// that it has no leader.
 fn is_leaderless_by_metrics(member: &Member) -> bool {
     let has_leader = || member.scrape.as_ref().ok()?.metrics.sum("etcd_server_has_leader");
     member.state.is_err() && has_leader() == Some(0.0)
 }
 
-/// Checks for a quorum and a leader. Voters that are unreachable from this host may still reach each other.
+/// Checks for a quorum and a leader. Voters that are unreachable from this host may still reach
+/// each other.
 fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let (all, up) = (voters(diagnostics).count(), voters(diagnostics).filter(|member| member.state.is_ok()).count());
-    let current = || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
+    let (all, up) = (
+        voters(diagnostics).count(),
+        voters(diagnostics).filter(|member| member.state.is_ok()).count(),
+    );
+    let current =
+        || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
     // A learner never campaigns, so it still names its last leader when that leader is gone.
     let leaders: BTreeSet<u64> = current()
         .filter(|(member, _)| !member.is_learner)
         .map(|(_, state)| state.leader)
         .filter(|leader| *leader != 0)
         .collect();
-    let leaderless: Vec<String> = diagnostics.members.iter().filter(|member| is_leaderless_by_metrics(member)).map(Member::display_name).collect();
+    let leaderless: Vec<String> = diagnostics
+        .members
+        .iter()
+        .filter(|member| is_leaderless_by_metrics(member))
+        .map(Member::display_name)
+        .collect();
     if states(diagnostics).next().is_none() && !leaderless.is_empty() {
         let problem = format!(
-            "{} is running but has no leader: a majority of the voters is down or unreachable. No further details are available, because logging in requires a leader",
+            "{} is running but has no leader: a majority of the voters is down or unreachable. No \
+             further details are available, because logging in requires a leader",
             leaderless.join(", ")
         );
         findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
@@ -195,52 +266,92 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy = "fix the endpoint errors below, or pass other --endpoints";
         findings.push(cluster_finding(Critical, "unreachable", "no endpoint is reachable", remedy));
     } else if !diagnostics.is_listed && states(diagnostics).all(|(member, _)| member.is_learner) {
-        let problem = "only learners responded, and a learner cannot show whether the cluster has a quorum";
-        findings.push(cluster_finding(Critical, "unreachable", problem, "pass the voters' client URLs in --endpoints"));
+        let problem =
+            "only learners responded, and a learner cannot show whether the cluster has a quorum";
+        findings.push(cluster_finding(
+            Critical,
+            "unreachable",
+            problem,
+            "pass the voters' client URLs in --endpoints",
+        ));
     } else if all > 0 && up < all / 2 + 1 && diagnostics.alarms.is_some() {
-        let problem = format!("only {up} of {all} voters are reachable from this host, but the cluster still has a quorum");
-        let remedy = "set --advertise-client-urls to addresses that this host can reach, or run the check from another host";
+        let problem = format!(
+            "only {up} of {all} voters are reachable from this host, but the cluster still has a \
+             quorum"
+        );
+        let remedy = "set --advertise-client-urls to addresses that this host can reach, or run \
+                      the check from another host";
         findings.push(cluster_finding(Warning, "reach", problem, remedy));
     } else if all > 0 && up < all / 2 + 1 {
-        let problem = format!("quorum is lost: {up} of {all} voters responded, {} are needed", all / 2 + 1);
+        let problem =
+            format!("quorum is lost: {up} of {all} voters responded, {} are needed", all / 2 + 1);
         findings.push(cluster_finding(Critical, "quorum", problem, QUORUM_REMEDY));
     } else if leaders.is_empty() {
-        let remedy = "check the members' logs for elections and the network between their peer URLs, then run the check again";
+        let remedy = "check the members' logs for elections and the network between their peer \
+                      URLs, then run the check again";
         findings.push(cluster_finding(Critical, "leader", "no member has a leader", remedy));
     } else if leaders.len() > 1 && clusters(diagnostics).len() == 1 {
         let remedy = "run the check again; if this persists, check the network between the members";
-        findings.push(cluster_finding(Warning, "leader", "members report different leaders: an election is in progress", remedy));
+        findings.push(cluster_finding(
+            Warning,
+            "leader",
+            "members report different leaders: an election is in progress",
+            remedy,
+        ));
     }
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
-        let problem = "it has no leader although other members do: it is cut off, and its data is stale";
-        let remedy = "run the check again; if this persists, check its log and the network to its peer URLs";
+        let problem =
+            "it has no leader although other members do: it is cut off, and its data is stale";
+        let remedy =
+            "run the check again; if this persists, check its log and the network to its peer URLs";
         findings.push(member.finding(Critical, "leader", problem, remedy));
     }
 }
 
-/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised it.
+/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
+/// it.
 fn parse_alarm(error: &str) -> Option<(String, u64)> {
     let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
     Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
 }
 
 fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    // If the Alarm RPC failed, use the Status errors, which list all alarms as `memberID:7 alarm:NOSPACE`.
-    let from_status = || states(diagnostics).flat_map(|(_, state)| &state.errors).filter_map(|error| parse_alarm(error)).collect();
-    let known = diagnostics.alarms.as_ref().map_or_else(from_status, |alarms| alarms.iter().cloned().collect::<BTreeSet<_>>());
+    // If the Alarm RPC failed, use the Status errors, which list all alarms as
+    // `memberID:7 alarm:NOSPACE`.
+    let from_status = || {
+        states(diagnostics)
+            .flat_map(|(_, state)| &state.errors)
+            .filter_map(|error| parse_alarm(error))
+            .collect()
+    };
+    let known = diagnostics
+        .alarms
+        .as_ref()
+        .map_or_else(from_status, |alarms| alarms.iter().cloned().collect::<BTreeSet<_>>());
     for (alarm, id) in &known {
-        let raiser =
-            diagnostics.members.iter().find(|member| member.id == *id).map_or_else(|| format!("{id:x}"), Member::display_name);
+        let raiser = diagnostics
+            .members
+            .iter()
+            .find(|member| member.id == *id)
+            .map_or_else(|| format!("{id:x}"), Member::display_name);
         let remedy = match alarm.as_str() {
             "NOSPACE" => format!(
-                "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm disarm",
+                "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm \
+                 disarm",
                 hints::compaction_command("")
             ),
-            _ => "remove the corrupted member, clear its data directory and add it again; then run etcdctl alarm disarm"
+            _ => "remove the corrupted member, clear its data directory and add it again; then \
+                  run etcdctl alarm disarm"
                 .into(),
         };
         let problem = format!("alarm {alarm}: all members reject writes");
-        findings.push(Finding { severity: Critical, check: "alarm", member: raiser, problem, remedy });
+        findings.push(Finding {
+            severity: Critical,
+            check: "alarm",
+            member: raiser,
+            problem,
+            remedy,
+        });
     }
 }
 
@@ -253,12 +364,22 @@ fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
     if member.is_listed && member.name.is_empty() {
         let remedy = format!("start it, or remove it: etcdctl member remove {:x}", member.id);
         let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
-        findings.push(member.finding(Critical, "unstarted", format!("member was added but never started{effect}"), remedy));
+        findings.push(member.finding(
+            Critical,
+            "unstarted",
+            format!("member was added but never started{effect}"),
+            remedy,
+        ));
         return;
     }
     // Hints have the form `cause; remedy`.
     let (problem, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
-    findings.push(member.finding(Critical, "unreachable", format!("{} is unreachable: {problem}", member.endpoint), remedy));
+    findings.push(member.finding(
+        Critical,
+        "unreachable",
+        format!("{} is unreachable: {problem}", member.endpoint),
+        remedy,
+    ));
 }
 
 fn size(bytes: i64) -> String {
@@ -268,12 +389,17 @@ fn size(bytes: i64) -> String {
 fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
     let quota = state.quota;
     if quota > 0 && state.size as f64 >= QUOTA_WARNING * quota as f64 {
-        let severity = if state.size as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
+        let severity =
+            if state.size as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
         let percent = state.size.saturating_mul(100) / quota;
-        let problem =
-            format!("database size is {} of {}, {percent}% of --quota-backend-bytes", size(state.size), size(quota));
+        let problem = format!(
+            "database size is {} of {}, {percent}% of --quota-backend-bytes",
+            size(state.size),
+            size(quota)
+        );
         let remedy = format!(
-            "delete unneeded keys, then run: {} ; etcdctl defrag --cluster; or raise the quota on all members",
+            "delete unneeded keys, then run: {} ; etcdctl defrag --cluster; or raise the quota on \
+             all members",
             hints::compaction_command("")
         );
         findings.push(member.finding(severity, "quota", problem, remedy));
@@ -281,36 +407,69 @@ fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
     let free = state.size - state.size_in_use;
     if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
         let problem = format!("{} of the {} database file is unused", size(free), size(state.size));
-        let remedy = format!("to reclaim the space, run: etcdctl --endpoints={} defrag", member.endpoint);
+        let remedy =
+            format!("to reclaim the space, run: etcdctl --endpoints={} defrag", member.endpoint);
         findings.push(member.finding(Note, "fragmentation", problem, remedy));
     }
 }
 
 /// Checks a member's lag, learner status, reported errors and latency.
-fn check_status(diagnostics: &Diagnostics, member: &Member, state: &State, findings: &mut Vec<Finding>) {
-    let same = || states(diagnostics).map(|(_, other)| other).filter(|other| other.cluster == state.cluster);
+fn check_status(
+    diagnostics: &Diagnostics,
+    member: &Member,
+    state: &State,
+    findings: &mut Vec<Finding>,
+) {
+    let same = || {
+        states(diagnostics).map(|(_, other)| other).filter(|other| other.cluster == state.cluster)
+    };
     let newest = |field: fn(&State) -> u64| same().map(field).max().unwrap_or(0);
     let behind = [
         ("raft index", newest(|state| state.index).saturating_sub(state.index)),
         ("applied index", state.index.saturating_sub(state.applied)),
-        ("revision", newest(|state| state.revision.unsigned_abs()).saturating_sub(state.revision.unsigned_abs())),
+        (
+            "revision",
+            newest(|state| state.revision.unsigned_abs())
+                .saturating_sub(state.revision.unsigned_abs()),
+        ),
     ];
     for (label, lag) in behind.into_iter().filter(|(_, lag)| *lag > LAG_MAX) {
-        let remedy = "run the check again; if the member does not catch up, check its disk, CPU and network";
+        let remedy =
+            "run the check again; if the member does not catch up, check its disk, CPU and network";
         findings.push(member.finding(Warning, "lag", format!("{label} lags by {lag}"), remedy));
     }
     if member.is_learner {
-        let remedy = format!("when it has caught up: etcdctl member promote {:x} ; then run this check again", member.id);
-        let problem = "it is a learner: it has no vote, and its data was not compared because learners serve no hashes";
+        let remedy = format!(
+            "when it has caught up: etcdctl member promote {:x} ; then run this check again",
+            member.id
+        );
+        let problem = "it is a learner: it has no vote, and its data was not compared because \
+                       learners serve no hashes";
         findings.push(member.finding(Note, "learner", problem, remedy));
     }
-    let own = state.errors.iter().filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
+    let own = state
+        .errors
+        .iter()
+        .filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
     for error in own.filter(|error| !error.contains("no leader")) {
-        findings.push(member.finding(Warning, "errors", format!("member reports: {error}"), "see docs/errors.md"));
+        findings.push(member.finding(
+            Warning,
+            "errors",
+            format!("member reports: {error}"),
+            "see docs/errors.md",
+        ));
     }
     if state.round_trip.as_secs_f64() > ROUND_TRIP_S {
-        let problem = format!("round-trip time from this host is {}", gocompat::format_duration(state.round_trip));
-        findings.push(member.finding(Warning, "network", problem, "check the member's load and the network to it"));
+        let problem = format!(
+            "round-trip time from this host is {}",
+            gocompat::format_duration(state.round_trip)
+        );
+        findings.push(member.finding(
+            Warning,
+            "network",
+            problem,
+            "check the member's load and the network to it",
+        ));
     }
 }
 
@@ -321,7 +480,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
         Err(reason) => {
             if member.state.is_ok() {
                 let problem = format!(
-                    "/metrics is unavailable ({reason}), so its disk, network, clock and certificate were not checked"
+                    "/metrics is unavailable ({reason}), so its disk, network, clock and \
+                     certificate were not checked"
                 );
                 let remedy = "allow this host to fetch /metrics from the member's client URL";
                 findings.push(member.finding(Note, "metrics", problem, remedy));
@@ -332,15 +492,27 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
         let problem = format!("its clock is {:.0} s {direction} this host's", offset.abs());
-        findings.push(member.finding(Warning, "clock", problem, "synchronize the clocks of all hosts (chrony, ntpd)"));
+        findings.push(member.finding(
+            Warning,
+            "clock",
+            problem,
+            "synchronize the clocks of all hosts (chrony, ntpd)",
+        ));
     }
     if let Some(days) = scrape.certificate_days.filter(|days| *days < DAYS_WARNING) {
         let severity = if days < DAYS_CRITICAL { Critical } else { Warning };
-        let remedy = "replace the files given by --cert-file and --key-file; they are reloaded without a restart";
-        findings.push(member.finding(severity, "certificate", format!("server certificate expires in {days} days"), remedy));
+        let remedy = "replace the files given by --cert-file and --key-file; they are reloaded \
+                      without a restart";
+        findings.push(member.finding(
+            severity,
+            "certificate",
+            format!("server certificate expires in {days} days"),
+            remedy,
+        ));
     }
     let disk = "move the data directory to a faster or dedicated disk";
-    let network = "reduce the latency between members, or raise --heartbeat-interval and --election-timeout on all of them";
+    let network = "reduce the latency between members, or raise --heartbeat-interval and \
+                   --election-timeout on all of them";
     for (check, label, took, limit, remedy) in [
         ("disk", "WAL fsync latency", scrape.wal_fsync, WAL_FSYNC_S, disk),
         ("disk", "backend commit latency", scrape.backend_commit, BACKEND_COMMIT_S, disk),
@@ -348,7 +520,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
     ] {
         if let Some(took) = took.filter(|took| *took > limit) {
             let (took, limit) = (milliseconds(took), milliseconds(limit));
-            let problem = format!("p99 {label} since startup is {took} (recommended: at most {limit})");
+            let problem =
+                format!("p99 {label} since startup is {took} (recommended: at most {limit})");
             findings.push(member.finding(Warning, check, problem, remedy));
         }
     }
@@ -363,13 +536,23 @@ fn milliseconds(seconds: f64) -> String {
 
 /// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
 fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let distinct =
-        |field: fn(&State) -> &String| states(diagnostics).map(|(_, state)| field(state).clone()).collect::<BTreeSet<_>>();
-    let join = |all: BTreeSet<String>| all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ");
+    let distinct = |field: fn(&State) -> &String| {
+        states(diagnostics).map(|(_, state)| field(state).clone()).collect::<BTreeSet<_>>()
+    };
+    let join = |all: BTreeSet<String>| {
+        all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ")
+    };
     let clusters = clusters(diagnostics);
     if clusters.len() > 1 {
-        let remedy = "pass the endpoints of one cluster; if a member bootstrapped its own cluster by mistake, restart it with an empty data directory and --initial-cluster-state=existing";
-        findings.push(cluster_finding(Critical, "cluster", "the endpoints belong to different clusters", remedy));
+        let remedy = "pass the endpoints of one cluster; if a member bootstrapped its own cluster \
+                      by mistake, restart it with an empty data directory and \
+                      --initial-cluster-state=existing";
+        findings.push(cluster_finding(
+            Critical,
+            "cluster",
+            "the endpoints belong to different clusters",
+            remedy,
+        ));
     }
     for (check, label, all) in [
         ("version", "versions", distinct(|state| &state.version)),
@@ -377,12 +560,23 @@ fn check_versions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     ] {
         if all.len() > 1 {
             let problem = format!("members have different {label}: {}", join(all));
-            findings.push(cluster_finding(Note, check, problem, "finish the ongoing upgrade or downgrade"));
+            findings.push(cluster_finding(
+                Note,
+                check,
+                problem,
+                "finish the ongoing upgrade or downgrade",
+            ));
         }
     }
     if let Some(target) = states(diagnostics).find_map(|(_, state)| state.downgrade.as_ref()) {
-        let remedy = "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
-        findings.push(cluster_finding(Note, "downgrade", format!("a downgrade to {target} is enabled"), remedy));
+        let remedy =
+            "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
+        findings.push(cluster_finding(
+            Note,
+            "downgrade",
+            format!("a downgrade to {target} is enabled"),
+            remedy,
+        ));
     }
 }
 
@@ -391,26 +585,43 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     if clusters(diagnostics).len() > 1 {
         return;
     }
-    // A hash covers the revisions after the compact revision, so only hashes with equal ones are comparable.
+    // A hash covers the revisions after the compact revision, so only hashes with equal ones are
+    // comparable.
     let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
-    for (member, hash) in diagnostics.members.iter().filter_map(|member| Some((member, member.hash?))) {
+    for (member, hash) in
+        diagnostics.members.iter().filter_map(|member| Some((member, member.hash?)))
+    {
         groups.entry(hash.compacted).or_default().entry(hash.hash).or_default().push(member);
     }
-    let quorum = voters(diagnostics).count().max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum()) / 2 + 1;
+    let quorum = voters(diagnostics)
+        .count()
+        .max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum())
+        / 2
+        + 1;
     for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
-        let Some((good, majority)) = by_hash.iter().find(|(_, members)| members.len() >= quorum) else {
+        let Some((good, majority)) = by_hash.iter().find(|(_, members)| members.len() >= quorum)
+        else {
             let sides: Vec<String> =
                 by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
-            let problem = format!("members hold different data, and no quorum agrees: hash {}", sides.join("; hash "));
-            let remedy = "save a snapshot of each member and compare their keys before you replace any of them";
+            let problem = format!(
+                "members hold different data, and no quorum agrees: hash {}",
+                sides.join("; hash ")
+            );
+            let remedy = "save a snapshot of each member and compare their keys before you \
+                          replace any of them";
             findings.push(cluster_finding(Critical, "hash", problem, remedy));
             continue;
         };
         for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
             for member in members {
-                let problem =
-                    format!("its data differs from that of {} (hash {hash}, not {good})", names(majority.clone()));
-                let remedy = format!("etcdctl member remove {:x}, clear its data directory, and add it again", member.id);
+                let problem = format!(
+                    "its data differs from that of {} (hash {hash}, not {good})",
+                    names(majority.clone())
+                );
+                let remedy = format!(
+                    "etcdctl member remove {:x}, clear its data directory, and add it again",
+                    member.id
+                );
                 findings.push(member.finding(Critical, "hash", problem, remedy));
             }
         }
@@ -420,12 +631,15 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let group = |(revision, by_hash): (&i64, &BTreeMap<u32, Vec<&Member>>)| {
             format!("{revision} on {}", names(by_hash.values().flatten().copied()))
         };
-        skipped.push(format!("compact revisions differ ({})", groups.iter().map(group).collect::<Vec<_>>().join("; ")));
+        skipped.push(format!(
+            "compact revisions differ ({})",
+            groups.iter().map(group).collect::<Vec<_>>().join("; ")
+        ));
     }
     if !skipped.is_empty() {
         let problem = format!("not all members' data was compared: {}", skipped.join("; "));
-        let remedy =
-            "run the check again; use root if auth is enabled, and a longer --command-timeout if hashing timed out";
+        let remedy = "run the check again; use root if auth is enabled, and a longer \
+                      --command-timeout if hashing timed out";
         findings.push(cluster_finding(Warning, "hash", problem, remedy));
     }
 }
@@ -433,7 +647,8 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 /// Checks the number of voters.
 fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let count = voters(diagnostics).count();
-    let add = "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
+    let add =
+        "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
     if count == 1 {
         findings.push(cluster_finding(
             Note,
@@ -442,7 +657,10 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             format!("grow the cluster to three voters: {add}"),
         ));
     } else if count > 1 && count.is_multiple_of(2) {
-        let problem = format!("the cluster has {count} voters, which tolerate no more failures than {}", count - 1);
+        let problem = format!(
+            "the cluster has {count} voters, which tolerate no more failures than {}",
+            count - 1
+        );
         findings.push(cluster_finding(
             Warning,
             "size",
@@ -451,25 +669,43 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         ));
     }
     if count > VOTERS_MAX {
-        let problem = format!("the cluster has {count} voters, so each write waits for {} of them", count / 2 + 1);
-        findings.push(cluster_finding(Warning, "size", problem, format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID")));
+        let problem = format!(
+            "the cluster has {count} voters, so each write waits for {} of them",
+            count / 2 + 1
+        );
+        findings.push(cluster_finding(
+            Warning,
+            "size",
+            problem,
+            format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID"),
+        ));
     }
 }
 
 /// Checks whether the history has never been compacted, or not for a long time.
 fn check_compaction(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
-    let compacted = diagnostics.members.iter().filter_map(|member| member.hash).map(|hash| hash.compacted).max();
+    let compacted = diagnostics
+        .members
+        .iter()
+        .filter_map(|member| member.hash)
+        .map(|hash| hash.compacted)
+        .max();
     let revision = states(diagnostics).map(|(_, state)| state.revision).max().unwrap_or(0);
     let Some(compacted) = compacted.map(|compacted| compacted.max(0)) else { return };
     let kept = revision - compacted;
     let (severity, problem) = match compacted {
-        0 if kept >= HISTORY_WARNING => (Warning, "the history has never been compacted".to_owned()),
+        0 if kept >= HISTORY_WARNING => {
+            (Warning, "the history has never been compacted".to_owned())
+        }
         0 if kept >= HISTORY_NOTE => (Note, "the history has never been compacted".to_owned()),
-        1.. if kept >= HISTORY_SINCE => (Note, format!("the last compaction was at revision {compacted}")),
+        1.. if kept >= HISTORY_SINCE => {
+            (Note, format!("the last compaction was at revision {compacted}"))
+        }
         _ => return,
     };
     let problem = format!("{problem}: {kept} revisions are retained");
-    let remedy = "start all members with --auto-compaction-retention=1h, or compact periodically as Kubernetes does";
+    let remedy = "start all members with --auto-compaction-retention=1h, or compact periodically \
+                  as Kubernetes does";
     findings.push(cluster_finding(severity, "compaction", problem, remedy));
 }
 
@@ -497,7 +733,11 @@ mod tests {
             is_listed: true,
             state: Ok(state),
             hash: Some(Hash { hash: 9, revision: 500, compacted: 1 }),
-            scrape: Ok(Scrape { certificate_days: Some(300), clock_offset: Some(0.0), ..Scrape::default() }),
+            scrape: Ok(Scrape {
+                certificate_days: Some(300),
+                clock_offset: Some(0.0),
+                ..Scrape::default()
+            }),
             ..Member::default()
         }
     }
@@ -508,10 +748,17 @@ mod tests {
     }
 
     fn finding_keys(diagnostics: &Diagnostics) -> Vec<(Severity, &'static str, String)> {
-        diagnose(diagnostics).into_iter().map(|finding| (finding.severity, finding.check, finding.member)).collect()
+        diagnose(diagnostics)
+            .into_iter()
+            .map(|finding| (finding.severity, finding.check, finding.member))
+            .collect()
     }
 
-    fn one(severity: Severity, check: &'static str, member: &str) -> Vec<(Severity, &'static str, String)> {
+    fn one(
+        severity: Severity,
+        check: &'static str,
+        member: &str,
+    ) -> Vec<(Severity, &'static str, String)> {
         vec![(severity, check, member.to_owned())]
     }
 
@@ -525,7 +772,8 @@ mod tests {
     fn lost_quorum_is_detected_from_metrics_when_status_fails() {
         let metrics = crate::metrics::Metrics::parse("etcd_server_has_leader 0\n");
         let scrape = Ok(Scrape { metrics, ..Scrape::default() });
-        let leaderless = Member { state: Err("no response".into()), is_listed: false, scrape, ..member(1) };
+        let leaderless =
+            Member { state: Err("no response".into()), is_listed: false, scrape, ..member(1) };
         let diagnostics = Diagnostics { members: vec![leaderless], ..Diagnostics::default() };
         assert_eq!(finding_keys(&diagnostics), one(Critical, "quorum", ""));
         assert!(diagnose(&diagnostics)[0].problem.starts_with("m1 is running but has no leader: "));
@@ -544,7 +792,9 @@ mod tests {
             (Critical, "unreachable", |m| m.state = Err("connection refused; start it".into())),
             (Critical, "quota", |m| state(m).size = 2_100_000_000),
             (Warning, "quota", |m| state(m).size = 1_800_000_000),
-            (Note, "fragmentation", |m| (state(m).size, state(m).size_in_use) = (300 << 20, 100 << 20)),
+            (Note, "fragmentation", |m| {
+                (state(m).size, state(m).size_in_use) = (300 << 20, 100 << 20)
+            }),
             (Warning, "lag", |m| (state(m).index, state(m).applied) = (3999, 3999)),
             (Warning, "lag", |m| state(m).applied = 3999),
             (Note, "learner", |m| m.is_learner = true),
@@ -563,10 +813,20 @@ mod tests {
             // Make the fourth member a learner, which leaves three voters.
             diagnostics.members[3].is_learner = true;
             fault(&mut diagnostics.members[1]);
-            let is_reported = |all: &[(Severity, &str, String)]| all.contains(&(severity, check, "m2".to_owned()));
-            assert!(is_reported(&finding_keys(&diagnostics)), "{check}: {:?}", finding_keys(&diagnostics));
+            let is_reported = |all: &[(Severity, &str, String)]| {
+                all.contains(&(severity, check, "m2".to_owned()))
+            };
+            assert!(
+                is_reported(&finding_keys(&diagnostics)),
+                "{check}: {:?}",
+                finding_keys(&diagnostics)
+            );
             diagnostics.members[1] = member(2);
-            assert!(!is_reported(&finding_keys(&diagnostics)), "{check}: {:?}", finding_keys(&diagnostics));
+            assert!(
+                !is_reported(&finding_keys(&diagnostics)),
+                "{check}: {:?}",
+                finding_keys(&diagnostics)
+            );
         }
     }
 
@@ -582,16 +842,24 @@ mod tests {
         diagnostics.alarms = None;
         assert_eq!(finding_keys(&diagnostics), []);
         for at in [0, 2] {
-            diagnostics.members[at].state.as_mut().unwrap().errors = vec!["memberID:2  alarm:NOSPACE ".into()];
+            diagnostics.members[at].state.as_mut().unwrap().errors =
+                vec!["memberID:2  alarm:NOSPACE ".into()];
         }
         assert_eq!(finding_keys(&diagnostics), one(Critical, "alarm", "m2"));
         let mut diagnostics = cluster(3);
         for at in [1, 2] {
             diagnostics.members[at].state = Err("connection refused; start it".into());
         }
-        // A successful Alarm RPC proves a quorum, so the members are only unreachable from this host.
-        let has_finding = |diagnostics: &Diagnostics, check| diagnose(diagnostics).iter().any(|finding| finding.check == check);
-        assert!(has_finding(&diagnostics, "reach") && !has_finding(&diagnostics, "quorum"), "{:?}", diagnose(&diagnostics));
+        // A successful Alarm RPC proves a quorum, so the members are only unreachable from this
+        // host.
+        let has_finding = |diagnostics: &Diagnostics, check| {
+            diagnose(diagnostics).iter().any(|finding| finding.check == check)
+        };
+        assert!(
+            has_finding(&diagnostics, "reach") && !has_finding(&diagnostics, "quorum"),
+            "{:?}",
+            diagnose(&diagnostics)
+        );
         diagnostics.alarms = None;
         assert!(!has_finding(&diagnostics, "reach"));
         let findings = diagnose(&diagnostics);
@@ -605,8 +873,10 @@ mod tests {
         diagnostics.members[2].name.clear();
         diagnostics.members[2].state = Err("it never started".into());
         assert_eq!(diagnose(&diagnostics)[0].check, "unstarted");
-        let gone =
-            Diagnostics { members: vec![Member { endpoint: "a:1".into(), ..Member::default() }], ..Diagnostics::default() };
+        let gone = Diagnostics {
+            members: vec![Member { endpoint: "a:1".into(), ..Member::default() }],
+            ..Diagnostics::default()
+        };
         assert_eq!(diagnose(&gone)[0].check, "unreachable");
     }
 
@@ -614,11 +884,23 @@ mod tests {
     fn hash_mismatch_is_distinguished_from_compaction_skew() {
         let mut diagnostics = cluster(3);
         diagnostics.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 2 });
-        assert_eq!(finding_keys(&diagnostics), one(Warning, "hash", ""), "m2 could not be compared");
+        assert_eq!(
+            finding_keys(&diagnostics),
+            one(Warning, "hash", ""),
+            "m2 could not be compared"
+        );
         diagnostics.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 1 });
-        assert_eq!(finding_keys(&diagnostics), one(Critical, "hash", "m2"), "only the minority is blamed");
+        assert_eq!(
+            finding_keys(&diagnostics),
+            one(Critical, "hash", "m2"),
+            "only the minority is blamed"
+        );
         diagnostics.members[2].hash = Some(Hash { hash: 7, revision: 500, compacted: 1 });
-        assert_eq!(finding_keys(&diagnostics), one(Critical, "hash", ""), "without a quorum no member is blamed");
+        assert_eq!(
+            finding_keys(&diagnostics),
+            one(Critical, "hash", ""),
+            "without a quorum no member is blamed"
+        );
         let mut diagnostics = cluster(3);
         diagnostics.members[0].state.as_mut().unwrap().version = "3.6.0".into();
         assert_eq!(finding_keys(&diagnostics), one(Note, "version", ""));
@@ -626,7 +908,10 @@ mod tests {
         diagnostics.members[0].state.as_mut().unwrap().leader = 9;
         let first = diagnostics.members[0].state.as_mut().unwrap();
         (first.index, first.applied) = (90_000, 90_000);
-        assert_eq!(finding_keys(&diagnostics), [one(Critical, "cluster", ""), one(Note, "version", "")].concat());
+        assert_eq!(
+            finding_keys(&diagnostics),
+            [one(Critical, "cluster", ""), one(Note, "version", "")].concat()
+        );
     }
 
     #[test]
@@ -638,8 +923,9 @@ mod tests {
                 member.is_listed = member.id == 1 || is_majority_listed;
                 let state = member.state.as_mut().unwrap();
                 state.leader = leader;
-                state.members =
-                    (1..=size).map(|id| api::pb::etcdserverpb::Member { id, ..Default::default() }).collect();
+                state.members = (1..=size)
+                    .map(|id| api::pb::etcdserverpb::Member { id, ..Default::default() })
+                    .collect();
             }
             assert_eq!(finding_keys(&diagnostics), one(Critical, "split-brain", ""));
         }
@@ -650,7 +936,10 @@ mod tests {
         let mut diagnostics = cluster(3);
         diagnostics.members[0].state.as_mut().unwrap().revision += 1;
         assert_eq!(finding_keys(&diagnostics), []);
-        diagnostics.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().is_idle = true);
+        diagnostics
+            .members
+            .iter_mut()
+            .for_each(|member| member.state.as_mut().unwrap().is_idle = true);
         assert_eq!(finding_keys(&diagnostics), one(Critical, "revision", ""));
     }
 
@@ -658,16 +947,23 @@ mod tests {
     fn a_learner_alone_does_not_make_a_cluster_healthy() {
         let learner = Member { is_listed: false, is_learner: true, ..member(4) };
         let diagnostics = Diagnostics { members: vec![learner], ..Diagnostics::default() };
-        assert_eq!(finding_keys(&diagnostics), [one(Critical, "unreachable", ""), one(Note, "learner", "m4")].concat());
+        assert_eq!(
+            finding_keys(&diagnostics),
+            [one(Critical, "unreachable", ""), one(Note, "learner", "m4")].concat()
+        );
     }
 
     #[test]
     fn checks_that_did_not_run_are_warnings() {
         let mut diagnostics = cluster(3);
-        (diagnostics.members[2].hash, diagnostics.unhashed) = (None, vec!["m3 did not return its hash".into()]);
+        (diagnostics.members[2].hash, diagnostics.unhashed) =
+            (None, vec!["m3 did not return its hash".into()]);
         assert_eq!(finding_keys(&diagnostics), one(Warning, "hash", ""));
         let unlisted = Member { is_listed: false, ..member(1) };
-        assert_eq!(finding_keys(&Diagnostics { members: vec![unlisted], ..Diagnostics::default() }), one(Warning, "members", ""));
+        assert_eq!(
+            finding_keys(&Diagnostics { members: vec![unlisted], ..Diagnostics::default() }),
+            one(Warning, "members", "")
+        );
     }
 
     #[test]

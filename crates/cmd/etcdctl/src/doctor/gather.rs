@@ -1,6 +1,7 @@
-//! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a share of the timeout.
+//! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a
+//! share of the timeout.
 
-use super::{Diagnostics, Hash, Member, State, Scrape};
+use super::{Diagnostics, Hash, Member, Scrape, State};
 use crate::globals::Ctl;
 use crate::hints::{self, HintContext};
 use crate::metrics::Metrics;
@@ -13,12 +14,17 @@ use std::time::{Duration, Instant, SystemTime};
 const ROUND_TRIPS: usize = 3;
 /// Minimum number of samples for a histogram's p99 to be meaningful.
 const OBSERVATIONS_MIN: f64 = 20.0;
-/// Maximum number of endpoints to query. A cluster normally has at most seven members, with one or two addresses each.
+/// Maximum number of endpoints to query. A cluster normally has at most seven members, with one or
+/// two addresses each.
 const ENDPOINTS_MAX: usize = 64;
-/// Slowest hashing that the doctor waits for by default, in bytes per second: a throttled member on a slow disk.
+/// Slowest hashing that the doctor waits for by default, in bytes per second: a throttled member on
+/// a slow disk.
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
-/// Message for a client URL that reaches a different member, in the `cause; remedy` format of hints.
-const WRONG_MEMBER_HINT: &str = "its advertised client URL leads to another member; set a distinct --advertise-client-urls on each member, and until then pass all addresses: --endpoints=HOST1:2379,HOST2:2379";
+/// Message for a client URL that reaches a different member, in the `cause; remedy` format of
+/// hints.
+const WRONG_MEMBER_HINT: &str = "its advertised client URL leads to another member; set a \
+                                 distinct --advertise-client-urls on each member, and until then \
+                                 pass all addresses: --endpoints=HOST1:2379,HOST2:2379";
 
 /// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Diagnostics {
@@ -28,9 +34,13 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
     let is_listed = members.iter().any(|member| member.is_listed);
     let mut diagnostics = Diagnostics { members, is_listed, ..Diagnostics::default() };
     // Listing alarms goes through consensus, so only a member with a leader can do it.
-    let with_leader =
-        diagnostics.members.iter().filter(|m| !m.is_learner && m.state.as_ref().is_ok_and(|state| state.leader != 0));
-    let client = with_leader.min_by_key(|m| !m.is_listed).map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
+    let with_leader = diagnostics
+        .members
+        .iter()
+        .filter(|m| !m.is_learner && m.state.as_ref().is_ok_and(|state| state.leader != 0));
+    let client = with_leader
+        .min_by_key(|m| !m.is_listed)
+        .map(|m| ctl.client.with_endpoint(&m.endpoint).with_timeout(share * 2));
     let alarms = async { active_alarms(&client?).await };
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share);
     (diagnostics.alarms, ()) = tokio::join!(alarms, fetch_hashes(ctl, &mut diagnostics, left));
@@ -44,9 +54,16 @@ pub async fn members(ctl: &Ctl) -> Vec<Member> {
     let given = newest_given_list(ctl, share).await;
     let members = query_all(ctl, given.as_deref(), share).await;
     // All given endpoints may be stale, while one of the members that they list is current.
-    match newest_list(members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?)))) {
+    match newest_list(
+        members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?))),
+    ) {
         Some(newest) if Some(&newest) != given.as_ref() => {
-            query_all(ctl, Some(&newest), share.min(ctl.timeout().saturating_sub(started.elapsed()) / 5)).await
+            query_all(
+                ctl,
+                Some(&newest),
+                share.min(ctl.timeout().saturating_sub(started.elapsed()) / 5),
+            )
+            .await
         }
         _ => members,
     }
@@ -56,29 +73,50 @@ pub async fn members(ctl: &Ctl) -> Vec<Member> {
 async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>> {
     let mut tasks = tokio::task::JoinSet::new();
     for (n, endpoint) in ctl.client.endpoints().iter().take(ENDPOINTS_MAX).cloned().enumerate() {
-        let (client, context) = (ctl.client.with_endpoint(&endpoint).with_timeout(share * 3), ctl.context.clone());
-        tasks.spawn(async move { (n, unless_failed(&context, &[endpoint], status(&client)).await.flatten()) });
+        let (client, context) =
+            (ctl.client.with_endpoint(&endpoint).with_timeout(share * 3), ctl.context.clone());
+        tasks.spawn(async move {
+            (n, unless_failed(&context, &[endpoint], status(&client)).await.flatten())
+        });
     }
     let mut responses = tasks.join_all().await;
     responses.sort_by_key(|(n, _)| *n);
-    newest_list(responses.iter().filter_map(|(_, response)| response.as_ref().map(|(id, _, state)| (*id, state))))
+    newest_list(
+        responses
+            .iter()
+            .filter_map(|(_, response)| response.as_ref().map(|(id, _, state)| (*id, state))),
+    )
 }
 
-/// Returns the member list of the most current server: one that has a leader and is in its own list, then the one that
-/// has applied most. Of equals, the first wins.
+/// Returns the member list of the most current server: one that has a leader and is in its own
+/// list, then the one that has applied most. Of equals, the first wins.
 fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Vec<pb::Member>> {
     let rank = |(id, state): &(u64, &State)| {
-        std::cmp::Reverse((state.leader != 0, state.members.iter().any(|member| member.id == *id), state.applied))
+        std::cmp::Reverse((
+            state.leader != 0,
+            state.members.iter().any(|member| member.id == *id),
+            state.applied,
+        ))
     };
-    servers.filter(|(_, state)| !state.members.is_empty()).min_by_key(rank).map(|(_, state)| state.members.clone())
+    servers
+        .filter(|(_, state)| !state.members.is_empty())
+        .min_by_key(rank)
+        .map(|(_, state)| state.members.clone())
 }
 
 async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
     let response = client.alarm(pb::AlarmRequest::default()).await.ok()?;
-    Some(response.alarms.iter().map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id)).collect())
+    Some(
+        response
+            .alarms
+            .iter()
+            .map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id))
+            .collect(),
+    )
 }
 
-/// Returns the endpoints to query: each member's first client URL, followed by any other endpoints that the user gave.
+/// Returns the endpoints to query: each member's first client URL, followed by any other endpoints
+/// that the user gave.
 fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
     let mut all: Vec<Member> = Vec::new();
     for member in listed.unwrap_or_default() {
@@ -91,8 +129,12 @@ fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
             ..Member::default()
         });
     }
-    let known: Vec<String> =
-        listed.unwrap_or_default().iter().flat_map(|member| &member.client_ur_ls).map(|url| authority(url)).collect();
+    let known: Vec<String> = listed
+        .unwrap_or_default()
+        .iter()
+        .flat_map(|member| &member.client_ur_ls)
+        .map(|url| authority(url))
+        .collect();
     for endpoint in given.iter().filter(|endpoint| !known.contains(&authority(endpoint))) {
         all.push(Member { endpoint: endpoint.clone(), ..Member::default() });
     }
@@ -104,11 +146,15 @@ fn authority(endpoint: &str) -> String {
     Address::parse(endpoint).authority().to_owned()
 }
 
-/// Queries all endpoints concurrently. Allows `3 * share` for the query and `2 * share` for diagnosing a failure.
+/// Queries all endpoints concurrently. Allows `3 * share` for the query and `2 * share` for
+/// diagnosing a failure.
 async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
     let mut tasks = tokio::task::JoinSet::new();
     for (n, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
-        let (client, context) = (ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3), ctl.context.clone());
+        let (client, context) = (
+            ctl.client.with_endpoint(&member.endpoint).with_timeout(share * 3),
+            ctl.context.clone(),
+        );
         tasks.spawn(async move { (n, query_member(member, &client, &context, share).await) });
     }
     let mut responses = tasks.join_all().await;
@@ -116,16 +162,23 @@ async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) ->
     merged(responses.into_iter().map(|(_, member)| member))
 }
 
-/// Returns each server once. An endpoint with a known member ID is that member's second address, unless it is provably
-/// another process.
+/// Returns each server once. An endpoint with a known member ID is that member's second address,
+/// unless it is provably another process.
 fn merged(responses: impl Iterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = Vec::new();
     for member in responses {
-        let is_same_server = |other: &&mut Member| member.id != 0 && other.id == member.id && !are_distinct(other, &member);
+        let is_same_server = |other: &&mut Member| {
+            member.id != 0 && other.id == member.id && !are_distinct(other, &member)
+        };
         match members.iter_mut().find(is_same_server) {
             // Its advertised address does not work from here, this one does.
             Some(existing) if existing.state.is_err() && member.state.is_ok() => {
-                *existing = Member { name: existing.name.clone(), is_listed: true, is_learner: existing.is_learner, ..member };
+                *existing = Member {
+                    name: existing.name.clone(),
+                    is_listed: true,
+                    is_learner: existing.is_learner,
+                    ..member
+                };
             }
             Some(_) => {}
             None => members.push(member),
@@ -136,14 +189,16 @@ fn merged(responses: impl Iterator<Item = Member>) -> Vec<Member> {
 
 /// Returns whether two endpoints that report the same member ID are different processes.
 ///
-/// Members that were restored from one snapshot with the same flags have equal IDs, revisions and hashes. They differ in
-/// the name and client URLs that each has published, or else in their start time.
+/// Members that were restored from one snapshot with the same flags have equal IDs, revisions and
+/// hashes. They differ in the name and client URLs that each has published, or else in their start
+/// time.
 fn are_distinct(a: &Member, b: &Member) -> bool {
     fn differ<T: PartialEq>(a: Option<T>, b: Option<T>) -> bool {
         a.zip(b).is_some_and(|(a, b)| a != b)
     }
     let cluster = |m: &Member| m.state.as_ref().ok().map(|state| state.cluster);
-    let record = |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
+    let record =
+        |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
     let started = |m: &Member| {
         let metrics = &m.scrape.as_ref().ok().filter(|_| m.state.is_ok())?.metrics;
         // Behind a load balancer, the metrics may be another member's.
@@ -153,41 +208,68 @@ fn are_distinct(a: &Member, b: &Member) -> bool {
     differ(cluster(a), cluster(b)) || differ(record(a), record(b)) || differ(started(a), started(b))
 }
 
-async fn query_member(member: Member, client: &Client, context: &HintContext, share: Duration) -> Member {
+async fn query_member(
+    member: Member,
+    client: &Client,
+    context: &HintContext,
+    share: Duration,
+) -> Member {
     if member.endpoint.is_empty() {
-        return Member { state: Err("member has never started and has no client URL".into()), ..member };
+        return Member {
+            state: Err("member has never started and has no client URL".into()),
+            ..member
+        };
     }
     let (timeout, endpoint) = (share * 3, [member.endpoint.clone()]);
     let page = tokio::time::timeout(timeout, metrics(&member.endpoint, context));
     let (state, page) = tokio::join!(unless_failed(context, &endpoint, status(client)), page);
     let state = state.flatten();
-    let scrape = page.unwrap_or_else(|_| Err(format!("no response within {}", gocompat::format_duration(timeout))));
+    let scrape = page.unwrap_or_else(|_| {
+        Err(format!("no response within {}", gocompat::format_duration(timeout)))
+    });
     let Some(response) = state else {
-        let explained = tokio::time::timeout(share * 2, hints::explain(context, &member.endpoint)).await;
-        let state = Err(explained.unwrap_or_else(|_| "request timed out; check the etcd process".into()));
+        let explained =
+            tokio::time::timeout(share * 2, hints::explain(context, &member.endpoint)).await;
+        let state =
+            Err(explained.unwrap_or_else(|_| "request timed out; check the etcd process".into()));
         return Member { state, scrape, ..member };
     };
     with_status(member, response, scrape)
 }
 
-/// Adds a Status response to `member`. Records an error if a different member responded, as happens when all members advertise `http://localhost:2379`.
-fn with_status(member: Member, (id, is_learner, state): (u64, bool, State), scrape: Result<Scrape, String>) -> Member {
+/// Adds a Status response to `member`. Records an error if a different member responded, as happens
+/// when all members advertise `http://localhost:2379`.
+fn with_status(
+    member: Member,
+    (id, is_learner, state): (u64, bool, State),
+    scrape: Result<Scrape, String>,
+) -> Member {
     if member.id != 0 && member.id != id {
         return Member { state: Err(WRONG_MEMBER_HINT.into()), ..member };
     }
     Member { id, is_learner, state: Ok(state), scrape, ..member }
 }
 
-/// Runs `request`, but returns `None` as soon as all `endpoints` have failed instead of letting the client retry until its deadline. A rejected token does not count as a failure if the client can log in again.
-async fn unless_failed<T>(context: &HintContext, endpoints: &[String], request: impl Future<Output = T>) -> Option<T> {
+/// Runs `request`, but returns `None` as soon as all `endpoints` have failed instead of letting the
+/// client retry until its deadline. A rejected token does not count as a failure if the client can
+/// log in again.
+async fn unless_failed<T>(
+    context: &HintContext,
+    endpoints: &[String],
+    request: impl Future<Output = T>,
+) -> Option<T> {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
     let failures = &context.config.failures;
     failures.clear(endpoints);
     let failed = async {
         loop {
             let mut known = failures.list();
-            known.retain(|failure| context.config.user.is_none() || !failure.cause.is_stale_login());
-            if endpoints.iter().all(|endpoint| known.iter().any(|failure| failure.endpoint == *endpoint)) {
+            known
+                .retain(|failure| context.config.user.is_none() || !failure.cause.is_stale_login());
+            if endpoints
+                .iter()
+                .all(|endpoint| known.iter().any(|failure| failure.endpoint == *endpoint))
+            {
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -213,7 +295,13 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
     let mut members = match last.is_learner {
         // Learners reject MemberList.
         true => Vec::new(),
-        false => client.member_list(pb::MemberListRequest { linearizable: false }).await.unwrap_or_default().members,
+        false => {
+            client
+                .member_list(pb::MemberListRequest { linearizable: false })
+                .await
+                .unwrap_or_default()
+                .members
+        }
     };
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     let header = last.header.unwrap_or_default();
@@ -265,10 +353,12 @@ async fn metrics(endpoint: &str, context: &HintContext) -> Result<Scrape, String
     Ok(scrape)
 }
 
-/// Returns the smallest clock offset, in seconds, that explains a `Date` header received between `before` and `after`. Returns 0 if the clocks may agree.
+/// Returns the smallest clock offset, in seconds, that explains a `Date` header received between
+/// `before` and `after`. Returns 0 if the clocks may agree.
 fn offset(date: SystemTime, before: SystemTime, after: SystemTime) -> f64 {
-    let seconds =
-        |later: SystemTime, earlier: SystemTime| later.duration_since(earlier).map_or(0.0, |d| d.as_secs_f64());
+    let seconds = |later: SystemTime, earlier: SystemTime| {
+        later.duration_since(earlier).map_or(0.0, |d| d.as_secs_f64())
+    };
     // At some local time in [before, after], the server's clock was in [date, date + 1 s).
     let ahead = seconds(date, after);
     let behind = seconds(before, date + Duration::from_secs(1));
@@ -284,28 +374,41 @@ fn days_to(end: SystemTime) -> i64 {
     }
 }
 
-/// Returns how long to wait for the hash of a database of `size` bytes, when `left` remains of the command's timeout.
+/// Returns how long to wait for the hash of a database of `size` bytes, when `left` remains of the
+/// command's timeout.
 ///
-/// Hashing reads the whole database, so the default timeout grows with it. A timeout that the user set is kept.
+/// Hashing reads the whole database, so the default timeout grows with it. A timeout that the user
+/// set is kept.
 fn hash_timeout(left: Duration, is_timeout_given: bool, size: i64) -> Duration {
-    let extra = if is_timeout_given { 0 } else { u64::try_from(size).unwrap_or(0) / HASH_BYTES_PER_SECOND };
+    let extra =
+        if is_timeout_given { 0 } else { u64::try_from(size).unwrap_or(0) / HASH_BYTES_PER_SECOND };
     left.saturating_add(Duration::from_secs(extra))
 }
 
 /// Fetches the hash of every voter that responds, at the newest revision that all of them have.
 async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) {
-    let voters =
-        diagnostics.members.iter().enumerate().filter(|(_, m)| !m.is_learner && (m.is_listed || !diagnostics.is_listed));
-    let voters: Vec<(usize, &State)> = voters.filter_map(|(n, m)| Some((n, m.state.as_ref().ok()?))).collect();
-    // The others may already have compacted the revision of a member that is cut off from the leader.
+    let voters = diagnostics
+        .members
+        .iter()
+        .enumerate()
+        .filter(|(_, m)| !m.is_learner && (m.is_listed || !diagnostics.is_listed));
+    let voters: Vec<(usize, &State)> =
+        voters.filter_map(|(n, m)| Some((n, m.state.as_ref().ok()?))).collect();
+    // The others may already have compacted the revision of a member that is cut off from the
+    // leader.
     let revision = |connected: bool| {
-        voters.iter().filter(|(_, state)| (state.leader != 0) == connected).map(|(_, state)| state.revision).min()
+        voters
+            .iter()
+            .filter(|(_, state)| (state.leader != 0) == connected)
+            .map(|(_, state)| state.revision)
+            .min()
     };
     let Some(revision) = revision(true).or_else(|| revision(false)) else { return };
     let mut tasks = tokio::task::JoinSet::new();
     for (n, state) in voters {
         let timeout = hash_timeout(left, ctl.is_timeout_given(), state.size);
-        let client = ctl.client.with_endpoint(&diagnostics.members[n].endpoint).with_timeout(timeout);
+        let client =
+            ctl.client.with_endpoint(&diagnostics.members[n].endpoint).with_timeout(timeout);
         tasks.spawn(async move { (n, client.hash_kv(pb::HashKvRequest { revision }).await) });
     }
     let mut responses = tasks.join_all().await;
@@ -313,9 +416,13 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
     for (n, response) in responses {
         match response {
             Ok(hash) => {
-                diagnostics.members[n].hash = Some(Hash { hash: hash.hash, revision, compacted: hash.compact_revision });
+                diagnostics.members[n].hash =
+                    Some(Hash { hash: hash.hash, revision, compacted: hash.compact_revision });
             }
-            Err(e) => diagnostics.unhashed.push(format!("{} did not return its hash ({e})", diagnostics.members[n].display_name())),
+            Err(e) => diagnostics.unhashed.push(format!(
+                "{} did not return its hash ({e})",
+                diagnostics.members[n].display_name()
+            )),
         }
     }
 }
@@ -334,7 +441,10 @@ mod tests {
             (15_000, 10_000, 10_000, 5.0),
             (10_000, 15_000, 15_500, -4.0),
         ] {
-            assert!((offset(at(date), at(before), at(after)) - off).abs() < 1e-9, "{date} {before} {after}");
+            assert!(
+                (offset(at(date), at(before), at(after)) - off).abs() < 1e-9,
+                "{date} {before} {after}"
+            );
         }
     }
 
@@ -361,23 +471,42 @@ mod tests {
     #[test]
     fn members_with_same_client_url_are_distinguished() {
         let url = "http://localhost:2379";
-        let listed =
-            |id| pb::Member { id, name: format!("m{id}"), client_ur_ls: vec![url.into()], ..Default::default() };
+        let listed = |id| pb::Member {
+            id,
+            name: format!("m{id}"),
+            client_ur_ls: vec![url.into()],
+            ..Default::default()
+        };
         let all = [1, 2, 3].map(listed);
         let query = |given: &[String], ids: &[u64]| {
             let planned = plan(Some(&all), given).into_iter().zip(ids);
-            merged(planned.map(|(member, id)| with_status(member, (*id, false, State::default()), Ok(Scrape::default()))))
+            merged(planned.map(|(member, id)| {
+                with_status(member, (*id, false, State::default()), Ok(Scrape::default()))
+            }))
         };
         let summary = |members: &[Member]| -> Vec<(u64, String, bool)> {
-            members.iter().map(|member| (member.id, member.display_name(), member.state.is_ok())).collect()
+            members
+                .iter()
+                .map(|member| (member.id, member.display_name(), member.state.is_ok()))
+                .collect()
         };
         let result = query(&[], &[2, 2, 2]);
-        assert_eq!(summary(&result), [(1, "m1".into(), false), (2, "m2".into(), true), (3, "m3".into(), false)]);
-        assert!(result[0].state.as_ref().is_err_and(|reason| reason.starts_with("its advertised client URL leads to another")));
+        assert_eq!(
+            summary(&result),
+            [(1, "m1".into(), false), (2, "m2".into(), true), (3, "m3".into(), false)]
+        );
+        assert!(
+            result[0].state.as_ref().is_err_and(
+                |reason| reason.starts_with("its advertised client URL leads to another")
+            )
+        );
         // A member becomes reachable when the user passes its real address.
         let result = query(&["c:1".into()], &[2, 2, 2, 3]);
         assert_eq!(summary(&result)[2], (3, "m3".into(), true));
-        assert!(result.len() == 3 && result[2].endpoint == "c:1" && result[2].is_listed, "{result:?}");
+        assert!(
+            result.len() == 3 && result[2].endpoint == "c:1" && result[2].is_listed,
+            "{result:?}"
+        );
     }
 
     #[test]
@@ -391,21 +520,38 @@ mod tests {
     #[test]
     fn start_time_distinguishes_servers_with_same_id() {
         let server = |endpoint: &str, metrics_of: &str, started: u64| {
-            let page =
-                format!("etcd_server_id{{server_id=\"{metrics_of}\"}} 1\nprocess_start_time_seconds {started}\n");
+            let page = format!(
+                "etcd_server_id{{server_id=\"{metrics_of}\"}} 1\nprocess_start_time_seconds \
+                 {started}\n"
+            );
             let scrape = Ok(Scrape { metrics: Metrics::parse(&page), ..Scrape::default() });
-            Member { id: 10, endpoint: endpoint.into(), state: Ok(State::default()), scrape, ..Member::default() }
+            Member {
+                id: 10,
+                endpoint: endpoint.into(),
+                state: Ok(State::default()),
+                scrape,
+                ..Member::default()
+            }
         };
         let count = |second| merged([server("a:1", "a", 100), second].into_iter()).len();
         assert_eq!(count(server("b:1", "a", 101)), 2);
         assert_eq!(count(server("b:1", "a", 100)), 1, "a second address of the same process");
-        assert_eq!(count(server("b:1", "b", 101)), 1, "a load balancer that served another member's metrics");
+        assert_eq!(
+            count(server("b:1", "b", 101)),
+            1,
+            "a load balancer that served another member's metrics"
+        );
     }
 
     #[test]
     fn each_address_is_queried_once() {
-        let member = |id, url: &str| pb::Member { id, client_ur_ls: vec![url.into()], ..Default::default() };
-        let listed = [member(1, "http://a:1"), member(2, "http://b:1"), pb::Member { id: 3, ..Default::default() }];
+        let member =
+            |id, url: &str| pb::Member { id, client_ur_ls: vec![url.into()], ..Default::default() };
+        let listed = [
+            member(1, "http://a:1"),
+            member(2, "http://b:1"),
+            pb::Member { id: 3, ..Default::default() },
+        ];
         let planned = plan(Some(&listed), &["a:1".into(), "c:1".into()]);
         let endpoints: Vec<&str> = planned.iter().map(|member| member.endpoint.as_str()).collect();
         assert_eq!(endpoints, ["http://a:1", "http://b:1", "", "c:1"]);

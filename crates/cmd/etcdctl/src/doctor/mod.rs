@@ -1,14 +1,16 @@
-//! `check doctor`: examines every member, and reports present and upcoming problems with their remedies.
+//! `check doctor`: examines every member, and reports present and upcoming problems with their
+//! remedies.
 //!
 //! ```text
 //! gather:   newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
 //! diagnose: Diagnostics (plain data) ─► findings, most severe first
 //! report:   text or JSON
 //! ```
-//! Member lists are read without consensus, so each may be stale. The newest one defines the membership. A check that could not run is itself a finding.
+//! Member lists are read without consensus, so each may be stale. The newest one defines the
+//! membership. A check that could not run is itself a finding.
 
-mod gather;
 mod diagnose;
+mod gather;
 mod report;
 
 pub use gather::members;
@@ -63,7 +65,8 @@ pub struct State {
     pub index: u64,
     pub applied: u64,
     pub revision: i64,
-    /// Whether the member had nothing to apply while it was examined, so that `revision` is exactly that of `applied`.
+    /// Whether the member had nothing to apply while it was examined, so that `revision` is exactly
+    /// that of `applied`.
     pub is_idle: bool,
     pub size: i64,
     pub size_in_use: i64,
@@ -87,7 +90,8 @@ pub struct Hash {
 /// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scrape {
-    /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second resolution, so smaller offsets are not significant.
+    /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second
+    /// resolution, so smaller offsets are not significant.
     pub clock_offset: Option<f64>,
     /// Whole days until the member's certificate expires. Negative if it has expired.
     pub certificate_days: Option<i64>,
@@ -108,7 +112,8 @@ pub struct Diagnostics {
     pub members: Vec<Member>,
     /// Whether any endpoint returned the member list.
     pub is_listed: bool,
-    /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which needs consensus, failed.
+    /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which
+    /// needs consensus, failed.
     pub alarms: Option<Vec<(String, u64)>>,
     /// For each voter that did not return its hash, the reason.
     pub unhashed: Vec<String>,

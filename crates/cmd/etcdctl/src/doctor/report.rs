@@ -20,11 +20,15 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
             Severity::Warning => "WARNING ",
             Severity::Note => "NOTE    ",
         };
-        let prefix = if finding.member.is_empty() { String::new() } else { format!("{}: ", finding.member) };
-        out += &format!("{severity} {}: {prefix}{}\n         fix: {}\n", finding.check, finding.problem, finding.remedy);
+        let prefix =
+            if finding.member.is_empty() { String::new() } else { format!("{}: ", finding.member) };
+        out += &format!(
+            "{severity} {}: {prefix}{}\n         fix: {}\n",
+            finding.check, finding.problem, finding.remedy
+        );
     }
-    let [critical, warnings, notes] =
-        [Severity::Critical, Severity::Warning, Severity::Note].map(|severity| count(findings, severity));
+    let [critical, warnings, notes] = [Severity::Critical, Severity::Warning, Severity::Note]
+        .map(|severity| count(findings, severity));
     match findings.is_empty() {
         true => out + "no problems found\n",
         false => out + &format!("{critical} critical, {warnings} warnings, {notes} notes\n"),
@@ -129,7 +133,8 @@ fn member_json(member: &Member) -> String {
             ("backendCommitP99Seconds", scrape.backend_commit),
             ("peerRoundTripP99Seconds", scrape.peer_round_trip),
         ] {
-            // JSON has no infinity, so omit a latency above the highest bucket. It is still reported as a finding.
+            // JSON has no infinity, so omit a latency above the highest bucket. It is still
+            // reported as a finding.
             if let Some(value) = value.filter(|value| value.is_finite()) {
                 object = object.number(name, value);
             }

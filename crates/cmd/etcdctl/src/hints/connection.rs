@@ -15,7 +15,8 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
     match cause {
         Cause::Unresolved(reason) => unresolved(authority, reason),
         Cause::Refused => format!(
-            "connection refused; start the member, or use an address from its --listen-client-urls: --endpoints=HOST:2379{}",
+            "connection refused; start the member, or use an address from its \
+             --listen-client-urls: --endpoints=HOST:2379{}",
             peer_port(authority)
         ),
         Cause::NoSocket => {
@@ -23,27 +24,35 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
         }
         Cause::Unreachable(reason) => {
             format!(
-                "host unreachable ({reason}); check the address and routing, or use another member: --endpoints=HOST:2379"
+                "host unreachable ({reason}); check the address and routing, or use another \
+                 member: --endpoints=HOST:2379"
             )
         }
         Cause::DialTimeout(waited) => format!(
-            "no connection within {}: the address is wrong, a firewall drops the traffic, or the host is down; use another member (--endpoints=HOST:2379), or --dial-timeout=10s on a slow network",
+            "no connection within {}: the address is wrong, a firewall drops the traffic, or the \
+             host is down; use another member (--endpoints=HOST:2379), or --dial-timeout=10s on a \
+             slow network",
             gocompat::format_duration(*waited)
         ),
         Cause::NotTls => format!(
-            "the server does not use TLS; use --endpoints=http://{authority} (without --{prefix}cacert, --{prefix}cert and --{prefix}key)"
+            "the server does not use TLS; use --endpoints=http://{authority} (without \
+             --{prefix}cacert, --{prefix}cert and --{prefix}key)"
         ),
         Cause::UnexpectedTls => tls_required(context, authority),
         Cause::UnexpectedHttp1 => format!(
-            "this HTTP server is not an etcd gRPC endpoint; use an address from a member's --listen-client-urls{}",
+            "this HTTP server is not an etcd gRPC endpoint; use an address from a member's \
+             --listen-client-urls{}",
             peer_port(authority)
         ),
         Cause::Closed => format!(
-            "the server closed the connection without responding: it is not etcd, this is a peer port, or a proxy rejected the connection; use an address from a member's --listen-client-urls{}",
+            "the server closed the connection without responding: it is not etcd, this is a peer \
+             port, or a proxy rejected the connection; use an address from a member's \
+             --listen-client-urls{}",
             peer_port(authority)
         ),
         Cause::PrefaceTimeout(waited) => format!(
-            "the server accepted the connection but sent nothing for {}: it is suspended, hung or not etcd; check the process, or use another member: --endpoints=HOST:2379",
+            "the server accepted the connection but sent nothing for {}: it is suspended, hung or \
+             not etcd; check the process, or use another member: --endpoints=HOST:2379",
             gocompat::format_duration(*waited)
         ),
         Cause::UnknownAuthority(cert) => unknown_authority(context, cert.as_ref()),
@@ -53,11 +62,12 @@ pub fn hint(context: &HintContext, endpoint: &str, cause: &Cause) -> String {
         ),
         Cause::WrongName { host, cert } => wrong_name(host, &cert.names),
         Cause::Alert(alert) => refused_certificate(context, alert),
-        Cause::Broken(_) => {
-            "the connection broke during the call: the member stopped or the network failed; check whether a write was applied before you retry it"
-                .into()
+        Cause::Broken(_) => "the connection broke during the call: the member stopped or the \
+                             network failed; check whether a write was applied before you retry it"
+            .into(),
+        Cause::Other(reason) if reason.contains("no system root certificates") => {
+            unknown_authority(context, None)
         }
-        Cause::Other(reason) if reason.contains("no system root certificates") => unknown_authority(context, None),
         other => format!("{}; see docs/errors.md", plain(other)),
     }
 }
@@ -80,10 +90,13 @@ fn unresolved(authority: &str, reason: &str) -> String {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() && !host.is_empty() => {
             format!(
-                "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP address: --endpoints=ADDRESS:{port}"
+                "cannot resolve {host} ({reason}); check the host name and DNS, or use an IP \
+                 address: --endpoints=ADDRESS:{port}"
             )
         }
-        _ => format!("the endpoint is not in HOST:PORT form ({reason}); use --endpoints={authority}:2379"),
+        _ => format!(
+            "the endpoint is not in HOST:PORT form ({reason}); use --endpoints={authority}:2379"
+        ),
     }
 }
 
@@ -99,10 +112,12 @@ fn unknown_authority(context: &HintContext, cert: Option<&tls::CertSummary>) -> 
     let issuer = issuer.map_or("an unnamed CA".to_owned(), gocompat::quote);
     match context.tls_file(|tls| &tls.trusted_ca) {
         Some(file) => format!(
-            "the server certificate is signed by {issuer}, which is not in {file}; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
+            "the server certificate is signed by {issuer}, which is not in {file}; pass \
+             --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
         ),
         None => format!(
-            "the server certificate is signed by {issuer}, which this system does not trust; pass --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
+            "the server certificate is signed by {issuer}, which this system does not trust; pass \
+             --{prefix}cacert=FILE with the CA that signed the server's --cert-file"
         ),
     }
 }
@@ -132,9 +147,15 @@ fn wrong_name(host: &str, names: &tls::CertNames) -> String {
     all.extend(names.ips.iter().map(ToString::to_string));
     let (valid, suggestion) = match all.first() {
         None => ("no names".to_owned(), String::new()),
-        Some(first) => (all.join(", "), format!("use one of those names (--endpoints=https://{first}:PORT), or ")),
+        Some(first) => (
+            all.join(", "),
+            format!("use one of those names (--endpoints=https://{first}:PORT), or "),
+        ),
     };
-    format!("the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with {host} as a subject alternative name")
+    format!(
+        "the server certificate is valid for {valid}, not for {host}; {suggestion}reissue it with \
+         {host} as a subject alternative name"
+    )
 }
 
 /// Returns the hint for a client certificate that is missing or that the server rejected.
@@ -142,18 +163,32 @@ fn refused_certificate(context: &HintContext, alert: &str) -> String {
     let prefix = context.prefix;
     let Some(file) = context.tls_file(|tls| &tls.cert) else {
         return format!(
-            "the server requires a client certificate ({alert}); pass --{prefix}cert=FILE --{prefix}key=FILE with a certificate signed by a CA in the server's --trusted-ca-file"
+            "the server requires a client certificate ({alert}); pass --{prefix}cert=FILE \
+             --{prefix}key=FILE with a certificate signed by a CA in the server's \
+             --trusted-ca-file"
         );
     };
     let Ok(cert) = tls::read_cert_summary(&file) else {
-        return format!("the server rejected the client certificate {file} ({alert}); pass another with --{prefix}cert=FILE --{prefix}key=FILE");
+        return format!(
+            "the server rejected the client certificate {file} ({alert}); pass another with \
+             --{prefix}cert=FILE --{prefix}key=FILE"
+        );
     };
     let now = SystemTime::now();
-    let (subject, issuer) = (format!("the server rejected the client certificate {file}, which"), gocompat::quote(&cert.issuer));
+    let (subject, issuer) = (
+        format!("the server rejected the client certificate {file}, which"),
+        gocompat::quote(&cert.issuer),
+    );
     if now > cert.not_after || now < cert.not_before {
-        return format!("{} ({alert}); pass a valid certificate with --{prefix}cert=FILE --{prefix}key=FILE", validity_problem(&subject, &cert));
+        return format!(
+            "{} ({alert}); pass a valid certificate with --{prefix}cert=FILE --{prefix}key=FILE",
+            validity_problem(&subject, &cert)
+        );
     }
     format!(
-        "{subject} is signed by {issuer} ({alert}): either {issuer} is not in the server's --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the certificate's key usage forbids it; pass another with --{prefix}cert=FILE --{prefix}key=FILE"
+        "{subject} is signed by {issuer} ({alert}): either {issuer} is not in the server's \
+         --trusted-ca-file, or --client-cert-allowed-hostname, --client-crl-file or the \
+         certificate's key usage forbids it; pass another with --{prefix}cert=FILE \
+         --{prefix}key=FILE"
     )
 }

@@ -1,21 +1,24 @@
-//! Hints for failed commands: one line on standard error for each endpoint that failed, with the cause and the remedy.
+//! Hints for failed commands: one line on standard error for each endpoint that failed, with the
+//! cause and the remedy.
 //!
 //! ```text
 //! hint: https://127.0.0.1:2379: the server does not use TLS; use --endpoints=http://127.0.0.1:2379
 //! ```
-//! The client records the last failure of each endpoint ([`client::Failures`]). If that does not identify the remedy (the
-//! connection was closed silently, or the call timed out), the endpoint is probed for at most [`PROBE_TIMEOUT`]. Commands
-//! without a timeout (`watch`, `lock`) print their hints while they wait.
+//! The client records the last failure of each endpoint ([`client::Failures`]). If that does not
+//! identify the remedy (the connection was closed silently, or the call timed out), the endpoint is
+//! probed for at most [`PROBE_TIMEOUT`]. Commands without a timeout (`watch`, `lock`) print their
+//! hints while they wait.
 //!
-//! Invariants: Go's lines, the exit code and standard output are unchanged, and the `Error:` line stays last. Hints are
-//! omitted where a script may parse them ([`cli::advice`]). No password, token or value is printed.
+//! Invariants: Go's lines, the exit code and standard output are unchanged, and the `Error:` line
+//! stays last. Hints are omitted where a script may parse them ([`cli::advice`]). No password,
+//! token or value is printed.
 
-mod rpc;
 mod connection;
+mod rpc;
 
 use api::pb::etcdserverpb as pb;
-use client::{Cause, Client, Config, TlsMode, Failure, Failures, Protocol};
 use cli::{Call, Parsed, Value};
+use client::{Cause, Client, Config, Failure, Failures, Protocol, TlsMode};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -65,13 +68,17 @@ pub fn register(context: HintContext) {
     CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner).push(context);
 }
 
-/// Formats the connection flags from the command line for use in suggested commands, without passwords or values from the environment. Reads the flags that start with `prefix` and prints them without it.
+/// Formats the connection flags from the command line for use in suggested commands, without
+/// passwords or values from the environment. Reads the flags that start with `prefix` and prints
+/// them without it.
 pub fn format_connection_flags(parsed: &Parsed, prefix: &str) -> String {
     let flag = |name: &str| {
         let flag_name = format!("{prefix}{name}");
         let value = parsed.value(&flag_name).filter(|_| parsed.is_set(&flag_name))?;
         Some(match value {
-            Value::Text(text) if name == "user" => format!(" --user={}", text.split(':').next().unwrap_or_default()),
+            Value::Text(text) if name == "user" => {
+                format!(" --user={}", text.split(':').next().unwrap_or_default())
+            }
             Value::Text(text) => format!(" --{name}={text}"),
             Value::List(list) => format!(" --{name}={}", list.join(",")),
             Value::Bool(value) => format!(" --{name}={value}"),
@@ -87,7 +94,13 @@ pub fn command(call: &Call) -> (String, Option<String>) {
     let args: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
     let command = args.join(" ");
     let key = KEY_COMMANDS.contains(&command.as_str()).then(|| call.arg(0));
-    let truncate = |key: String| if key.chars().count() > KEY_CHARS_MAX { key.chars().take(KEY_CHARS_MAX).collect() } else { key };
+    let truncate = |key: String| {
+        if key.chars().count() > KEY_CHARS_MAX {
+            key.chars().take(KEY_CHARS_MAX).collect()
+        } else {
+            key
+        }
+    };
     (command, key.map(truncate))
 }
 
@@ -104,7 +117,8 @@ fn print_once(hints: Vec<String>) {
     }
 }
 
-/// Prints hints for the endpoints that are currently failing, while a command without a timeout keeps waiting.
+/// Prints hints for the endpoints that are currently failing, while a command without a timeout
+/// keeps waiting.
 pub async fn print_while_waiting() {
     if !cli::advice::is_enabled() {
         return;
@@ -114,7 +128,9 @@ pub async fn print_while_waiting() {
 }
 
 fn failures_of(all: Vec<HintContext>) -> Vec<(HintContext, Failure)> {
-    let failed = |context: HintContext| context.config.failures.list().into_iter().map(move |failure| (context.clone(), failure));
+    let failed = |context: HintContext| {
+        context.config.failures.list().into_iter().map(move |failure| (context.clone(), failure))
+    };
     all.into_iter().flat_map(failed).collect()
 }
 
@@ -128,7 +144,10 @@ pub fn print() {
     // If no runtime can be created, skip the probes and use the recorded causes.
     let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(probe_all(failures)),
-        Err(_) => failures.into_iter().filter_map(|(context, failure)| hint_without_probe(&context, failure)).collect(),
+        Err(_) => failures
+            .into_iter()
+            .filter_map(|(context, failure)| hint_without_probe(&context, failure))
+            .collect(),
     };
     print_once(hints);
 }
@@ -140,7 +159,8 @@ async fn probe_all(failures: Vec<(HintContext, Failure)>) -> Vec<String> {
         .map(|(context, failure)| {
             tokio::spawn(async move {
                 let probe = Probe::run(&context, &failure).await;
-                hint(&context, &failure.endpoint, &probe).map(|hint| format!("{}: {hint}", failure.endpoint))
+                hint(&context, &failure.endpoint, &probe)
+                    .map(|hint| format!("{}: {hint}", failure.endpoint))
             })
         })
         .collect();
@@ -159,8 +179,11 @@ fn hint_without_probe(context: &HintContext, failure: Failure) -> Option<String>
 
 /// Explains why `endpoint` failed, in the form `cause; remedy`.
 pub async fn explain(context: &HintContext, endpoint: &str) -> String {
-    let failure = context.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
-    let Some(failure) = failure else { return "request timed out; check the etcd process".to_owned() };
+    let failure =
+        context.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
+    let Some(failure) = failure else {
+        return "request timed out; check the etcd process".to_owned();
+    };
     let probe = Probe::run(context, &failure).await;
     hint(context, endpoint, &probe).unwrap_or_else(|| match &probe.cause {
         Cause::Rejected { message, .. } => format!("{message}; see docs/errors.md"),
@@ -170,13 +193,15 @@ pub async fn explain(context: &HintContext, endpoint: &str) -> String {
 
 /// Returns a shell command that compacts to the current revision, with the user's connection flags.
 ///
-/// The command looks up the revision when it runs, because users delete keys first and an earlier revision would retain them. The inner command has a password placeholder, because its password prompt would not be visible.
+/// The command looks up the revision when it runs, because users delete keys first and an earlier
+/// revision would retain them. The inner command has a password placeholder, because its password
+/// prompt would not be visible.
 pub fn compaction_command(connection_flags: &str) -> String {
     // `--user` is the last connection flag, so the password can be appended.
     let password = if connection_flags.contains(" --user=") { ":PASSWORD" } else { "" };
     format!(
-        "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}{password} endpoint status -w json | grep -o '\"revision\":[0-9]*' | \
-         head -1 | cut -d: -f2)"
+        "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}{password} endpoint \
+         status -w json | grep -o '\"revision\":[0-9]*' | head -1 | cut -d: -f2)"
     )
 }
 
@@ -199,7 +224,8 @@ impl Probe {
         let mut probe = Probe { cause: failure.cause.clone(), status: None, responds: false };
         match &failure.cause {
             Cause::Closed | Cause::NotTls => {
-                if let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await {
+                if let Ok(protocol) = client::probe_protocol(&failure.endpoint, PROBE_TIMEOUT).await
+                {
                     probe.cause = refine_cause(&failure.cause, protocol, context.uses_tls());
                 }
             }
@@ -207,7 +233,12 @@ impl Probe {
                 let anonymous = status(context, &failure.endpoint, false).await;
                 let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
                 probe.responds = needs_user || anonymous.is_ok();
-                probe.status = if needs_user { status(context, &failure.endpoint, true).await } else { anonymous }.ok();
+                probe.status = if needs_user {
+                    status(context, &failure.endpoint, true).await
+                } else {
+                    anonymous
+                }
+                .ok();
             }
             _ => {}
         }
@@ -215,7 +246,8 @@ impl Probe {
     }
 }
 
-/// Returns a more specific cause if the server's protocol differs from the one that the client used.
+/// Returns a more specific cause if the server's protocol differs from the one that the client
+/// used.
 fn refine_cause(cause: &Cause, protocol: Protocol, with_tls: bool) -> Cause {
     match (protocol, with_tls) {
         (Protocol::Http1, _) => Cause::UnexpectedHttp1,
@@ -227,9 +259,13 @@ fn refine_cause(cause: &Cause, protocol: Protocol, with_tls: bool) -> Cause {
 
 /// Requests a member's status, with the command's credentials if `authenticated`.
 ///
-/// With auth enabled, Status requires a user, and logging in requires a leader. Only an anonymous probe can therefore
-/// show that a member without a leader is running.
-async fn status(context: &HintContext, endpoint: &str, authenticated: bool) -> Result<pb::StatusResponse, client::Error> {
+/// With auth enabled, Status requires a user, and logging in requires a leader. Only an anonymous
+/// probe can therefore show that a member without a leader is running.
+async fn status(
+    context: &HintContext,
+    endpoint: &str,
+    authenticated: bool,
+) -> Result<pb::StatusResponse, client::Error> {
     let config = Config {
         endpoints: vec![endpoint.to_owned()],
         user: context.config.user.clone().filter(|_| authenticated),
@@ -239,7 +275,9 @@ async fn status(context: &HintContext, endpoint: &str, authenticated: bool) -> R
         ..context.config.clone()
     };
     let request = async { Client::connect(config).await?.status(pb::StatusRequest {}).await };
-    tokio::time::timeout(PROBE_TIMEOUT, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
+    tokio::time::timeout(PROBE_TIMEOUT, request)
+        .await
+        .unwrap_or(Err(client::Error::DeadlineExceeded))
 }
 
 /// Returns the hint for an endpoint, or `None` if etcd's error message is sufficient.
@@ -258,7 +296,12 @@ impl HintContext {
 
     /// Returns whether the client connects with TLS.
     pub fn uses_tls(&self) -> bool {
-        match self.config.endpoints.first().map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint)) {
+        match self
+            .config
+            .endpoints
+            .first()
+            .map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint))
+        {
             TlsMode::Plain => false,
             TlsMode::Tls => true,
             TlsMode::Either => self.config.tls.is_some(),
@@ -280,19 +323,28 @@ mod tests {
     #[test]
     fn connection_flags_omit_passwords() {
         let flags: Vec<&'static Flag> = globals::FLAGS.iter().chain(mirror::FLAGS).collect();
-        let args = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify --hex --dest-user=d:secret \
-                     --dest-cacert=ca";
+        let args = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify \
+                    --hex --dest-user=d:secret --dest-cacert=ca";
         let args: Vec<OsString> = args.split(' ').map(OsString::from).collect();
         let parsed = parse(&flags, &args).expect("flags are valid");
-        assert_eq!(format_connection_flags(&parsed, ""), " --endpoints=a,b --insecure-skip-tls-verify=true --user=u");
+        assert_eq!(
+            format_connection_flags(&parsed, ""),
+            " --endpoints=a,b --insecure-skip-tls-verify=true --user=u"
+        );
         assert_eq!(format_connection_flags(&parsed, "dest-"), " --cacert=ca --user=d");
     }
 
     #[test]
     fn compaction_command_looks_up_current_revision() {
-        let reads = "endpoint status -w json | grep -o '\"revision\":[0-9]*' | head -1 | cut -d: -f2)";
+        let reads =
+            "endpoint status -w json | grep -o '\"revision\":[0-9]*' | head -1 | cut -d: -f2)";
         assert_eq!(compaction_command(""), format!("etcdctl compaction $(etcdctl {reads}"));
         let connection_flags = " --endpoints=a --user=u";
-        assert_eq!(compaction_command(connection_flags), format!("etcdctl{connection_flags} compaction $(etcdctl{connection_flags}:PASSWORD {reads}"));
+        assert_eq!(
+            compaction_command(connection_flags),
+            format!(
+                "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}:PASSWORD {reads}"
+            )
+        );
     }
 }

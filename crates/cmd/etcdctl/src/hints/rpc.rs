@@ -12,7 +12,9 @@ const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
 pub fn needs_status(cause: &Cause) -> bool {
     match cause {
         Cause::NoResponse => true,
-        Cause::Rejected { message, .. } => is_leaderless(message) || message == E::NoSpace.message(),
+        Cause::Rejected { message, .. } => {
+            is_leaderless(message) || message == E::NoSpace.message()
+        }
         _ => false,
     }
 }
@@ -24,25 +26,35 @@ fn is_leaderless(message: &str) -> bool {
 /// Returns the cause and remedy for a rejected or timed-out call.
 pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
     match &probe.cause {
-        Cause::Rejected { message, .. } if is_leaderless(message) => Some(timeout_hint(context, probe)),
-        Cause::Rejected { code, message, request_bytes } => rejection_hint(context, probe, *code, message, *request_bytes as u64),
+        Cause::Rejected { message, .. } if is_leaderless(message) => {
+            Some(timeout_hint(context, probe))
+        }
+        Cause::Rejected { code, message, request_bytes } => {
+            rejection_hint(context, probe, *code, message, *request_bytes as u64)
+        }
         _ => Some(slow_command(context, probe).unwrap_or_else(|| timeout_hint(context, probe))),
     }
 }
 
 /// Returns the hint for a timeout of a command whose duration grows with the size of the database.
 ///
-/// A Go member does not respond to the probe while it defragments, so silence does not show that it is down.
+/// A Go member does not respond to the probe while it defragments, so silence does not show that it
+/// is down.
 fn slow_command(context: &HintContext, probe: &Probe) -> Option<String> {
     let timeout = gocompat::format_duration(context.timeout);
-    let size = probe.status.as_ref().map(|status| gocompat::format_bytes(u64::try_from(status.db_size).unwrap_or(0)));
-    let database = size.map_or("a large database".to_owned(), |size| format!("this database ({size})"));
+    let size = probe
+        .status
+        .as_ref()
+        .map(|status| gocompat::format_bytes(u64::try_from(status.db_size).unwrap_or(0)));
+    let database =
+        size.map_or("a large database".to_owned(), |size| format!("this database ({size})"));
     let longer = |command: &str| context.command_line(&format!("--command-timeout=10m {command}"));
     let has_leader = probe.status.as_ref().is_some_and(|status| status.leader != 0);
     match context.command.as_str() {
         "defrag" => Some(format!(
-            "defragmenting {database} can take longer than --command-timeout ({timeout}). A member that has started \
-             continues, and logs \"finished defragment\"; wait for that before defragmenting another member. Next time: {}",
+            "defragmenting {database} can take longer than --command-timeout ({timeout}). A \
+             member that has started continues, and logs \"finished defragment\"; wait for that \
+             before defragmenting another member. Next time: {}",
             longer("defrag")
         )),
         "endpoint hashkv" if probe.responds => Some(format!(
@@ -50,11 +62,13 @@ fn slow_command(context: &HintContext, probe: &Probe) -> Option<String> {
             longer("endpoint hashkv")
         )),
         "snapshot save" if probe.responds => Some(format!(
-            "downloading {database} took longer than --command-timeout ({timeout}); without that flag there is no limit"
+            "downloading {database} took longer than --command-timeout ({timeout}); without that \
+             flag there is no limit"
         )),
         "compaction" if has_leader => Some(format!(
-            "the compaction was not confirmed within --command-timeout ({timeout}) and may still be running; members log \
-             \"finished scheduled compaction\". With --physical, pass a longer --command-timeout"
+            "the compaction was not confirmed within --command-timeout ({timeout}) and may still \
+             be running; members log \"finished scheduled compaction\". With --physical, pass a \
+             longer --command-timeout"
         )),
         _ => None,
     }
@@ -65,32 +79,45 @@ fn timeout_hint(context: &HintContext, probe: &Probe) -> String {
     let doctor = context.command_line("check doctor");
     match &probe.status {
         Some(status) if status.leader == 0 => format!(
-            "this member is running but has no leader: a majority of the voters is down or unreachable; start them (run {doctor} to see which), or if they are permanently lost, see etcdutl recover --help"
+            "this member is running but has no leader: a majority of the voters is down or \
+             unreachable; start them (run {doctor} to see which), or if they are permanently \
+             lost, see etcdutl recover --help"
         ),
         Some(status) => format!(
-            "this member has a leader ({:x}) but did not respond within {}: it is overloaded, or an election was in progress; run {doctor}, or raise --command-timeout",
+            "this member has a leader ({:x}) but did not respond within {}: it is overloaded, or \
+             an election was in progress; run {doctor}, or raise --command-timeout",
             status.leader,
             gocompat::format_duration(context.timeout)
         ),
         None if probe.responds => format!(
-            "this member is running but did not complete the request within {}: it has no leader, or it is overloaded. Its \
-             status needs a login, which needs a leader; run {doctor}",
+            "this member is running but did not complete the request within {}: it has no leader, \
+             or it is overloaded. Its status needs a login, which needs a leader; run {doctor}",
             gocompat::format_duration(context.timeout)
         ),
         None => format!(
-            "the server accepted the connection but does not respond, so it may be suspended or hung; check the process, or use another member: --endpoints=HOST:2379 ({doctor} checks all members)"
+            "the server accepted the connection but does not respond, so it may be suspended or \
+             hung; check the process, or use another member: --endpoints=HOST:2379 ({doctor} \
+             checks all members)"
         ),
     }
 }
 
-fn rejection_hint(context: &HintContext, probe: &Probe, code: Code, message: &str, request_bytes: u64) -> Option<String> {
+fn rejection_hint(
+    context: &HintContext,
+    probe: &Probe,
+    code: Code,
+    message: &str,
+    request_bytes: u64,
+) -> Option<String> {
     let is = |error: E| message == error.message();
     if is(E::NoSpace) {
         return Some(no_space_hint(context, probe));
     }
     if is(E::RequestTooLarge) {
         return Some(format!(
-            "the request has {request_bytes} bytes, which exceeds the server's --max-request-bytes (default {REQUEST_BYTES_DEFAULT}); store less in one value, or raise that flag on all members"
+            "the request has {request_bytes} bytes, which exceeds the server's \
+             --max-request-bytes (default {REQUEST_BYTES_DEFAULT}); store less in one value, or \
+             raise that flag on all members"
         ));
     }
     if let Some(hint) = size_limit_hint(code, message, request_bytes) {
@@ -102,54 +129,72 @@ fn rejection_hint(context: &HintContext, probe: &Probe, code: Code, message: &st
     if is(E::NotSupportedForLearner) {
         let commands = context.command_line("endpoint status -w table");
         return Some(format!(
-            "this member is a learner, which serves only `get --consistency=s` and `endpoint status`; use a voter's endpoint, or promote the learner ({commands} shows which members are learners)"
+            "this member is a learner, which serves only `get --consistency=s` and `endpoint \
+             status`; use a voter's endpoint, or promote the learner ({commands} shows which \
+             members are learners)"
         ));
     }
     if is(E::Unhealthy) || is(E::MemberNotEnoughStarted) {
         let doctor = context.command_line("check doctor");
         return Some(format!(
-            "start the members that are down first (run {doctor}); wait 5 seconds after a member starts, then retry"
+            "start the members that are down first (run {doctor}); wait 5 seconds after a member \
+             starts, then retry"
         ));
     }
     if is(E::Corrupt) {
-        return Some(format!("members hold different data; run {}", context.command_line("check doctor")));
+        return Some(format!(
+            "members hold different data; run {}",
+            context.command_line("check doctor")
+        ));
     }
     if code == Code::Unimplemented && message.starts_with("unknown method") {
         let status = context.command_line("endpoint status");
-        return Some(format!("this server's etcd version does not support the request; {status} shows its version"));
+        return Some(format!(
+            "this server's etcd version does not support the request; {status} shows its version"
+        ));
     }
     is_not_etcd(code, message).then(|| {
-        "this HTTP/2 server does not serve the etcd v3 API; use an address from the --listen-client-urls of etcd 3.0 or later"
+        "this HTTP/2 server does not serve the etcd v3 API; use an address from the \
+         --listen-client-urls of etcd 3.0 or later"
             .to_owned()
     })
 }
 
-/// Returns whether the error suggests that the server is not etcd. tonic reports "mapped from HTTP status code" for a response without gRPC trailers.
+/// Returns whether the error suggests that the server is not etcd. tonic reports "mapped from HTTP
+/// status code" for a response without gRPC trailers.
 fn is_not_etcd(code: Code, message: &str) -> bool {
     let is_etcd_error = E::TABLE.iter().any(|error| error.message() == message);
-    code == Code::Unimplemented || !is_etcd_error && message.contains("mapped from HTTP status code")
+    code == Code::Unimplemented
+        || !is_etcd_error && message.contains("mapped from HTTP status code")
 }
 
 fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
-    let commands =
-        [super::compaction_command(&context.connection_flags), context.command_line("defrag --cluster"), context.command_line("alarm disarm")].join(" ; ");
+    let commands = [
+        super::compaction_command(&context.connection_flags),
+        context.command_line("defrag --cluster"),
+        context.command_line("alarm disarm"),
+    ]
+    .join(" ; ");
     let Some(status) = &probe.status else {
         return format!(
-            "the database has reached --quota-backend-bytes; delete unneeded keys, then run: {commands}"
+            "the database has reached --quota-backend-bytes; delete unneeded keys, then run: \
+             {commands}"
         );
     };
     let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
-    // Only the quota raises the alarm. Without one, the member refused the write for lack of disk space.
+    // Only the quota raises the alarm. Without one, the member refused the write for lack of disk
+    // space.
     if !status.errors.iter().any(|error| error.contains("NOSPACE")) {
         return format!(
-            "there is no NOSPACE alarm (the database has {} of {}), so this member's disk is probably full; writes resume \
-             when its data and WAL directories have free space",
+            "there is no NOSPACE alarm (the database has {} of {}), so this member's disk is \
+             probably full; writes resume when its data and WAL directories have free space",
             size(status.db_size),
             size(status.db_size_quota)
         );
     }
     format!(
-        "the database is full: {} of {} (--quota-backend-bytes), with {} in use; delete unneeded keys, then run: {commands}",
+        "the database is full: {} of {} (--quota-backend-bytes), with {} in use; delete unneeded \
+         keys, then run: {commands}",
         size(status.db_size),
         size(status.db_size_quota),
         size(status.db_size_in_use)
@@ -165,21 +210,27 @@ fn size_limit_hint(code: Code, message: &str, request_bytes: u64) -> Option<Stri
         let (size, max) = text.strip_suffix(')')?.split_once(" vs. ")?;
         Some((size.to_owned(), max.to_owned()))
     };
-    if let Some((size, max)) = message.strip_prefix("trying to send message larger than max (").and_then(sizes) {
+    if let Some((size, max)) =
+        message.strip_prefix("trying to send message larger than max (").and_then(sizes)
+    {
         return Some(format!(
-            "the request has {size} bytes, but the client's send limit is {max}; pass --max-request-bytes={size}, and raise that flag on the servers too if their limit is lower"
+            "the request has {size} bytes, but the client's send limit is {max}; pass \
+             --max-request-bytes={size}, and raise that flag on the servers too if their limit is \
+             lower"
         ));
     }
-    let (size, max) = message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
+    let (size, max) =
+        message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
     // The server uses the same text for a request that it does not accept.
     if size == request_bytes.to_string() {
         return Some(format!(
-            "the request has {size} bytes, which exceeds the server's --max-request-bytes; store less in one value, or raise \
-             that flag on all members"
+            "the request has {size} bytes, which exceeds the server's --max-request-bytes; store \
+             less in one value, or raise that flag on all members"
         ));
     }
     Some(format!(
-        "the response has {size} bytes, but the client's receive limit is {max}; pass --max-recv-bytes={size}, or read less at once (--limit, --stream)"
+        "the response has {size} bytes, but the client's receive limit is {max}; pass \
+         --max-recv-bytes={size}, or read less at once (--limit, --stream)"
     ))
 }
 
@@ -191,20 +242,30 @@ fn auth_hint(context: &HintContext, message: &str) -> Option<String> {
     }
     if is(E::UserEmpty) {
         return Some(match context.lacks_password {
-            true => "authentication is enabled, but --user has no password; pass --user=NAME:PASSWORD or --password, or enter the password at the prompt"
+            true => "authentication is enabled, but --user has no password; pass \
+                     --user=NAME:PASSWORD or --password, or enter the password at the prompt"
                 .into(),
-            false => "authentication is enabled; pass --user=NAME (prompts for the password), or a user's client certificate with --cert and --key"
+            false => "authentication is enabled; pass --user=NAME (prompts for the password), or \
+                      a user's client certificate with --cert and --key"
                 .into(),
         });
     }
     if is(E::AuthFailed) {
-        let user = context.config.user.as_ref().map_or("the user".to_owned(), |(name, _)| gocompat::quote(name));
+        let user = context
+            .config
+            .user
+            .as_ref()
+            .map_or("the user".to_owned(), |(name, _)| gocompat::quote(name));
         return Some(format!(
-            "{user} does not exist, or the password is wrong; check --user=NAME:PASSWORD (root can reset the password: etcdctl --user=root user passwd NAME)"
+            "{user} does not exist, or the password is wrong; check --user=NAME:PASSWORD (root \
+             can reset the password: etcdctl --user=root user passwd NAME)"
         ));
     }
     if is(E::InvalidAuthToken) || is(E::AuthOldRevision) {
-        return Some(format!("{}; pass a new --auth-jwt-token, or --user=NAME", token_problem(context)));
+        return Some(format!(
+            "{}; pass a new --auth-jwt-token, or --user=NAME",
+            token_problem(context)
+        ));
     }
     None
 }
@@ -215,19 +276,24 @@ fn permission_hint(context: &HintContext) -> String {
     const KEY_COMMANDS: [&str; 5] = ["txn", "lock", "elect", "lease", "make-mirror"];
     if context.command.split(' ').next().is_some_and(|arg| KEY_COMMANDS.contains(&arg)) {
         return format!(
-            "no role of {user} covers all keys that `etcdctl {}` uses; root can list the user's permissions: etcdctl \
-             --user=root user get {} --detail",
+            "no role of {user} covers all keys that `etcdctl {}` uses; root can list the user's \
+             permissions: etcdctl --user=root user get {} --detail",
             context.command,
             name.unwrap_or("USER")
         );
     }
     let Some(key) = &context.key else {
-        return format!("{user} lacks the root role, which `etcdctl {}` requires; pass --user=root", context.command);
+        return format!(
+            "{user} lacks the root role, which `etcdctl {}` requires; pass --user=root",
+            context.command
+        );
     };
     let verb = if matches!(context.command.as_str(), "get" | "watch") { "read" } else { "write" };
     let (quoted_key, user_arg) = (gocompat::quote(key), name.unwrap_or("USER"));
     format!(
-        "no role of {user} may {verb} {quoted_key} (or the whole range, if one was given); to inspect and grant permissions, run: etcdctl --user=root user get {user_arg} --detail ; etcdctl --user=root role grant-permission ROLE {verb} {quoted_key}"
+        "no role of {user} may {verb} {quoted_key} (or the whole range, if one was given); to \
+         inspect and grant permissions, run: etcdctl --user=root user get {user_arg} --detail ; \
+         etcdctl --user=root role grant-permission ROLE {verb} {quoted_key}"
     )
 }
 
@@ -235,12 +301,17 @@ fn permission_hint(context: &HintContext) -> String {
 fn token_problem(context: &HintContext) -> String {
     let expiry = context.config.token.as_deref().and_then(jwt_expiry);
     match expiry {
-        Some(expiry) if expiry < SystemTime::now() => format!("the token expired at {}", tls::format_time(expiry)),
+        Some(expiry) if expiry < SystemTime::now() => {
+            format!("the token expired at {}", tls::format_time(expiry))
+        }
         Some(expiry) => format!(
-            "the server rejected the token (valid until {}): it was signed with another key, or users or roles have changed since it was issued",
+            "the server rejected the token (valid until {}): it was signed with another key, or \
+             users or roles have changed since it was issued",
             tls::format_time(expiry)
         ),
-        None => "the server rejected the token: it has expired, was revoked, or belongs to another cluster".into(),
+        None => "the server rejected the token: it has expired, was revoked, or belongs to \
+                 another cluster"
+            .into(),
     }
 }
 
@@ -261,25 +332,36 @@ mod tests {
 
     fn hint_for(command: &str, cause: Cause, status: Option<pb::StatusResponse>) -> String {
         let context = HintContext { command: command.into(), ..HintContext::default() };
-        hint(&context, &Probe { cause, responds: status.is_some(), status }).expect("there is a hint")
+        hint(&context, &Probe { cause, responds: status.is_some(), status })
+            .expect("there is a hint")
     }
 
     #[test]
     fn nospace_without_an_alarm_blames_the_disk() {
         let status = |errors: &[&str]| {
             let errors = errors.iter().map(ToString::to_string).collect();
-            Some(pb::StatusResponse { errors, db_size: 20_000, db_size_quota: 1 << 31, ..Default::default() })
+            Some(pb::StatusResponse {
+                errors,
+                db_size: 20_000,
+                db_size_quota: 1 << 31,
+                ..Default::default()
+            })
         };
         let disk = hint_for("put", Cause::rejected(&E::NoSpace), status(&[]));
         assert!(disk.contains("disk is probably full") && !disk.contains("alarm disarm"), "{disk}");
-        let quota = hint_for("put", Cause::rejected(&E::NoSpace), status(&["memberID:7 alarm:NOSPACE"]));
+        let quota =
+            hint_for("put", Cause::rejected(&E::NoSpace), status(&["memberID:7 alarm:NOSPACE"]));
         assert!(quota.contains("alarm disarm"), "{quota}");
     }
 
     #[test]
     fn unknown_method_blames_the_server_version() {
         let message = "unknown method RangeStream for service etcdserverpb.KV".to_owned();
-        let hint = hint_for("get", Cause::Rejected { code: Code::Unimplemented, message, request_bytes: 3 }, None);
+        let hint = hint_for(
+            "get",
+            Cause::Rejected { code: Code::Unimplemented, message, request_bytes: 3 },
+            None,
+        );
         assert!(hint.contains("version does not support"), "{hint}");
     }
 

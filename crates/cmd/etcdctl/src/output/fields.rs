@@ -94,7 +94,8 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
         }
         Output::Roles(r) => {
             out.header(&r.header);
-            let roles: String = r.roles.iter().map(|role| format!(" {}", gocompat::quote(role))).collect();
+            let roles: String =
+                r.roles.iter().map(|role| format!(" {}", gocompat::quote(role))).collect();
             out.text += &format!("\"Roles\" :{roles}\n");
         }
         Output::AuthStatus(_)

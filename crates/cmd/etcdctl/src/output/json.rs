@@ -1,6 +1,7 @@
-//! The `json` output format: one line per response, as Go's `encoding/json` encodes the protobuf structs.
+//! The `json` output format: one line per response, as Go's `encoding/json` encodes the protobuf
+//! structs.
 
-use super::{Output, Health};
+use super::{Health, Output};
 use api::pb::authpb::Permission;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, KeyValue};
@@ -80,7 +81,8 @@ fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::from("\"");
     for chunk in bytes.chunks(3) {
-        let n = chunk.iter().fold(0u32, |n, byte| n << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
+        let n =
+            chunk.iter().fold(0u32, |n, byte| n << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
         for i in 0..4 {
             let digit = (n >> (18 - 6 * i)) as usize & 63;
             out.push(if i <= chunk.len() { char::from(DIGITS[digit]) } else { '=' });
@@ -99,17 +101,30 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
         Output::Del(r) => del(r),
         Output::Txn(r) => txn(r),
         Output::Watch(r) => watch(r),
-        Output::Grant(r) => {
-            object.then(with_inline_header(&r.header)).number("ID", r.id).number("TTL", r.ttl).text("Error", &r.error)
+        Output::Grant(r) => object
+            .then(with_inline_header(&r.header))
+            .number("ID", r.id)
+            .number("TTL", r.ttl)
+            .text("Error", &r.error),
+        Output::KeepAlive(r) => {
+            object.then(with_inline_header(&r.header)).number("ID", r.id).number("TTL", r.ttl)
         }
-        Output::KeepAlive(r) => object.then(with_inline_header(&r.header)).number("ID", r.id).number("TTL", r.ttl),
         Output::TimeToLive(r, _) => {
-            let keys = if r.keys.is_empty() { "null".into() } else { list(r.keys.iter().map(|k| base64(k)).collect()) };
-            let object = object.then(with_inline_header(&r.header)).number("id", r.id).number("ttl", r.ttl);
+            let keys = if r.keys.is_empty() {
+                "null".into()
+            } else {
+                list(r.keys.iter().map(|k| base64(k)).collect())
+            };
+            let object =
+                object.then(with_inline_header(&r.header)).number("id", r.id).number("ttl", r.ttl);
             object.number("granted-ttl", r.granted_ttl).raw("keys", &keys)
         }
         Output::Leases(r) => {
-            let leases = r.leases.iter().map(|lease| Object::default().number("id", lease.id).finish()).collect();
+            let leases = r
+                .leases
+                .iter()
+                .map(|lease| Object::default().number("id", lease.id).finish())
+                .collect();
             object.then(with_inline_header(&r.header)).raw("leases", &list(leases))
         }
         Output::Revoke(_, r) => object.then(with_header(&r.header)),
@@ -118,30 +133,46 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
         Output::MemberUpdate(_, r) => members(&r.header, &r.members, hex),
         Output::MemberPromote(_, r) => members(&r.header, &r.members, hex),
         Output::MemberAdd(r) => {
-            let object =
-                if hex { object.raw("header", &hex_header(&r.header)) } else { object.then(with_header(&r.header)) };
+            let object = if hex {
+                object.raw("header", &hex_header(&r.header))
+            } else {
+                object.then(with_header(&r.header))
+            };
             let object = object.opt_object("member", r.member.as_ref().map(|m| member(m, hex)));
             with_members(object, &r.members, hex)
         }
         Output::MoveLeader(_, _, r) => object.then(with_header(&r.header)),
-        Output::Downgrade(_, r) => object.then(with_header(&r.header)).opt_text("version", &r.version),
+        Output::Downgrade(_, r) => {
+            object.then(with_header(&r.header)).opt_text("version", &r.version)
+        }
         Output::Alarm(r) => {
-            let alarm =
-                |a: &pb::AlarmMember| Object::default().opt_number("memberID", a.member_id).opt_number("alarm", a.alarm).finish();
-            object.then(with_header(&r.header)).opt_list("alarms", r.alarms.iter().map(alarm).collect())
+            let alarm = |a: &pb::AlarmMember| {
+                Object::default()
+                    .opt_number("memberID", a.member_id)
+                    .opt_number("alarm", a.alarm)
+                    .finish()
+            };
+            object
+                .then(with_header(&r.header))
+                .opt_list("alarms", r.alarms.iter().map(alarm).collect())
         }
         Output::AuthChange(_, header) => object.then(with_header(&header)),
-        Output::AuthStatus(r) => {
-            object.then(with_header(&r.header)).opt_bool("enabled", r.enabled).opt_number("authRevision", r.auth_revision)
+        Output::AuthStatus(r) => object
+            .then(with_header(&r.header))
+            .opt_bool("enabled", r.enabled)
+            .opt_number("authRevision", r.auth_revision),
+        Output::User(_, r) => {
+            object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles))
         }
-        Output::User(_, r) => object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles)),
         Output::Users(r) => object.then(with_header(&r.header)).opt_list("users", texts(&r.users)),
         Output::Roles(r) => object.then(with_header(&r.header)).opt_list("roles", texts(&r.roles)),
         Output::Role(_, r) => {
             let perms = r.perm.iter().map(|perm| permission(perm).finish()).collect();
             object.then(with_header(&r.header)).opt_list("perm", perms)
         }
-        Output::Health(healths) => return list(healths.iter().map(|h| health(h).finish()).collect()),
+        Output::Health(healths) => {
+            return list(healths.iter().map(|h| health(h).finish()).collect());
+        }
         Output::Status(list) => return per_endpoint("Status", list, status),
         Output::HashKv(list) => return per_endpoint("HashKV", list, hash_kv),
     }
@@ -149,7 +180,9 @@ pub fn render(output: Output<'_>, hex: bool) -> String {
 }
 
 fn header(h: &pb::ResponseHeader) -> Object {
-    let object = Object::default().opt_number("cluster_id", h.cluster_id).opt_number("member_id", h.member_id);
+    let object = Object::default()
+        .opt_number("cluster_id", h.cluster_id)
+        .opt_number("member_id", h.member_id);
     object.opt_number("revision", h.revision).opt_number("raft_term", h.raft_term)
 }
 
@@ -162,7 +195,8 @@ fn with_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object 
 fn with_inline_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     let h = h.unwrap_or_default();
     move |object| {
-        let object = object.opt_number("cluster_id", h.cluster_id).opt_number("member_id", h.member_id);
+        let object =
+            object.opt_number("cluster_id", h.cluster_id).opt_number("member_id", h.member_id);
         object.opt_number("revision", h.revision).opt_number("raft_term", h.raft_term)
     }
 }
@@ -191,17 +225,28 @@ fn put(r: &pb::PutResponse) -> Object {
 }
 
 fn del(r: &pb::DeleteRangeResponse) -> Object {
-    Object::default().then(with_header(&r.header)).opt_number("deleted", r.deleted).opt_list("prev_kvs", kvs(&r.prev_kvs))
+    Object::default()
+        .then(with_header(&r.header))
+        .opt_number("deleted", r.deleted)
+        .opt_list("prev_kvs", kvs(&r.prev_kvs))
 }
 
 fn txn(r: &pb::TxnResponse) -> Object {
     let object = Object::default().then(with_header(&r.header)).opt_bool("succeeded", r.succeeded);
     let responses = r.responses.iter().map(|response| {
         let inner = match &response.response {
-            Some(OpResponse::ResponseRange(r)) => Object::default().raw("response_range", &range(r).finish()),
-            Some(OpResponse::ResponsePut(r)) => Object::default().raw("response_put", &put(r).finish()),
-            Some(OpResponse::ResponseDeleteRange(r)) => Object::default().raw("response_delete_range", &del(r).finish()),
-            Some(OpResponse::ResponseTxn(r)) => Object::default().raw("response_txn", &txn(r).finish()),
+            Some(OpResponse::ResponseRange(r)) => {
+                Object::default().raw("response_range", &range(r).finish())
+            }
+            Some(OpResponse::ResponsePut(r)) => {
+                Object::default().raw("response_put", &put(r).finish())
+            }
+            Some(OpResponse::ResponseDeleteRange(r)) => {
+                Object::default().raw("response_delete_range", &del(r).finish())
+            }
+            Some(OpResponse::ResponseTxn(r)) => {
+                Object::default().raw("response_txn", &txn(r).finish())
+            }
             None => return "{\"Response\":null}".to_owned(),
         };
         Object::default().raw("Response", &inner.finish()).finish()
@@ -226,7 +271,8 @@ fn watch(r: &pb::WatchResponse) -> Object {
 }
 
 fn event(e: &Event) -> Object {
-    let object = Object::default().opt_number("type", e.r#type).opt_object("kv", e.kv.as_ref().map(kv));
+    let object =
+        Object::default().opt_number("type", e.r#type).opt_object("kv", e.kv.as_ref().map(kv));
     object.opt_object("prev_kv", e.prev_kv.as_ref().map(kv))
 }
 
@@ -241,7 +287,11 @@ fn hex_header(h: &Option<pb::ResponseHeader>) -> String {
 }
 
 fn members(h: &Option<pb::ResponseHeader>, members: &[pb::Member], hex: bool) -> Object {
-    let object = if hex { Object::default().raw("header", &hex_header(h)) } else { Object::default().then(with_header(h)) };
+    let object = if hex {
+        Object::default().raw("header", &hex_header(h))
+    } else {
+        Object::default().then(with_header(h))
+    };
     with_members(object, members, hex)
 }
 
@@ -290,10 +340,11 @@ fn per_endpoint<R>(name: &str, responses: &[(String, R)], object: impl Fn(&R) ->
 }
 
 fn status(s: &pb::StatusResponse) -> Object {
-    let downgrade = s
-        .downgrade_info
-        .as_ref()
-        .map(|d| Object::default().opt_bool("enabled", d.enabled).opt_text("targetVersion", &d.target_version));
+    let downgrade = s.downgrade_info.as_ref().map(|d| {
+        Object::default()
+            .opt_bool("enabled", d.enabled)
+            .opt_text("targetVersion", &d.target_version)
+    });
     Object::default()
         .then(with_header(&s.header))
         .opt_text("version", &s.version)
@@ -324,8 +375,12 @@ mod tests {
 
     #[test]
     fn bytes_are_padded_base64() {
-        for (bytes, text) in [(&b"foo"[..], "\"Zm9v\""), (b"a", "\"YQ==\""), (b"ab", "\"YWI=\""), (b"\xff", "\"/w==\"")]
-        {
+        for (bytes, text) in [
+            (&b"foo"[..], "\"Zm9v\""),
+            (b"a", "\"YQ==\""),
+            (b"ab", "\"YWI=\""),
+            (b"\xff", "\"/w==\""),
+        ] {
             assert_eq!(base64(bytes), text);
         }
     }

@@ -1,6 +1,7 @@
 //! Prints responses in etcdctl's output formats.
 //!
-//! As in Go, a format that a command does not support fails with exit code 4 after the request has been executed. Only an unknown format name is rejected beforehand.
+//! As in Go, a format that a command does not support fails with exit code 4 after the request has
+//! been executed. Only an unknown format name is rejected beforehand.
 
 mod fields;
 mod json;
@@ -70,7 +71,8 @@ pub enum Output<'a> {
     Users(&'a pb::AuthUserListResponse),
     Role(&'a str, &'a pb::AuthRoleGetResponse),
     Roles(&'a pb::AuthRoleListResponse),
-    /// A user or role change: the message for the `simple` format, and the header, which is the response's only field.
+    /// A user or role change: the message for the `simple` format, and the header, which is the
+    /// response's only field.
     AuthChange(&'a str, Option<pb::ResponseHeader>),
 }
 
@@ -94,11 +96,14 @@ impl Printer {
     /// Prints a command's result to standard output.
     ///
     /// # Errors
-    /// Exits with code 4 if the command does not support the format. Also fails if standard output cannot be written.
+    /// Exits with code 4 if the command does not support the format. Also fails if standard output
+    /// cannot be written.
     pub fn print(&self, output: Output<'_>) -> Result<(), Exit> {
         let bytes = match self.format {
             Format::Simple => simple::render(output, self),
-            Format::Fields => fields::render(output, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes(),
+            Format::Fields => {
+                fields::render(output, self.hex).ok_or_else(|| unsupported("fields"))?.into_bytes()
+            }
             Format::Json => (json::render(output, self.hex) + "\n").into_bytes(),
             Format::Protobuf => protobuf(output)?,
             Format::Table => table(output)?.into_bytes(),
@@ -112,21 +117,26 @@ fn unsupported(format: &str) -> Exit {
 }
 
 fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
-    let header = |header: &Option<pb::ResponseHeader>| header.as_ref().map(|h| h.encode_to_vec()).unwrap_or_default();
+    let header = |header: &Option<pb::ResponseHeader>| {
+        header.as_ref().map(|h| h.encode_to_vec()).unwrap_or_default()
+    };
     Ok(match output {
         Output::Get(r) => r.encode_to_vec(),
         Output::Put(r) => r.encode_to_vec(),
         Output::Del(r) => r.encode_to_vec(),
         Output::Txn(r) => r.encode_to_vec(),
         Output::Watch(r) => {
-            pb::WatchResponse { watch_id: 0, cancel_reason: String::new(), ..r.clone() }.encode_to_vec()
+            pb::WatchResponse { watch_id: 0, cancel_reason: String::new(), ..r.clone() }
+                .encode_to_vec()
         }
         Output::Grant(r) => header(&r.header),
         Output::KeepAlive(r) => header(&r.header),
         Output::TimeToLive(r, _) => header(&r.header),
         Output::Leases(r) => header(&r.header),
         Output::Revoke(..) => {
-            return Err(Exit::feature("marshal unsupported for type *etcdserverpb.LeaseRevokeResponse ()"));
+            return Err(Exit::feature(
+                "marshal unsupported for type *etcdserverpb.LeaseRevokeResponse ()",
+            ));
         }
         Output::Members(r) => r.encode_to_vec(),
         Output::MemberAdd(r) => r.encode_to_vec(),
@@ -143,7 +153,9 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::Roles(r) => r.encode_to_vec(),
         // All header-only responses have the same encoding.
         Output::AuthChange(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
-        Output::Health(_) | Output::Status(_) | Output::HashKv(_) => return Err(unsupported("protobuf")),
+        Output::Health(_) | Output::Status(_) | Output::HashKv(_) => {
+            return Err(unsupported("protobuf"));
+        }
     })
 }
 
@@ -153,7 +165,9 @@ fn table(output: Output<'_>) -> Result<String, Exit> {
             &["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"],
             r.members.iter().map(simple::member_row).collect::<Vec<_>>(),
         ),
-        Output::Health(list) => (&["endpoint", "health", "took", "error"], list.iter().map(health_row).collect()),
+        Output::Health(list) => {
+            (&["endpoint", "health", "took", "error"], list.iter().map(health_row).collect())
+        }
         Output::Status(list) => (
             &[
                 "endpoint",
@@ -175,14 +189,21 @@ fn table(output: Output<'_>) -> Result<String, Exit> {
             ],
             list.iter().map(simple::status_row).collect(),
         ),
-        Output::HashKv(list) => (&["endpoint", "hash", "hash_revision"], list.iter().map(simple::hash_row).collect()),
+        Output::HashKv(list) => {
+            (&["endpoint", "hash", "hash_revision"], list.iter().map(simple::hash_row).collect())
+        }
         _ => return Err(unsupported("table")),
     };
     Ok(etcdutl::table::draw(headers, &rows))
 }
 
 fn health_row(h: &Health) -> Vec<String> {
-    vec![h.endpoint.clone(), h.healthy.to_string(), gocompat::format_duration(h.took), h.error.clone()]
+    vec![
+        h.endpoint.clone(),
+        h.healthy.to_string(),
+        gocompat::format_duration(h.took),
+        h.error.clone(),
+    ]
 }
 
 /// Returns the event's type as `PUT` or `DELETE`.

@@ -1,6 +1,6 @@
 //! The `simple` output format, meant for people and for tools such as `cut`.
 
-use super::{Output, Printer, Health, alarm_name, event_type};
+use super::{Health, Output, Printer, alarm_name, event_type};
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -8,7 +8,8 @@ use client::prefix_end;
 
 use pb::response_op::Response as OpResponse;
 
-/// Renders a result in the `simple` format. Returns bytes, because keys and values need not be UTF-8.
+/// Renders a result in the `simple` format. Returns bytes, because keys and values need not be
+/// UTF-8.
 pub fn render(output: Output<'_>, display: &Printer) -> Vec<u8> {
     let mut out = Vec::new();
     match output {
@@ -101,19 +102,33 @@ fn lines(output: Output<'_>) -> String {
             let verb = if member.is_learner { "added as learner to" } else { "added to" };
             format!("Member {:16x} {verb} cluster {:16x}\n", member.id, cluster(&r.header))
         }
-        Output::MemberRemove(id, r) => format!("Member {id:16x} removed from cluster {:16x}\n", cluster(&r.header)),
-        Output::MemberUpdate(id, r) => format!("Member {id:16x} updated in cluster {:16x}\n", cluster(&r.header)),
-        Output::MemberPromote(id, r) => format!("Member {id:16x} promoted in cluster {:16x}\n", cluster(&r.header)),
-        Output::MoveLeader(from, to, _) => format!("Leadership transferred from {from:x} to {to:x}\n"),
-        Output::Downgrade(action, r) => format!("Downgrade {action} success, cluster version {}\n", r.version),
+        Output::MemberRemove(id, r) => {
+            format!("Member {id:16x} removed from cluster {:16x}\n", cluster(&r.header))
+        }
+        Output::MemberUpdate(id, r) => {
+            format!("Member {id:16x} updated in cluster {:16x}\n", cluster(&r.header))
+        }
+        Output::MemberPromote(id, r) => {
+            format!("Member {id:16x} promoted in cluster {:16x}\n", cluster(&r.header))
+        }
+        Output::MoveLeader(from, to, _) => {
+            format!("Leadership transferred from {from:x} to {to:x}\n")
+        }
+        Output::Downgrade(action, r) => {
+            format!("Downgrade {action} success, cluster version {}\n", r.version)
+        }
         Output::Alarm(r) => {
-            let line = |a: &pb::AlarmMember| format!("memberID:{} alarm:{}\n", a.member_id, alarm_name(a.alarm));
+            let line = |a: &pb::AlarmMember| {
+                format!("memberID:{} alarm:{}\n", a.member_id, alarm_name(a.alarm))
+            };
             r.alarms.iter().map(line).collect()
         }
         Output::Health(list) => list.iter().filter(|h| h.healthy).map(healthy).collect(),
         Output::Status(list) => list.iter().map(|s| status_row(s).join(", ") + "\n").collect(),
         Output::HashKv(list) => list.iter().map(|h| hash_row(h).join(", ") + "\n").collect(),
-        Output::AuthStatus(r) => format!("Authentication Status: {}\nAuthRevision: {}\n", r.enabled, r.auth_revision),
+        Output::AuthStatus(r) => {
+            format!("Authentication Status: {}\nAuthRevision: {}\n", r.enabled, r.auth_revision)
+        }
         Output::User(name, r) => {
             let roles: String = r.roles.iter().map(|role| format!(" {role}")).collect();
             format!("User: {name}\nRoles:{roles}\n")
@@ -121,9 +136,12 @@ fn lines(output: Output<'_>) -> String {
         Output::Users(r) => r.users.iter().map(|user| format!("{user}\n")).collect(),
         Output::Roles(r) => r.roles.iter().map(|role| format!("{role}\n")).collect(),
         Output::AuthChange(line, _) => format!("{line}\n"),
-        Output::Get(_) | Output::Put(_) | Output::Del(_) | Output::Txn(_) | Output::Watch(_) | Output::Role(..) => {
-            String::new()
-        }
+        Output::Get(_)
+        | Output::Put(_)
+        | Output::Del(_)
+        | Output::Txn(_)
+        | Output::Watch(_)
+        | Output::Role(..) => String::new(),
     }
 }
 
@@ -135,7 +153,10 @@ fn role(out: &mut Vec<u8>, name: &str, r: &pb::AuthRoleGetResponse) {
         if name == "root" && r.perm.is_empty() {
             out.extend_from_slice(b"\t[, <open ended>\n");
         }
-        r.perm.iter().filter(|perm| perm.perm_type() != other).for_each(|perm| permission(out, perm));
+        r.perm
+            .iter()
+            .filter(|perm| perm.perm_type() != other)
+            .for_each(|perm| permission(out, perm));
     }
 }
 
@@ -146,7 +167,8 @@ fn permission(out: &mut Vec<u8>, perm: &Permission) {
         b"\0" => out.extend_from_slice(&[b"[", &perm.key[..], b", <open ended>"].concat()),
         end => out.extend_from_slice(&[b"[", &perm.key[..], b", ", end, b")"].concat()),
     }
-    if !perm.key.is_empty() && !perm.range_end.is_empty() && prefix_end(&perm.key) == perm.range_end {
+    if !perm.key.is_empty() && !perm.range_end.is_empty() && prefix_end(&perm.key) == perm.range_end
+    {
         out.extend_from_slice(&[b" (prefix ", &perm.key[..], b")"].concat());
     }
     out.push(b'\n');
@@ -161,7 +183,8 @@ fn time_to_live(r: &pb::LeaseTimeToLiveResponse, keys: bool) -> String {
     if r.granted_ttl == 0 && r.ttl == -1 {
         return format!("lease {:016x} already expired\n", r.id);
     }
-    let mut text = format!("lease {:016x} granted with TTL({}s), remaining({}s)", r.id, r.granted_ttl, r.ttl);
+    let mut text =
+        format!("lease {:016x} granted with TTL({}s), remaining({}s)", r.id, r.granted_ttl, r.ttl);
     if keys {
         let names: Vec<_> = r.keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
         text += &format!(", attached keys([{}])", names.join(" "));

@@ -34,7 +34,12 @@ pub const FLAGS: &[Flag] = &[
     Flag::new("path", Kind::Text, "", "path of the database file (default: a temporary file)"),
     Flag::switch("gobench-output", "print results in Go's benchmark format"),
     Flag::new("page-size", Kind::Int, "4096", "Set page size in bytes."),
-    Flag::new("initial-mmap-size", Kind::Int, "0", "has no effect: the database is not memory-mapped"),
+    Flag::new(
+        "initial-mmap-size",
+        Kind::Int,
+        "0",
+        "has no effect: the database is not memory-mapped",
+    ),
 ];
 
 /// Order in which the benchmark accesses keys.
@@ -80,7 +85,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let (writes, reads) = outcome.map_err(file::db_error)?;
     match call.parsed.is_true("gobench-output") {
-        true => print([writes.format_gobench("BenchmarkWrite"), reads.format_gobench("BenchmarkRead"), String::new()]),
+        true => print([
+            writes.format_gobench("BenchmarkWrite"),
+            reads.format_gobench("BenchmarkRead"),
+            String::new(),
+        ]),
         false => print([writes.format("Write"), reads.format("Read"), String::new()]),
     }
 }
@@ -89,7 +98,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 fn temporary_path() -> Result<PathBuf, Exit> {
     let path = std::env::temp_dir().join(format!("bolt-bench-{}", std::process::id()));
     match path.exists() {
-        true => Err(Exit::error(format!("{} already exists; pass a new file with --path", path.display()))),
+        true => Err(Exit::error(format!(
+            "{} already exists; pass a new file with --path",
+            path.display()
+        ))),
         false => Ok(path),
     }
 }
@@ -97,10 +109,13 @@ fn temporary_path() -> Result<PathBuf, Exit> {
 impl BenchOptions {
     fn from_flags(flags: &Parsed) -> Result<BenchOptions, Exit> {
         let invalid = |text: String| Err(Exit::error(text));
-        if let Some(flag) =
-            ["cpuprofile", "memprofile", "blockprofile"].iter().find(|flag| !flags.text(flag).is_empty())
+        if let Some(flag) = ["cpuprofile", "memprofile", "blockprofile"]
+            .iter()
+            .find(|flag| !flags.text(flag).is_empty())
         {
-            return invalid(format!("--{flag}: profiling is not supported; run the command under perf or heaptrack"));
+            return invalid(format!(
+                "--{flag}: profiling is not supported; run the command under perf or heaptrack"
+            ));
         }
         let number = |flag: &str, min: i64| match flags.int(flag) {
             n if n < min => Err(Exit::error(format!("--{flag} is {n}: it must be at least {min}"))),
@@ -111,13 +126,18 @@ impl BenchOptions {
         if count % batch != 0 {
             return invalid("the number of iterations must be divisible by the batch size".into());
         }
-        let small =
-            |flag: &str, min: usize| number(flag, min as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX));
+        let small = |flag: &str, min: usize| {
+            number(flag, min as i64).map(|n| usize::try_from(n).unwrap_or(usize::MAX))
+        };
         let fill = flags.float("fill-percent");
         let fill = match fill {
             0.5 => Fill::Half,
             0.9 => Fill::Append,
-            _ => return invalid(format!("--fill-percent is {fill}: only 0.5 and 0.9 are supported")),
+            _ => {
+                return invalid(format!(
+                    "--fill-percent is {fill}: only 0.5 and 0.9 are supported"
+                ));
+            }
         };
         Ok(BenchOptions {
             writes: order(flags.text("write-mode"), "write")?,
@@ -137,14 +157,21 @@ fn order(mode: &str, phase: &str) -> Result<Order, Exit> {
         "seq" => Ok(Order::Ascending),
         "rnd" => Ok(Order::Random),
         "seq-nest" | "rnd-nest" if phase == "write" => Err(Exit::error(format!(
-            "--write-mode={mode}: nested buckets are not supported, because etcd does not use them; use seq or rnd"
+            "--write-mode={mode}: nested buckets are not supported, because etcd does not use \
+             them; use seq or rnd"
         ))),
-        _ if phase == "write" => Err(Exit::error("the write mode should be one of seq, rnd, seq-nest, or rnd-nest")),
+        _ if phase == "write" => {
+            Err(Exit::error("the write mode should be one of seq, rnd, seq-nest, or rnd-nest"))
+        }
         _ => Err(Exit::error(format!("bench: read: invalid read mode: {mode}"))),
     }
 }
 
-fn measure(bench: &BenchOptions, path: &Path, no_sync: bool) -> Result<(BenchResult, BenchResult), bolt::Error> {
+fn measure(
+    bench: &BenchOptions,
+    path: &Path,
+    no_sync: bool,
+) -> Result<(BenchResult, BenchResult), bolt::Error> {
     let options = Options { page_size: Some(bench.page_bytes), no_sync, ..Options::default() };
     let db = Db::open(RealDisk::shared(), path, options)?;
     eprint_line("starting write benchmark.");
@@ -190,7 +217,11 @@ fn key(number: u64, bytes: usize) -> Bytes {
 }
 
 /// Reads all keys repeatedly for at least `READ_DURATION_MIN`.
-fn read(view: &View, bench: &BenchOptions, mut keys: Vec<Bytes>) -> Result<BenchResult, bolt::Error> {
+fn read(
+    view: &View,
+    bench: &BenchOptions,
+    mut keys: Vec<Bytes>,
+) -> Result<BenchResult, bolt::Error> {
     let mut random = random_seed();
     for at in (1..keys.len()).rev() {
         keys.swap(at, usize::try_from(next_random(&mut random)).unwrap_or_default() % (at + 1));
@@ -249,7 +280,8 @@ impl BenchResult {
         format!("# {phase}\t{}(ops)\t{took}\t({each}/op)\t({rate} op/sec)", self.operations)
     }
 
-    /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller values.
+    /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller
+    /// values.
     fn format_gobench(&self, name: &str) -> String {
         // The values are small enough to be exact in an `f64`.
         #[allow(clippy::cast_precision_loss)]

@@ -8,8 +8,15 @@ use std::path::Path;
 
 /// Flags of `compact`.
 pub const FLAGS: &[Flag] = &[
-    Flag::new("output", Kind::Text, "", "path of the destination database (required)").short('o').required(),
-    Flag::new("tx-max-size", Kind::Int, "65536", "has no effect: the copy is committed only when it is complete"),
+    Flag::new("output", Kind::Text, "", "path of the destination database (required)")
+        .short('o')
+        .required(),
+    Flag::new(
+        "tx-max-size",
+        Kind::Int,
+        "65536",
+        "has no effect: the copy is committed only when it is complete",
+    ),
     Flag::switch("no-sync", "has no effect: the copy is always synced to disk"),
 ];
 
@@ -22,12 +29,15 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let target = Path::new(&target);
     let size = |path: &Path| {
         let size = std::fs::metadata(path).map(|found| found.len());
-        size.map_err(|e| Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e))))
+        size.map_err(|e| {
+            Exit::error(format!("stat {}: {}", path.display(), gocompat::format_os_error(&e)))
+        })
     };
     let db = file::open(&path, true, file::lock_timeout(call))?;
     let before = size(&path)?;
     if target.exists() {
-        // As in bbolt, the buckets are added to the existing database. An empty file becomes a new one.
+        // As in bbolt, the buckets are added to the existing database. An empty file becomes a new
+        // one.
         let existing = file::open(target, false, file::lock_timeout(call))?;
         let taken = existing.view().buckets().map_err(file::db_error)?;
         if db.view().buckets().map_err(file::db_error)?.iter().any(|name| taken.contains(name)) {

@@ -1,6 +1,7 @@
-//! The read-only `bbolt` subcommands `info`, `buckets`, `check`, `keys`, `get`, `inspect` and `version`.
+//! The read-only `bbolt` subcommands `info`, `buckets`, `check`, `keys`, `get`, `inspect` and
+//! `version`.
 
-use super::{open_source, print, format_bytes, text_or_hex};
+use super::{format_bytes, open_source, print, text_or_hex};
 use crate::pages::{self, RawDb, Root};
 use cli::{Call, Exit, Out};
 
@@ -11,7 +12,10 @@ pub fn version(_: &mut Call) -> Result<(), Exit> {
         other => other,
     };
     let release = env!("CARGO_PKG_VERSION");
-    print([format!("bbolt Version: oxetcd {release}"), format!("OS/Arch: {}/{arch}", std::env::consts::OS)])
+    print([
+        format!("bbolt Version: oxetcd {release}"),
+        format!("OS/Arch: {}/{arch}", std::env::consts::OS),
+    ])
 }
 
 pub fn info(call: &mut Call) -> Result<(), Exit> {
@@ -86,7 +90,9 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
 fn from_hex(digits: &[u8]) -> Result<Vec<u8>, Exit> {
     let digit = |byte: u8| match (byte as char).to_digit(16) {
         Some(digit) => Ok(digit as u8),
-        None => Err(Exit::error(format!("encoding/hex: invalid byte: U+{byte:04X} {:?}", byte as char))),
+        None => {
+            Err(Exit::error(format!("encoding/hex: invalid byte: U+{byte:04X} {:?}", byte as char)))
+        }
     };
     if !digits.len().is_multiple_of(2) {
         return Err(Exit::error("encoding/hex: odd length hex string"));
@@ -117,8 +123,11 @@ fn structure(raw: &RawDb, name: &[u8], root: &Root, depth: usize) -> Result<Stri
     })?;
     let name = gocompat::json_string(&String::from_utf8_lossy(name));
     let mut text = format!("{{\n{indent}    \"name\": {name},\n{indent}    \"keyN\": {pairs}");
-    let inner: Result<Vec<_>, String> =
-        raw.buckets_in(root)?.iter().map(|(name, bucket)| structure(raw, name, &bucket.root, depth + 1)).collect();
+    let inner: Result<Vec<_>, String> = raw
+        .buckets_in(root)?
+        .iter()
+        .map(|(name, bucket)| structure(raw, name, &bucket.root, depth + 1))
+        .collect();
     let inner = inner?;
     if !inner.is_empty() {
         let inner = inner.join(&format!(",\n{indent}        "));

@@ -1,4 +1,5 @@
-//! The `bbolt` command line tool, as an `etcdutl` subcommand like in etcd 3.8. Commands inspect database files and modify only copies.
+//! The `bbolt` command line tool, as an `etcdutl` subcommand like in etcd 3.8. Commands inspect
+//! database files and modify only copies.
 
 mod bench;
 mod compact;
@@ -21,7 +22,12 @@ pub const COMMAND: Command = Command {
     short: "A simple command line tool for inspecting bbolt databases",
     is_extension: true,
     commands: &[
-        Command { usage: "version", short: "print the current version of bbolt", run: Some(inspect::version), ..Command::EMPTY },
+        Command {
+            usage: "version",
+            short: "print the current version of bbolt",
+            run: Some(inspect::version),
+            ..Command::EMPTY
+        },
         Command {
             usage: "info <bbolt-file>",
             short: "prints basic information about the bbolt database.",
@@ -39,7 +45,12 @@ pub const COMMAND: Command = Command {
         Command {
             usage: "check <bbolt-file>",
             short: "verify integrity of bbolt database data",
-            flags: &[Flag::new("from-page", Kind::Uint, "0", "check db integrity starting from the given page ID")],
+            flags: &[Flag::new(
+                "from-page",
+                Kind::Uint,
+                "0",
+                "check db integrity starting from the given page ID",
+            )],
             exact_args: Some(1),
             run: Some(inspect::check),
             ..Command::EMPTY
@@ -57,7 +68,12 @@ pub const COMMAND: Command = Command {
             short: "get the value of a key from a (sub)bucket in a bbolt database",
             flags: &[
                 Flag::new("format", Kind::Text, "auto", FORMAT),
-                Flag::new("parse-format", Kind::Text, "ascii-encoded", "Input format one of: ascii-encoded|hex"),
+                Flag::new(
+                    "parse-format",
+                    Kind::Text,
+                    "ascii-encoded",
+                    "Input format one of: ascii-encoded|hex",
+                ),
             ],
             range_args: (3, None),
             run: Some(inspect::get),
@@ -80,7 +96,10 @@ pub const COMMAND: Command = Command {
         Command {
             usage: "page <bbolt-file> [pageid...]",
             short: "page prints one or more pages in human readable format.",
-            flags: &[Flag::switch("all", "List all pages."), Flag::new("format-value", Kind::Text, "auto", FORMAT)],
+            flags: &[
+                Flag::switch("all", "List all pages."),
+                Flag::new("format-value", Kind::Text, "auto", FORMAT),
+            ],
             range_args: (1, None),
             run: Some(page::page),
             ..Command::EMPTY
@@ -113,7 +132,8 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "compact [options] -o <dst-bbolt-file> <src-bbolt-file>",
-            short: "creates a compacted copy of the database from source path to the destination path, preserving the original.",
+            short: "creates a compacted copy of the database from source path to the destination \
+                    path, preserving the original.",
             flags: compact::FLAGS,
             range_args: (1, None),
             run: Some(compact::run),
@@ -139,9 +159,15 @@ fn source(call: &Call) -> Result<PathBuf, Exit> {
         Err(e) => {
             let quoted = gocompat::quote(path.as_os_str().as_encoded_bytes());
             Err(Exit::error(match e.kind() {
-                std::io::ErrorKind::NotFound => format!("source database file {quoted} doesn't exist"),
+                std::io::ErrorKind::NotFound => {
+                    format!("source database file {quoted} doesn't exist")
+                }
                 _ => {
-                    format!("failed to open source database file {quoted}: stat {}: {}", path.display(), gocompat::format_os_error(&e))
+                    format!(
+                        "failed to open source database file {quoted}: stat {}: {}",
+                        path.display(),
+                        gocompat::format_os_error(&e)
+                    )
                 }
             }))
         }
@@ -191,12 +217,16 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Copies `source` to a new file for modification. Fails if `target` exists, so that the source can never be overwritten.
+/// Copies `source` to a new file for modification. Fails if `target` exists, so that the source can
+/// never be overwritten.
 fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let failed = |path: &Path, e: &std::io::Error| match e.kind() {
         std::io::ErrorKind::AlreadyExists => {
-            format!("output file {} already exists", gocompat::quote(path.as_os_str().as_encoded_bytes()))
+            format!(
+                "output file {} already exists",
+                gocompat::quote(path.as_os_str().as_encoded_bytes())
+            )
         }
         _ => format!("open {}: {}", path.display(), gocompat::format_os_error(e)),
     };

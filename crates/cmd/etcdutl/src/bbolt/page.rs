@@ -1,6 +1,6 @@
 //! The page-level `bbolt` subcommands `pages`, `page`, `page-item` and `dump`.
 
-use super::{number, open_source, page_ids, print, format_bytes, source};
+use super::{format_bytes, number, open_source, page_ids, print, source};
 use crate::pages::{Bucket, Kind, Meta, Page, RawDb};
 use cli::{Call, Exit, Out};
 use std::collections::BTreeSet;
@@ -20,8 +20,11 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
             id += 1;
             continue;
         }
-        let page = raw.page(id).map_err(|reason| Exit::error(format!("page error: id={id}, err={reason}")))?;
-        let overflow = if page.overflow() > 0 { page.overflow().to_string() } else { String::new() };
+        let page = raw
+            .page(id)
+            .map_err(|reason| Exit::error(format!("page error: id={id}, err={reason}")))?;
+        let overflow =
+            if page.overflow() > 0 { page.overflow().to_string() } else { String::new() };
         let kind = page.kind().to_string();
         out.line(format!("{id:<8} {kind:<10} {:<6} {overflow:<6}", page.count()))?;
         id += 1 + page.overflow();
@@ -44,7 +47,9 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
     let all = call.parsed.is_true("all");
     match (all, ids.is_empty()) {
         (false, true) => return Err(Exit::error("page id required")),
-        (true, false) => return Err(Exit::error("invalid args: either use '--all' or 'pageid...'")),
+        (true, false) => {
+            return Err(Exit::error("invalid args: either use '--all' or 'pageid...'"));
+        }
         _ => {}
     }
     let raw = RawDb::open_unlocked(&source(call)?)?;
@@ -69,7 +74,11 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
                 0
             }
         };
-        next = if all { Some(id + 1 + overflow).filter(|id| *id < raw.walk_end()) } else { waiting.next() };
+        next = if all {
+            Some(id + 1 + overflow).filter(|id| *id < raw.walk_end())
+        } else {
+            waiting.next()
+        };
     }
     out.flush()
 }
@@ -117,14 +126,19 @@ fn meta_lines(meta: &Meta) -> Vec<Vec<u8>> {
 }
 
 fn elements(page: &Page, format: &str) -> Vec<Result<Vec<u8>, String>> {
-    let head = [format!("Item Count: {}", page.count()), String::new()].map(|line| Ok(line.into_bytes()));
+    let head =
+        [format!("Item Count: {}", page.count()), String::new()].map(|line| Ok(line.into_bytes()));
     let rows = (0..page.count()).map(|index| element(page, index, format));
     head.into_iter().chain(rows).chain([Ok(Vec::new())]).collect()
 }
 
 fn element(page: &Page, index: usize, format: &str) -> Result<Vec<u8>, String> {
     let element = page.element(index)?;
-    let key = if gocompat::is_printable_text(element.key) { gocompat::quote(element.key) } else { super::hex(element.key) };
+    let key = if gocompat::is_printable_text(element.key) {
+        gocompat::quote(element.key)
+    } else {
+        super::hex(element.key)
+    };
     let value = match page.kind() {
         Kind::Branch => format!("<pgid={}>", element.child).into_bytes(),
         _ if element.is_bucket => {
@@ -138,30 +152,39 @@ fn element(page: &Page, index: usize, format: &str) -> Result<Vec<u8>, String> {
 
 fn freelist_lines(page: &Page) -> Vec<Vec<u8>> {
     let (count, ids) = page.freelist();
-    let head = [format!("Item Count: {count}"), format!("Overflow: {}", page.overflow()), String::new()];
-    head.into_iter().chain(ids.map(|id| id.to_string())).chain([String::new()]).map(String::into_bytes).collect()
+    let head =
+        [format!("Item Count: {count}"), format!("Overflow: {}", page.overflow()), String::new()];
+    head.into_iter()
+        .chain(ids.map(|id| id.to_string()))
+        .chain([String::new()])
+        .map(String::into_bytes)
+        .collect()
 }
 
 pub fn item(call: &mut Call) -> Result<(), Exit> {
     let (id, index) = (number(&call.arg(1))?, number(&call.arg(2))?);
-    let (key_only, value_only) = (call.parsed.is_true("key-only"), call.parsed.is_true("value-only"));
+    let (key_only, value_only) =
+        (call.parsed.is_true("key-only"), call.parsed.is_true("value-only"));
     if key_only && value_only {
         return Err(Exit::error("the --key-only or --value-only flag may be set, but not both"));
     }
     let page = RawDb::open_unlocked(&source(call)?)?.page(id).map_err(Exit::error)?;
     let count = page.count();
     let Some(index) = usize::try_from(index).ok().filter(|index| *index < count) else {
-        let text = format!("leafPageElement: expected item index less than {count}, but got {index}");
+        let text =
+            format!("leafPageElement: expected item index less than {count}, but got {index}");
         return Err(Exit::error(text));
     };
     if page.kind() != Kind::Leaf {
-        let text = format!("leafPageElement: expected page type of 'leaf', but got '{}'", page.kind());
+        let text =
+            format!("leafPageElement: expected page type of 'leaf', but got '{}'", page.kind());
         return Err(Exit::error(text));
     }
     let element = page.element(index).map_err(Exit::error)?;
     let wanted = [(!value_only).then_some(element.key), (!key_only).then_some(element.value)];
     let format = call.parsed.text("format");
-    let lines: Result<Vec<_>, String> = wanted.into_iter().flatten().map(|bytes| format_bytes(bytes, format)).collect();
+    let lines: Result<Vec<_>, String> =
+        wanted.into_iter().flatten().map(|bytes| format_bytes(bytes, format)).collect();
     print(lines.map_err(Exit::error)?)
 }
 
@@ -183,7 +206,8 @@ pub fn dump(call: &mut Call) -> Result<(), Exit> {
     out.flush()
 }
 
-/// Formats a hex dump with 16 bytes per line. Repeated lines collapse to `*`, except for the last line.
+/// Formats a hex dump with 16 bytes per line. Repeated lines collapse to `*`, except for the last
+/// line.
 fn hex_lines(bytes: &[u8], start: u64) -> Vec<String> {
     const WIDTH: usize = 16;
     let mut lines = Vec::new();

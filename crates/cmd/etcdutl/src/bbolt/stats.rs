@@ -81,7 +81,11 @@ impl Counts {
 }
 
 /// Computes a percentage as bbolt does, with 32-bit floats and truncation.
-#[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "as bbolt computes it")]
+#[allow(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    reason = "as bbolt computes it"
+)]
 fn percent(part: u64, whole: u64) -> i64 {
     if whole == 0 { 0 } else { (part as f32 * 100.0 / whole as f32) as i64 }
 }
@@ -105,7 +109,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 fn lines(all: &Counts, buckets: u64, page_size: u64) -> Vec<String> {
     let branch_bytes = (all.branches + all.branch_overflow) * page_size;
     let leaf_bytes = (all.leaves + all.leaf_overflow) * page_size;
-    let (branch_used, leaf_used, inline_used) = (all.branch_used as u64, all.leaf_used as u64, all.inline_used as u64);
+    let (branch_used, leaf_used, inline_used) =
+        (all.branch_used as u64, all.leaf_used as u64, all.inline_used as u64);
     vec![
         format!("Aggregate statistics for {buckets} buckets\n"),
         "Page count statistics".into(),
@@ -118,12 +123,25 @@ fn lines(all: &Counts, buckets: u64, page_size: u64) -> Vec<String> {
         format!("\tNumber of levels in B+tree: {}", all.depth),
         "Page size utilization".into(),
         format!("\tBytes allocated for physical branch pages: {branch_bytes}"),
-        format!("\tBytes actually used for branch data: {branch_used} ({}%)", percent(branch_used, branch_bytes)),
+        format!(
+            "\tBytes actually used for branch data: {branch_used} ({}%)",
+            percent(branch_used, branch_bytes)
+        ),
         format!("\tBytes allocated for physical leaf pages: {leaf_bytes}"),
-        format!("\tBytes actually used for leaf data: {leaf_used} ({}%)", percent(leaf_used, leaf_bytes)),
+        format!(
+            "\tBytes actually used for leaf data: {leaf_used} ({}%)",
+            percent(leaf_used, leaf_bytes)
+        ),
         "Bucket statistics".into(),
         format!("\tTotal number of buckets: {}", all.buckets),
-        format!("\tTotal number on inlined buckets: {} ({}%)", all.inline, percent(all.inline, all.buckets)),
-        format!("\tBytes used for inlined buckets: {inline_used} ({}%)", percent(inline_used, leaf_used)),
+        format!(
+            "\tTotal number on inlined buckets: {} ({}%)",
+            all.inline,
+            percent(all.inline, all.buckets)
+        ),
+        format!(
+            "\tBytes used for inlined buckets: {inline_used} ({}%)",
+            percent(inline_used, leaf_used)
+        ),
     ]
 }

@@ -1,4 +1,5 @@
-//! The `bbolt surgery` commands, each of which writes a copy of a corrupted database with one repair applied.
+//! The `bbolt surgery` commands, each of which writes a copy of a corrupted database with one
+//! repair applied.
 
 use super::{copy, number, print, source};
 use crate::pages::{Kind as PageKind, Meta, NO_FREELIST, Page, RawDb};
@@ -50,9 +51,21 @@ pub const COMMAND: Command = Command {
             flags: &[
                 OUTPUT,
                 PAGE,
-                Flag::new("from-index", Kind::Int, "0", "start element index (included) to clear, starting from 0 (required)").required(),
-                Flag::new("to-index", Kind::Int, "0", "end element index (excluded) to clear, starting from 0, -1 means to the end of page (required)")
-                    .required(),
+                Flag::new(
+                    "from-index",
+                    Kind::Int,
+                    "0",
+                    "start element index (included) to clear, starting from 0 (required)",
+                )
+                .required(),
+                Flag::new(
+                    "to-index",
+                    Kind::Int,
+                    "0",
+                    "end element index (excluded) to clear, starting from 0, -1 means to the end \
+                     of page (required)",
+                )
+                .required(),
             ],
             exact_args: Some(1),
             run: Some(clear_page_elements),
@@ -97,8 +110,20 @@ pub const COMMAND: Command = Command {
                     short: "Update fields in meta pages",
                     flags: &[
                         OUTPUT,
-                        Flag::new("fields", Kind::List, "", "comma separated list of fields (supported fields: pageSize, root, freelist and pgid) to be updated, and each item is a colon-separated key-value pair"),
-                        Flag::new("meta-page", Kind::Uint, "0", "the meta page ID to operate on, valid values are 0 and 1"),
+                        Flag::new(
+                            "fields",
+                            Kind::List,
+                            "",
+                            "comma separated list of fields (supported fields: pageSize, root, \
+                             freelist and pgid) to be updated, and each item is a colon-separated \
+                             key-value pair",
+                        ),
+                        Flag::new(
+                            "meta-page",
+                            Kind::Uint,
+                            "0",
+                            "the meta page ID to operate on, valid values are 0 and 1",
+                        ),
                     ],
                     exact_args: Some(1),
                     run: Some(update),
@@ -122,12 +147,13 @@ impl OutputDb {
     fn new(call: &Call, name: &str) -> Result<OutputDb, Exit> {
         let output = call.parsed.text("output");
         if output.is_empty() {
-            let text = "output database path wasn't given, specify output database file path with --output option";
+            let text = "output database path wasn't given, specify output database file path with \
+                        --output option";
             return Err(Exit::error(text));
         }
         let source = source(call)?;
-        let file =
-            copy(&source, Path::new(output)).map_err(|reason| Exit::error(format!("[{name}] copy file failed: {reason}")))?;
+        let file = copy(&source, Path::new(output))
+            .map_err(|reason| Exit::error(format!("[{name}] copy file failed: {reason}")))?;
         Ok(OutputDb { source, file })
     }
 
@@ -136,7 +162,9 @@ impl OutputDb {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) -> Result<(), String> {
-        self.file.write_all_at(bytes, at).map_err(|e| format!("write the copy: {}", gocompat::format_os_error(&e)))
+        self.file
+            .write_all_at(bytes, at)
+            .map_err(|e| format!("write the copy: {}", gocompat::format_os_error(&e)))
     }
 
     fn write_page(&self, raw: &RawDb, page: &Page) -> Result<(), String> {
@@ -144,7 +172,9 @@ impl OutputDb {
     }
 
     fn sync(&self) -> Result<(), String> {
-        self.file.sync_all().map_err(|e| format!("sync the copy: {}", gocompat::format_os_error(&e)))
+        self.file
+            .sync_all()
+            .map_err(|e| format!("sync the copy: {}", gocompat::format_os_error(&e)))
     }
 
     /// Overwrites page `to` with the contents of page `from`.
@@ -174,7 +204,9 @@ fn revert_meta_page(call: &mut Call) -> Result<(), Exit> {
 fn copy_page(call: &mut Call) -> Result<(), Exit> {
     let (from, to) = (call.parsed.uint("from-page"), call.parsed.uint("to-page"));
     if from == to {
-        return Err(Exit::error(format!("'--from-page' and '--to-page' have the same value: {from}")));
+        return Err(Exit::error(format!(
+            "'--from-page' and '--to-page' have the same value: {from}"
+        )));
     }
     let output = OutputDb::new(call, "copy-page")?;
     let has_list = || {
@@ -191,7 +223,8 @@ fn copy_page(call: &mut Call) -> Result<(), Exit> {
     print(lines)
 }
 
-const ABANDON_FREELIST_HINT: &str = "Please consider executing `./bbolt surgery freelist abandon ...`";
+const ABANDON_FREELIST_HINT: &str =
+    "Please consider executing `./bbolt surgery freelist abandon ...`";
 
 /// Returns the meta page with the higher transaction ID, without validating it.
 fn newer_meta(raw: &RawDb) -> Result<Meta, String> {
@@ -219,7 +252,14 @@ fn cleared_page(call: &Call) -> Result<u64, Exit> {
     }
 }
 
-fn clear(call: &Call, copy_label: &str, name: &str, id: u64, from: i64, to: i64) -> Result<(), Exit> {
+fn clear(
+    call: &Call,
+    copy_label: &str,
+    name: &str,
+    id: u64,
+    from: i64,
+    to: i64,
+) -> Result<(), Exit> {
     let output = OutputDb::new(call, copy_label)?;
     let clear = || {
         let raw = output.pages()?;
@@ -233,7 +273,8 @@ fn clear(call: &Call, copy_label: &str, name: &str, id: u64, from: i64, to: i64)
     };
     if clear().map_err(failed(name))? {
         print([
-            "WARNING: The clearing has abandoned some pages that are not yet referenced from free list.",
+            "WARNING: The clearing has abandoned some pages that are not yet referenced from free \
+             list.",
             ABANDON_FREELIST_HINT,
         ])?;
     }
@@ -268,13 +309,15 @@ fn remaining_elements(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usiz
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
 
-/// Repacks the page with only the `kept` elements and drops the overflow pages that are no longer needed.
+/// Repacks the page with only the `kept` elements and drops the overflow pages that are no longer
+/// needed.
 fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String> {
     let old = page.clone();
     let mut data = HEADER + ELEMENT * kept.len();
     for (to, from) in kept.iter().enumerate() {
         let element = old.element(*from)?;
-        let (at, key_len, len) = (HEADER + ELEMENT * to, element.key.len(), element.key.len() + element.value.len());
+        let (at, key_len, len) =
+            (HEADER + ELEMENT * to, element.key.len(), element.key.len() + element.value.len());
         let head = &old.bytes[HEADER + ELEMENT * from..][..ELEMENT];
         page.bytes[at..at + ELEMENT].copy_from_slice(head);
         let pos = if old.kind() == PageKind::Leaf { at + 4 } else { at };
@@ -282,7 +325,10 @@ fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String>
         page.bytes[pos..pos + 4].copy_from_slice(&((data - at) as u32).to_le_bytes());
         let overlaps = "page elements overlap";
         page.bytes.get_mut(data..data + key_len).ok_or(overlaps)?.copy_from_slice(element.key);
-        page.bytes.get_mut(data + key_len..data + len).ok_or(overlaps)?.copy_from_slice(element.value);
+        page.bytes
+            .get_mut(data + key_len..data + len)
+            .ok_or(overlaps)?
+            .copy_from_slice(element.value);
         data += len;
     }
     page.set_count(u16::try_from(kept.len()).map_err(|e| e.to_string())?);
@@ -298,7 +344,10 @@ fn abandon(call: &mut Call) -> Result<(), Exit> {
         let raw = output.pages()?;
         for meta_id in 0..2 {
             let failed = |operation: &str, reason: String| {
-                format!("clearFreelist on meta page {meta_id} failed: {operation} {meta_id} failed: {reason}")
+                format!(
+                    "clearFreelist on meta page {meta_id} failed: {operation} {meta_id} failed: \
+                     {reason}"
+                )
             };
             let mut page = raw.page(meta_id).map_err(|reason| failed("ReadPage", reason))?;
             let mut meta = Meta::from_page(&page.bytes).ok_or("EOF")?;
@@ -312,7 +361,8 @@ fn abandon(call: &mut Call) -> Result<(), Exit> {
     abandon().map_err(failed("abandon-freelist"))?;
     print([
         "The freelist was abandoned in both meta pages.",
-        "It may cause some delay on next startup because bbolt needs to scan the whole db to reconstruct the free list.",
+        "It may cause some delay on next startup because bbolt needs to scan the whole db to \
+         reconstruct the free list.",
     ])
 }
 
@@ -322,14 +372,18 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
     let raw = RawDb::open_locked(&path, crate::file::lock_timeout(call))?;
     if newer_meta(&raw).map_err(failed)?.has_freelist() {
         return Err(Exit::error(
-            "the file already has freelist, please consider to abandon the freelist to forcibly rebuild it",
+            "the file already has freelist, please consider to abandon the freelist to forcibly \
+             rebuild it",
         ));
     }
-    let (meta_id, meta) = raw.newest_meta().ok_or_else(|| failed("neither meta page is valid".into()))?;
+    let (meta_id, meta) =
+        raw.newest_meta().ok_or_else(|| failed("neither meta page is valid".into()))?;
     let used = raw.reachable_pages().map_err(failed)?;
     if raw.walk_end() < meta.end {
-        let text =
-            format!("the high-water mark, page {}, is beyond the end of the file: see `surgery meta`", meta.end);
+        let text = format!(
+            "the high-water mark, page {}, is beyond the end of the file: see `surgery meta`",
+            meta.end
+        );
         return Err(Exit::error(text));
     }
     let free: Vec<u64> = (2..meta.end).filter(|id| !used.contains(id)).collect();
@@ -338,24 +392,34 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
     print(["The freelist was successfully rebuilt."])
 }
 
-/// Appends the freelist after the last page, then replaces the older meta page with one that points to it.
-fn write_freelist(output: &OutputDb, meta: &Meta, meta_id: u64, free: &[u64]) -> Result<(), String> {
+/// Appends the freelist after the last page, then replaces the older meta page with one that points
+/// to it.
+fn write_freelist(
+    output: &OutputDb,
+    meta: &Meta,
+    meta_id: u64,
+    free: &[u64],
+) -> Result<(), String> {
     const COUNT_OVERFLOW: usize = 0xffff;
     let size = u64::from(meta.page_size);
-    let count = u64::from(free.len() >= COUNT_OVERFLOW).checked_mul(free.len() as u64).filter(|count| *count > 0);
+    let count = u64::from(free.len() >= COUNT_OVERFLOW)
+        .checked_mul(free.len() as u64)
+        .filter(|count| *count > 0);
     let numbers: Vec<u8> = count.iter().chain(free).flat_map(|id| id.to_le_bytes()).collect();
     let pages = ((HEADER + numbers.len()) as u64).div_ceil(size);
     let mut list = vec![0; HEADER];
     list[..8].copy_from_slice(&meta.end.to_le_bytes());
     list[8] = 0x10;
     list[10..12].copy_from_slice(&(free.len().min(COUNT_OVERFLOW) as u16).to_le_bytes());
-    list[12..16].copy_from_slice(&u32::try_from(pages - 1).map_err(|e| e.to_string())?.to_le_bytes());
+    list[12..16]
+        .copy_from_slice(&u32::try_from(pages - 1).map_err(|e| e.to_string())?.to_le_bytes());
     list.extend(numbers);
     list.resize(usize::try_from(pages * size).map_err(|e| e.to_string())?, 0);
     output.write(meta.end * size, &list)?;
     output.sync()?;
     let other = 1 - meta_id;
-    let next = Meta { freelist: meta.end, end: meta.end + pages, txid: meta.txid + 1, ..*meta }.repaired();
+    let next =
+        Meta { freelist: meta.end, end: meta.end + pages, txid: meta.txid + 1, ..*meta }.repaired();
     let mut page = vec![0; HEADER + 64];
     page[..8].copy_from_slice(&other.to_le_bytes());
     page[8] = 4;
@@ -368,7 +432,9 @@ fn validate(call: &mut Call) -> Result<(), Exit> {
     let raw = RawDb::open_unvalidated(&source(call)?)?;
     let mut lines = Vec::new();
     for meta_id in 0..2 {
-        let meta = raw.meta(meta_id).map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
+        let meta = raw
+            .meta(meta_id)
+            .map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
         lines.push(match meta.validation_error() {
             Some(reason) => format!("WARNING: The meta page {meta_id} isn't valid: {reason}!"),
             None => format!("The meta page {meta_id} is valid!"),
@@ -385,9 +451,18 @@ fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
             return Err(Exit::error(format!("invalid key-value pair: {field}")));
         };
         if !["pageSize", "root", "freelist", "pgid"].contains(name) {
-            return Err(Exit::error(format!("field {} isn't allowed to be updated", gocompat::quote(name))));
+            return Err(Exit::error(format!(
+                "field {} isn't allowed to be updated",
+                gocompat::quote(name)
+            )));
         }
-        let bad = || Exit::error(format!("invalid value {} for field {}", gocompat::quote(value), gocompat::quote(name)));
+        let bad = || {
+            Exit::error(format!(
+                "invalid value {} for field {}",
+                gocompat::quote(value),
+                gocompat::quote(name)
+            ))
+        };
         let number = number(value).map_err(|_| bad())?;
         if *name == "pageSize" && u32::try_from(number).is_err() {
             return Err(bad());
@@ -405,8 +480,12 @@ fn update(call: &mut Call) -> Result<(), Exit> {
     let fields = fields(call)?;
     let output = OutputDb::new(call, "meta update")?;
     let raw = RawDb::open_unvalidated(&output.source)?;
-    let first = raw.meta(0).map_err(|reason| Exit::error(format!("read the first meta page failed: {reason}")))?;
-    let old = raw.meta(meta_id).map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
+    let first = raw
+        .meta(0)
+        .map_err(|reason| Exit::error(format!("read the first meta page failed: {reason}")))?;
+    let old = raw
+        .meta(meta_id)
+        .map_err(|reason| Exit::error(format!("read meta page {meta_id} failed: {reason}")))?;
     let mut meta = old;
     for (name, value) in &fields {
         match name.as_str() {
@@ -423,12 +502,16 @@ fn update(call: &mut Call) -> Result<(), Exit> {
         let at = meta_id * u64::from(first.page_size);
         let mut page = vec![0; HEADER + 64];
         meta.write_to(&mut page);
-        let written = output.write(at + HEADER as u64, &page[HEADER..]).and_then(|()| output.sync());
-        written.map_err(|reason| Exit::error(format!("[meta update] write meta page {meta_id} failed: {reason}")))?;
+        let written =
+            output.write(at + HEADER as u64, &page[HEADER..]).and_then(|()| output.sync());
+        written.map_err(|reason| {
+            Exit::error(format!("[meta update] write meta page {meta_id} failed: {reason}"))
+        })?;
     }
     if meta_id == 1 && first.page_size != meta.page_size {
         lines.push(format!(
-            "WARNING: The page size ({}) in the first meta page doesn't match the second meta page ({})",
+            "WARNING: The page size ({}) in the first meta page doesn't match the second meta \
+             page ({})",
             first.page_size, meta.page_size
         ));
     }

@@ -4,12 +4,16 @@ use super::{fatal, records};
 use crate::pages::{Kind as PageKind, Page, RawDb};
 use crate::{bbolt, file};
 use bolt::{Db, View};
-use cli::{Call, Command, Exit, Flag, Kind, Out, Program, completion, help_command, eprint_line};
+use cli::{Call, Command, Exit, Flag, Kind, Out, Program, completion, eprint_line, help_command};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-const TIMEOUT: Flag =
-    Flag::new("timeout", Kind::Duration, "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely");
+const TIMEOUT: Flag = Flag::new(
+    "timeout",
+    Kind::Duration,
+    "10s",
+    "time to wait to obtain a file lock on db file, 0 to block indefinitely",
+);
 
 /// Definition of the `etcd-dump-db` program.
 pub static PROGRAM: Program = Program {
@@ -28,7 +32,12 @@ pub static PROGRAM: Program = Program {
                 usage: "iterate-bucket [data dir or db file path] [bucket name]",
                 short: "iterate-bucket lists key-value pairs in reverse order.",
                 flags: &[
-                    Flag::new("limit", Kind::Uint, "0", "max number of key-value pairs to iterate (0< to iterate all)"),
+                    Flag::new(
+                        "limit",
+                        Kind::Uint,
+                        "0",
+                        "max number of key-value pairs to iterate (0< to iterate all)",
+                    ),
                     Flag::switch("decode", "true to decode Protocol Buffer encoded data"),
                 ],
                 run: Some(iterate_bucket),
@@ -36,7 +45,8 @@ pub static PROGRAM: Program = Program {
             },
             Command {
                 usage: "scan-keys [data dir or db file path] [start revision]",
-                short: "scan-keys scans all the key-value pairs starting from a specific revision in the key space.",
+                short: "scan-keys scans all the key-value pairs starting from a specific revision \
+                        in the key space.",
                 run: Some(scan_keys),
                 ..Command::EMPTY
             },
@@ -53,7 +63,12 @@ pub static PROGRAM: Program = Program {
                 run: Some(completion::run),
                 ..Command::EMPTY
             },
-            Command { usage: "help [command]", short: "Help about any command", run: Some(help_command), ..Command::EMPTY },
+            Command {
+                usage: "help [command]",
+                short: "Help about any command",
+                run: Some(help_command),
+                ..Command::EMPTY
+            },
         ],
         ..Command::EMPTY
     },
@@ -69,7 +84,10 @@ fn database(call: &Call) -> Result<PathBuf, Exit> {
     let path = if call.arg(0).ends_with("db") { arg } else { arg.join("member/snap/db") };
     match path.exists() {
         true => Ok(path),
-        false => Err(fatal(format!("{} does not exist", gocompat::quote(path.as_os_str().as_encoded_bytes())))),
+        false => Err(fatal(format!(
+            "{} does not exist",
+            gocompat::quote(path.as_os_str().as_encoded_bytes())
+        ))),
     }
 }
 
@@ -101,7 +119,8 @@ fn into_fatal(exit: Exit, prefix: &str) -> Exit {
 }
 
 fn open_db(call: &Call, path: &Path) -> Result<Db, Exit> {
-    file::open(path, true, file::lock_timeout(call)).map_err(|exit| into_fatal(exit, "failed to open bolt DB "))
+    file::open(path, true, file::lock_timeout(call))
+        .map_err(|exit| into_fatal(exit, "failed to open bolt DB "))
 }
 
 fn read_error(e: bolt::Error) -> Exit {
@@ -151,7 +170,8 @@ fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
     out.flush()
 }
 
-/// Keys of the `meta` bucket that the hash excludes, because they can differ between members with identical data.
+/// Keys of the `meta` bucket that the hash excludes, because they can differ between members with
+/// identical data.
 const IGNORED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
 
 fn hash(call: &mut Call) -> Result<(), Exit> {
@@ -196,12 +216,15 @@ fn scan_keys(call: &mut Call) -> Result<(), Exit> {
     require_two_args(call)?;
     let path = database(call)?;
     let start = gocompat::parse_int(&call.arg(1), 10).map_err(fatal)?;
-    let raw = RawDb::open_unlocked(&path).map_err(|exit| into_fatal(exit, "failed to read page and HWM size: "))?;
+    let raw = RawDb::open_unlocked(&path)
+        .map_err(|exit| into_fatal(exit, "failed to read page and HWM size: "))?;
     let mut out = Out::new();
     let mut id = 2;
     while id < raw.walk_end() {
         match raw.page(id) {
-            Err(reason) => eprint_line(format!("Reading page {id} failed: {reason}. Continuing...")),
+            Err(reason) => {
+                eprint_line(format!("Reading page {id} failed: {reason}. Continuing..."))
+            }
             Ok(page) if page.kind() == PageKind::Leaf => {
                 keys_of(&page, start, &mut out)?;
                 id += page.overflow();
@@ -229,8 +252,8 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
             Err(reason) => {
                 let key = bbolt::hex(element.key);
                 eprint_line(format!(
-                    "Decoding revision failed, pageID: {id}, index: {index}, key: {key}, error: BytesToBucketKey failed: \
-                     {reason}"
+                    "Decoding revision failed, pageID: {id}, index: {index}, key: {key}, error: \
+                     BytesToBucketKey failed: {reason}"
                 ));
                 continue;
             }
@@ -240,7 +263,9 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
         }
         match records::format_decoded(b"key", element.key, element.value) {
             Ok(line) => out.line(format!("pageID={id}, index={index}/{}, {line}", count - 1))?,
-            Err(reason) => eprint_line(format!("Decoding key-value failed, pageID: {id}, index: {index}: {reason}")),
+            Err(reason) => eprint_line(format!(
+                "Decoding key-value failed, pageID: {id}, index: {index}: {reason}"
+            )),
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Command line parser that follows Go's `flag` package: `-name value` or `--name=value`, with all flags before the positional arguments.
+//! Command line parser that follows Go's `flag` package: `-name value` or `--name=value`, with all
+//! flags before the positional arguments.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -74,16 +75,25 @@ pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags,
         if name.starts_with(['-', '=']) {
             return Err(ParseError::Invalid(format!("bad flag syntax: {arg}")));
         }
-        let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
+        let (name, value) = name
+            .split_once('=')
+            .map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
         let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
             let help = matches!(name, "help" | "h");
-            return Err(if help { ParseError::Help } else { ParseError::Invalid(format!("flag provided but not defined: -{name}")) });
+            return Err(if help {
+                ParseError::Help
+            } else {
+                ParseError::Invalid(format!("flag provided but not defined: -{name}"))
+            });
         };
-        let next = |args: &mut dyn Iterator<Item = OsString>| args.next().map(|w| w.to_string_lossy().into_owned());
+        let next = |args: &mut dyn Iterator<Item = OsString>| {
+            args.next().map(|w| w.to_string_lossy().into_owned())
+        };
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
             (None, Kind::Bool) => "true".into(),
-            (None, _) => next(&mut args).ok_or(ParseError::Invalid(format!("flag needs an argument: -{name}")))?,
+            (None, _) => next(&mut args)
+                .ok_or(ParseError::Invalid(format!("flag needs an argument: -{name}")))?,
         };
         check(flag, &value)?;
         parsed.values.insert(flag.name, value);
@@ -102,7 +112,10 @@ fn check(flag: &Flag, value: &str) -> Result<(), ParseError> {
         None => Ok(()),
         Some(reason) => {
             let (value, reason) = (gocompat::quote(value), reason.flag_text());
-            Err(ParseError::Invalid(format!("invalid {label} {value} for flag -{}: {reason}", flag.name)))
+            Err(ParseError::Invalid(format!(
+                "invalid {label} {value} for flag -{}: {reason}",
+                flag.name
+            )))
         }
     }
 }
@@ -116,11 +129,17 @@ pub fn usage(program: &str, flags: &[Flag]) -> String {
         let (kind, default) = match (flag.kind, flag.default) {
             (Kind::Bool, _) => ("", String::new()),
             (Kind::Text, "") => (" string", String::new()),
-            (Kind::Text, default) => (" string", format!(" (default {})", gocompat::quote(default))),
+            (Kind::Text, default) => {
+                (" string", format!(" (default {})", gocompat::quote(default)))
+            }
             (Kind::Uint, "0") => (" uint", String::new()),
             (Kind::Uint, default) => (" uint", format!(" (default {default})")),
         };
-        text += &format!("  -{}{kind}\n    \t{}{default}\n", flag.name, flag.help.replace('\n', "\n    \t"));
+        text += &format!(
+            "  -{}{kind}\n    \t{}{default}\n",
+            flag.name,
+            flag.help.replace('\n', "\n    \t")
+        );
     }
     text
 }
@@ -148,7 +167,9 @@ mod tests {
         );
         assert_eq!(parsed.args, ["a", "-start", "9"]);
         let parsed = read("-raw=false -- -raw").unwrap();
-        assert!(!parsed.is_true(FLAGS, "raw") && parsed.args == ["-raw"] && !parsed.is_set("start"));
+        assert!(
+            !parsed.is_true(FLAGS, "raw") && parsed.args == ["-raw"] && !parsed.is_set("start")
+        );
         assert_eq!(parsed.text(FLAGS, "dir"), "here");
     }
 
@@ -165,7 +186,10 @@ mod tests {
         }
         assert_eq!(read("-h").unwrap_err(), ParseError::Help);
         let usage = usage("x", FLAGS);
-        assert!(usage.starts_with("Usage of x:\n  -dir string\n    \twhere (default \"here\")\n"), "{usage}");
+        assert!(
+            usage.starts_with("Usage of x:\n  -dir string\n    \twhere (default \"here\")\n"),
+            "{usage}"
+        );
         assert!(usage.ends_with("  -start uint\n    \tfirst\n    \tof all\n"), "{usage}");
     }
 }

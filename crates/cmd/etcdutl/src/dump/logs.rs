@@ -1,7 +1,8 @@
-//! `etcd-dump-logs`: prints the entries of a WAL, optionally through an external decoder, or its raw records.
+//! `etcd-dump-logs`: prints the entries of a WAL, optionally through an external decoder, or its
+//! raw records.
 
-use super::goflag::{self, Flag, ParsedFlags, Kind, ParseError};
-use super::prototext::{descriptor, quote_octal, gogo_text};
+use super::goflag::{self, Flag, Kind, ParseError, ParsedFlags};
+use super::prototext::{descriptor, gogo_text, quote_octal};
 use super::{fatal, log};
 use crate::bbolt::hex;
 use crate::file::wal_error_text;
@@ -17,11 +18,12 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use wal::snap::Snapshotter;
-use wal::{RecordContent, WalEnd, Replay, InspectedRecord};
+use wal::{InspectedRecord, RecordContent, Replay, WalEnd};
 
 const DEFAULT_ENTRY_TYPES: &str = "Normal,ConfigChange";
 /// Hint for a data or WAL directory that does not exist.
-const MISSING_DIR_HINT: &str = "pass a member's data directory, and -wal-dir if the WAL is stored elsewhere";
+const MISSING_DIR_HINT: &str =
+    "pass a member's data directory, and -wal-dir if the WAL is stored elsewhere";
 
 const FLAGS: &[Flag] = &[
     Flag {
@@ -34,13 +36,15 @@ const FLAGS: &[Flag] = &[
         name: "wal-dir",
         kind: Kind::Text,
         default: "",
-        help: "If set, dumps WAL from the informed path, rather than following the standard 'data_dir/member/wal/' location",
+        help: "If set, dumps WAL from the informed path, rather than following the standard \
+               'data_dir/member/wal/' location",
     },
     Flag {
         name: "start-index",
         kind: Kind::Uint,
         default: "0",
-        help: "The index to start dumping (inclusive). If unspecified, dumps from the index of the last snapshot.",
+        help: "The index to start dumping (inclusive). If unspecified, dumps from the index of \
+               the last snapshot.",
     },
     Flag {
         name: "end-index",
@@ -52,15 +56,25 @@ const FLAGS: &[Flag] = &[
         name: "entry-type",
         kind: Kind::Text,
         default: DEFAULT_ENTRY_TYPES,
-        help: "If set, filters output by entry type. Must be one or more than one of:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, IRRPut, IRRDeleteRange, IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, IRRLeaseCheckpoint",
+        help: "If set, filters output by entry type. Must be one or more than one \
+               of:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, IRRPut, \
+               IRRDeleteRange, IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, \
+               IRRLeaseCheckpoint",
     },
     Flag {
         name: "stream-decoder",
         kind: Kind::Text,
         default: "",
-        help: "The name of an executable decoding tool, the executable must process\nhex encoded lines of binary input (from etcd-dump-logs)\nand output a hex encoded line of binary for each input line",
+        help: "The name of an executable decoding tool, the executable must process\nhex encoded \
+               lines of binary input (from etcd-dump-logs)\nand output a hex encoded line of \
+               binary for each input line",
     },
-    Flag { name: "raw", kind: Kind::Bool, default: "false", help: "Read the logs in the low-level form" },
+    Flag {
+        name: "raw",
+        kind: Kind::Bool,
+        default: "false",
+        help: "Read the logs in the low-level form",
+    },
 ];
 
 /// Runs `etcd-dump-logs` with `args`, which exclude the program name, and returns the exit code.
@@ -100,7 +114,9 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
     if flags.is_true(FLAGS, "raw") {
         let plain = text("start-snap").is_empty() && text("stream-decoder").is_empty();
         if !plain || text("entry-type") != DEFAULT_ENTRY_TYPES {
-            return Err(fatal("Flags --entry-type, --stream-decoder, --entrytype not supported in the RAW mode."));
+            return Err(fatal(
+                "Flags --entry-type, --stream-decoder, --entrytype not supported in the RAW mode.",
+            ));
         }
         return raw(&wal, flags.uint(FLAGS, "start-index"));
     }
@@ -110,7 +126,8 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
     if let Some(last) = entries.last() {
         out.line(format!("lastIndex={}", last.index))?;
     }
-    let more = if text("stream-decoder").is_empty() { "" } else { "\tdecoder_status\tdecoded_data" };
+    let more =
+        if text("stream-decoder").is_empty() { "" } else { "\tdecoder_status\tdecoded_data" };
     out.line(format!("{:>4}\t{:>10}\ttype\tdata{more}", "term", "index"))?;
     let count = list(&entries, text("entry-type"), text("stream-decoder"), &mut out)?;
     out.line(format!("\nEntry types ({}) count is : {count}", text("entry-type")))?;
@@ -118,7 +135,12 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
 }
 
 /// Prints the starting point and the WAL metadata, and returns the entries.
-fn read_entries(flags: &ParsedFlags, dir: &Path, wal: &Path, out: &mut Out) -> Result<Vec<Entry>, Exit> {
+fn read_entries(
+    flags: &ParsedFlags,
+    dir: &Path,
+    wal: &Path,
+    out: &mut Out,
+) -> Result<Vec<Entry>, Exit> {
     let end = Some(flags.uint(FLAGS, "end-index")).filter(|end| *end != u64::MAX);
     let first = if flags.is_set("start-index") {
         let first = flags.uint(FLAGS, "start-index");
@@ -132,10 +154,11 @@ fn read_entries(flags: &ParsedFlags, dir: &Path, wal: &Path, out: &mut Out) -> R
         snapshot.map_or(0, |snapshot| snapshot.metadata.index) + 1
     };
     let replay = wal::read_between(&RealDisk::shared(), wal, first, end);
-    let failed = |reason| fatal(format!("Failed reading WAL: {}", wal_error_text(reason, MISSING_DIR_HINT)));
+    let failed =
+        |reason| fatal(format!("Failed reading WAL: {}", wal_error_text(reason, MISSING_DIR_HINT)));
     let Replay { metadata, hard_state, entries } = replay.map_err(failed)?;
-    let metadata =
-        Metadata::decode(metadata).map_err(|reason| fatal(format!("Failed reading WAL: invalid metadata: {reason}")))?;
+    let metadata = Metadata::decode(metadata)
+        .map_err(|reason| fatal(format!("Failed reading WAL: invalid metadata: {reason}")))?;
     out.line("WAL metadata:")?;
     out.line(format!(
         "nodeID={:x} clusterID={:x} term={} commitIndex={} vote={:x}",
@@ -148,10 +171,16 @@ fn read_entries(flags: &ParsedFlags, dir: &Path, wal: &Path, out: &mut Out) -> R
     Ok(entries)
 }
 
-/// Loads the `.snap` file `name`, or the newest readable one if `name` is empty. Returns `None` if there is none.
+/// Loads the `.snap` file `name`, or the newest readable one if `name` is empty. Returns `None` if
+/// there is none.
 fn snapshot(dir: &Path, name: &str) -> Result<Option<Snapshot>, Exit> {
-    let hint = if name.is_empty() { MISSING_DIR_HINT } else { "-start-snap must name an existing snapshot file" };
-    let failed = |reason| fatal(format!("Failed loading snapshot: {}", wal_error_text(reason, hint)));
+    let hint = if name.is_empty() {
+        MISSING_DIR_HINT
+    } else {
+        "-start-snap must name an existing snapshot file"
+    };
+    let failed =
+        |reason| fatal(format!("Failed loading snapshot: {}", wal_error_text(reason, hint)));
     let snapshots = Snapshotter::new(RealDisk::shared(), &dir.join("member/snap"));
     if !name.is_empty() {
         return snapshots.load(name).map(Some).map_err(failed);
@@ -168,12 +197,20 @@ fn snapshot(dir: &Path, name: &str) -> Result<Option<Snapshot>, Exit> {
 fn snapshot_line(snapshot: &Snapshot) -> String {
     let (metadata, conf) = (&snapshot.metadata, &snapshot.metadata.conf_state);
     let nodes: Vec<String> = conf.voters.iter().map(|id| format!("{id:x}")).collect();
-    let lists = [("voters", &conf.voters), ("learners", &conf.learners), ("voters_outgoing", &conf.voters_outgoing)];
+    let lists = [
+        ("voters", &conf.voters),
+        ("learners", &conf.learners),
+        ("voters_outgoing", &conf.voters_outgoing),
+    ];
     let list = |(name, ids): (&str, &Vec<u64>)| {
         let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
         (!ids.is_empty()).then(|| format!("\"{name}\":[{}],", ids.join(",")))
     };
-    let lists: String = lists.into_iter().chain([("learners_next", &conf.learners_next)]).filter_map(list).collect();
+    let lists: String = lists
+        .into_iter()
+        .chain([("learners_next", &conf.learners_next)])
+        .filter_map(list)
+        .collect();
     format!(
         "term={} index={} nodes=[{}] confstate={{{lists}\"auto_leave\":{}}}",
         metadata.term,
@@ -232,9 +269,10 @@ fn parse_entry_types(types: &str) -> Vec<&str> {
         types.split(',').filter(|_| !types.is_empty()).partition(|name| ENTRY_TYPES.contains(name));
     for name in unknown {
         log(format!(
-            "[{name}] is not a valid entry-type, ignored.\nPlease set entry-type to one or more of the \
-             following:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, IRRPut, IRRDeleteRange, \
-             IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, IRRLeaseCheckpoint"
+            "[{name}] is not a valid entry-type, ignored.\nPlease set entry-type to one or more \
+             of the following:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, \
+             IRRPut, IRRDeleteRange, IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, \
+             IRRLeaseCheckpoint"
         ));
     }
     known
@@ -245,12 +283,14 @@ fn format_entry(entry: &Entry, types: &[&str]) -> Option<String> {
     let any = |names: &[&str]| names.iter().any(|name| types.contains(name));
     let position = format!("{:>4}\t{:>10}", entry.term, entry.index);
     match entry.kind {
-        EntryKind::ConfChange => any(&["ConfigChange"]).then(|| format!("{position}\tconf\t{}", format_conf_change(&entry.data))),
+        EntryKind::ConfChange => any(&["ConfigChange"])
+            .then(|| format!("{position}\tconf\t{}", format_conf_change(&entry.data))),
         EntryKind::ConfChangeV2 => None,
         EntryKind::Normal => match decode_normal_entry(&entry.data) {
             Some((names, text)) => {
                 let names: Vec<&str> = names.iter().map(String::as_str).collect();
-                (any(&["Normal", "InternalRaftRequest"]) || any(&names)).then(|| format!("{position}\tnorm\t{text}"))
+                (any(&["Normal", "InternalRaftRequest"]) || any(&names))
+                    .then(|| format!("{position}\tnorm\t{text}"))
             }
             None => any(&["Normal", "Request"]).then(|| format!("{position}\tnorm\t???")),
         },
@@ -268,12 +308,16 @@ fn format_conf_change(data: &Bytes) -> String {
     format!("method={method} id={:x}", change.node_id)
 }
 
-/// Decodes a normal entry into its `-entry-type` names and its text, with passwords redacted. Returns `None` if it is not a v3 request.
+/// Decodes a normal entry into its `-entry-type` names and its text, with passwords redacted.
+/// Returns `None` if it is not a v3 request.
 pub fn decode_normal_entry(data: &Bytes) -> Option<(Vec<String>, String)> {
-    let decode = |data: &[u8]| DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data).ok();
+    let decode = |data: &[u8]| {
+        DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data).ok()
+    };
     // prost rejects some unknown fields that Go accepts. Such a request is shown without them.
     let mut request = decode(data).or_else(|| {
-        let known = api::wire::decode_entry(data).ok().filter(|request| request.header.is_some())?;
+        let known =
+            api::wire::decode_entry(data).ok().filter(|request| request.header.is_some())?;
         decode(&known.encode_to_vec())
     })?;
     for name in ["authenticate", "auth_user_add", "auth_user_change_password"] {
@@ -287,7 +331,9 @@ pub fn decode_normal_entry(data: &Bytes) -> Option<(Vec<String>, String)> {
             inner.set_field_by_name("password", Value::String("<value removed>".into()));
         }
     }
-    let type_if_set = |name: &str, entry_type: &str| request.has_field_by_name(name).then(|| entry_type.to_owned());
+    let type_if_set = |name: &str, entry_type: &str| {
+        request.has_field_by_name(name).then(|| entry_type.to_owned())
+    };
     let names = [
         type_if_set("range", "IRRRange"),
         type_if_set("put", "IRRPut"),
@@ -317,27 +363,40 @@ impl Decoder {
         let (program, arguments) = command_line.split_once(' ').unwrap_or((command_line, ""));
         let mut command = Command::new(program);
         command.args(arguments.split(' ').filter(|arg| !arg.is_empty()));
-        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let started =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.map_err(|e| failed(gocompat::format_os_error(&e)))?;
         match (child.stdin.take(), child.stdout.take()) {
-            (Some(stdin), Some(stdout)) => Ok(Decoder { child, stdin, stdout: BufReader::new(stdout) }),
+            (Some(stdin), Some(stdout)) => {
+                Ok(Decoder { child, stdin, stdout: BufReader::new(stdout) })
+            }
             _ => Err(failed("failed to open its standard input and output".into())),
         }
     }
 
-    /// Sends `data` to the decoder as a hex line and returns its response line, including the newline.
+    /// Sends `data` to the decoder as a hex line and returns its response line, including the
+    /// newline.
     fn decode(&mut self, data: &[u8]) -> Result<Vec<u8>, String> {
         let text = |e: std::io::Error| gocompat::format_os_error(&e);
-        self.stdin.write_all((hex(data) + "\n").as_bytes()).and_then(|()| self.stdin.flush()).map_err(text)?;
+        self.stdin
+            .write_all((hex(data) + "\n").as_bytes())
+            .and_then(|()| self.stdin.flush())
+            .map_err(text)?;
         let mut response = Vec::new();
-        self.stdout.by_ref().take(RESPONSE_BYTES_MAX).read_until(b'\n', &mut response).map_err(text)?;
+        self.stdout
+            .by_ref()
+            .take(RESPONSE_BYTES_MAX)
+            .read_until(b'\n', &mut response)
+            .map_err(text)?;
         if response.ends_with(b"\n") { Ok(response) } else { Err("EOF".into()) }
     }
 
     fn end(self) -> Result<(), Exit> {
         let Decoder { child, stdin, stdout } = self;
         drop((stdin, stdout));
-        let output = child.wait_with_output().map_err(|e| fatal(format!("failed to wait for the decoder: {}", gocompat::format_os_error(&e))))?;
+        let output = child.wait_with_output().map_err(|e| {
+            fatal(format!("failed to wait for the decoder: {}", gocompat::format_os_error(&e)))
+        })?;
         if !output.status.success() {
             return Err(fatal(format!("the decoder failed: {}", output.status)));
         }
@@ -353,11 +412,15 @@ fn columns(response: &[u8]) -> String {
     let response = String::from_utf8_lossy(response);
     let parts: Vec<&str> = response.split('|').collect();
     let (status, data) = match parts.as_slice() {
-        [data] => ("decoder output format is not right, print output anyway".to_owned(), (*data).to_owned()),
+        [data] => (
+            "decoder output format is not right, print output anyway".to_owned(),
+            (*data).to_owned(),
+        ),
         [status, data] => ((*status).to_owned(), (*data).to_owned()),
-        [status, data @ ..] => {
-            (format!("{status}(*WARNING: data might contain deliminator used by etcd-dump-logs)"), data.concat())
-        }
+        [status, data @ ..] => (
+            format!("{status}(*WARNING: data might contain deliminator used by etcd-dump-logs)"),
+            data.concat(),
+        ),
         [] => (String::new(), String::new()),
     };
     format!("\t{status}\t{data}")
@@ -367,7 +430,10 @@ fn columns(response: &[u8]) -> String {
 fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
     let names = std::fs::read_dir(wal).map_err(|e| {
         let reason = gocompat::format_os_error(&e);
-        fatal(format!("Error: Failed to read directory '{0}' error:open {0}: {reason}", wal.display()))
+        fatal(format!(
+            "Error: Failed to read directory '{0}' error:open {0}: {reason}",
+            wal.display()
+        ))
     })?;
     let mut others: Vec<String> =
         names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -380,9 +446,13 @@ fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
     let ending = wal::inspect(&RealDisk::shared(), wal, &mut |wal_record| {
         if !wal_record.crc_valid && !crc_error_reported {
             let (file, offset) = (&wal_record.file, wal_record.offset);
-            log(format!("Error: Reading entry failed with CRC error: in file '{file}' at position: {offset}"));
+            log(format!(
+                "Error: Reading entry failed with CRC error: in file '{file}' at position: \
+                 {offset}"
+            ));
         }
-        crc_error_reported = !matches!(wal_record.content, RecordContent::Crc(_)) && (crc_error_reported || !wal_record.crc_valid);
+        crc_error_reported = !matches!(wal_record.content, RecordContent::Crc(_))
+            && (crc_error_reported || !wal_record.crc_valid);
         if failed.is_none() {
             failed = format_record(&wal_record, first).and_then(|line| out.line(line).err());
         }
@@ -393,7 +463,9 @@ fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
     match ending.map_err(fatal)? {
         WalEnd::Clean => out.line("EOF: All entries were processed.")?,
         WalEnd::Truncated(reason) => {
-            out.line(format!("ErrUnexpectedEOF: The last record might be corrupted, error: {reason}."))?;
+            out.line(format!(
+                "ErrUnexpectedEOF: The last record might be corrupted, error: {reason}."
+            ))?;
         }
         WalEnd::Unreadable(reason) => log(format!("Error: Reading failed: {reason}")),
     }
@@ -418,15 +490,20 @@ fn format_record(wal_record: &InspectedRecord, first: u64) -> Option<String> {
                 EntryKind::ConfChange => " Type:EntryConfChange",
                 EntryKind::ConfChangeV2 => " Type:EntryConfChangeV2",
             };
-            let data = if entry.data.is_empty() { String::new() } else { format!(" Data:{} ", quote_octal(&entry.data)) };
+            let data = if entry.data.is_empty() {
+                String::new()
+            } else {
+                format!(" Data:{} ", quote_octal(&entry.data))
+            };
             Some(format!("Entry: Term:{} Index:{}{kind}{data}", entry.term, entry.index))
         }
         RecordContent::Snapshot(snapshot) if snapshot.index >= first => {
             Some(format!("Snapshot: index:{} term:{}", snapshot.index, snapshot.term))
         }
-        RecordContent::State(state) if state.commit >= first => {
-            Some(format!("HardState: term:{} vote:{} commit:{}", state.term, state.vote, state.commit))
-        }
+        RecordContent::State(state) if state.commit >= first => Some(format!(
+            "HardState: term:{} vote:{} commit:{}",
+            state.term, state.vote, state.commit
+        )),
         RecordContent::Unknown(kind) => {
             log(format!("Unexpected WAL log type: {kind}"));
             None

@@ -1,4 +1,5 @@
-//! `etcd-dump-metrics`: lists a server's metrics with their help texts, types and series, but without values.
+//! `etcd-dump-metrics`: lists a server's metrics with their help texts, types and series, but
+//! without values.
 
 use super::goflag::{self, Flag, Kind, ParseError};
 use super::{fatal, log, web};
@@ -15,7 +16,8 @@ const FLAGS: &[Flag] = &[
         name: "addr",
         kind: Kind::Text,
         default: "",
-        help: "etcd metrics URL to fetch from (empty to start the etcd binary next to this program)",
+        help: "etcd metrics URL to fetch from (empty to start the etcd binary next to this \
+               program)",
     },
     Flag {
         name: "download-ver",
@@ -23,7 +25,12 @@ const FLAGS: &[Flag] = &[
         default: "",
         help: "not supported: start that etcd version and pass its metrics URL in -addr",
     },
-    Flag { name: "debug", kind: Kind::Bool, default: "false", help: "true to enable debug logging" },
+    Flag {
+        name: "debug",
+        kind: Kind::Bool,
+        default: "false",
+        help: "true to enable debug logging",
+    },
 ];
 
 /// Runs `etcd-dump-metrics` with `args`, which exclude the program name, and returns the exit code.
@@ -60,20 +67,28 @@ fn debug_log(debug: bool, text: &str) {
 
 const KEY: &str = "X19fX3Rlc3Q=";
 
-/// Prints the metrics at `url`. First writes, reads, deletes and watches the key `____test`, so that series exist for those RPCs.
+/// Prints the metrics at `url`. First writes, reads, deletes and watches the key `____test`, so
+/// that series exist for those RPCs.
 fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let address = web::origin(url).map_err(fatal)?;
     let key = format!("{{\"key\":\"{KEY}\"}}");
-    for (label, path) in [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")] {
+    for (label, path) in
+        [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")]
+    {
         let result = web::fetch(&address, "POST", path, &key);
         result.map_err(|reason| fatal(format!("failed to {label} test key: {reason}")))?;
     }
     let watch = format!("{{\"create_request\":{key}}}");
-    web::touch_stream(&address, "/v3/watch", &watch).map_err(|reason| fatal(format!("failed to watch test key: {reason}")))?;
+    web::touch_stream(&address, "/v3/watch", &watch)
+        .map_err(|reason| fatal(format!("failed to watch test key: {reason}")))?;
     debug_log(debug, &format!("fetching metrics from {url}"));
-    let path = url.split_once("://").and_then(|(_, rest)| rest.split_once('/')).map_or("", |(_, path)| path);
+    let path = url
+        .split_once("://")
+        .and_then(|(_, rest)| rest.split_once('/'))
+        .map_or("", |(_, path)| path);
     let path = format!("/{}", if path.is_empty() { "metrics" } else { path });
-    let text = web::fetch(&address, "GET", &path, "").map_err(|reason| fatal(format!("failed to fetch metrics: {reason}")))?;
+    let text = web::fetch(&address, "GET", &path, "")
+        .map_err(|reason| fatal(format!("failed to fetch metrics: {reason}")))?;
     let mut out = Out::new();
     out.line(listing(&text))?;
     out.flush()
@@ -95,19 +110,28 @@ pub fn listing(text: &str) -> String {
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             let (name, help) = rest.split_once(' ').unwrap_or((rest, ""));
-            metrics.push(Metric { name: name.to_owned(), help: help.to_owned(), ..Metric::default() });
+            metrics.push(Metric {
+                name: name.to_owned(),
+                help: help.to_owned(),
+                ..Metric::default()
+            });
         } else if let (Some(metric), false) = (metrics.last_mut(), line.is_empty()) {
             match line.strip_prefix("# TYPE ") {
                 Some(rest) => metric.kind = rest.split(' ').nth(1).unwrap_or_default().to_owned(),
                 // Split at the last space, because labels may contain spaces but values cannot.
-                None => metric.series.push(line.rsplit_once(' ').map_or(line, |(series, _)| series).to_owned()),
+                None => metric
+                    .series
+                    .push(line.rsplit_once(' ').map_or(line, |(series, _)| series).to_owned()),
             }
         }
     }
     metrics.iter_mut().for_each(normalize);
     metrics.sort_by(|a, b| a.name.cmp(&b.name));
     let version = metrics.iter().filter(|metric| metric.name.starts_with("etcd_server_version"));
-    let version = version.filter_map(|metric| metric.series.first()).next_back().map_or("unknown", String::as_str);
+    let version = version
+        .filter_map(|metric| metric.series.first())
+        .next_back()
+        .map_or("unknown", String::as_str);
     let rendered: Vec<String> = metrics.iter().map(Metric::render).collect();
     format!("# server version: {version}\n\n{}", rendered.join("\n\n"))
 }
@@ -115,7 +139,9 @@ pub fn listing(text: &str) -> String {
 impl Metric {
     fn render(&self) -> String {
         let mut text = String::new();
-        for (label, value) in [("name", &self.name), ("description", &self.help), ("type", &self.kind)] {
+        for (label, value) in
+            [("name", &self.name), ("description", &self.help), ("type", &self.kind)]
+        {
             text += &format!("# {label}: {}\n", gocompat::quote(value));
         }
         if !self.codes.is_empty() {
@@ -140,7 +166,8 @@ fn normalize(metric: &mut Metric) {
             metric.series = vec![format!("{}{{From=\"REMOTE_PEER_NODE_ID\"}}", metric.name)];
         }
         "etcd_network_peer_round_trip_time_seconds" => {
-            let masked: BTreeSet<String> = metric.series.iter().map(|series| mask_peer_id(series)).collect();
+            let masked: BTreeSet<String> =
+                metric.series.iter().map(|series| mask_peer_id(series)).collect();
             metric.series = masked.into_iter().collect();
         }
         "grpc_server_handled_total" => {
@@ -148,7 +175,9 @@ fn normalize(metric: &mut Metric) {
             for line in &metric.series {
                 // Servers differ in the order of labels.
                 const BEFORE: &str = "grpc_code=\"";
-                let parts = line.split_once(BEFORE).and_then(|(head, rest)| Some((head, rest.split_once('"')?)));
+                let parts = line
+                    .split_once(BEFORE)
+                    .and_then(|(head, rest)| Some((head, rest.split_once('"')?)));
                 match parts {
                     Some((head, (code, tail))) => {
                         metric.codes.insert(code.to_owned());
@@ -192,7 +221,8 @@ impl Drop for TempCluster {
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Starts a two-member cluster from the `etcd` binary next to this program, and dumps the first member's metrics.
+/// Starts a two-member cluster from the `etcd` binary next to this program, and dumps the first
+/// member's metrics.
 fn dump_temp_cluster(debug: bool) -> Result<(), Exit> {
     let (members, address) = start(debug).map_err(fatal)?;
     let end = Instant::now() + START_TIMEOUT;
@@ -217,22 +247,33 @@ fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
     // Bind all four listeners at once, so that the ports are distinct.
-    let listeners: Result<Vec<TcpListener>, _> = (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+    let listeners: Result<Vec<TcpListener>, _> =
+        (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     let ports: Result<Vec<u16>, _> =
         listeners.map_err(text)?.iter().map(|l| l.local_addr().map(|a| a.port())).collect();
-    let urls: Vec<String> = ports.map_err(text)?.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+    let urls: Vec<String> =
+        ports.map_err(text)?.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let dir = std::env::temp_dir().join(format!("etcd-dump-metrics-{}", std::process::id()));
     let cluster = format!("s1={},s2={}", urls[1], urls[3]);
     let mut members = TempCluster { processes: Vec::new(), dir };
     for (name, urls) in [("s1", &urls[0..2]), ("s2", &urls[2..4])] {
         let mut command = Command::new(&program);
-        command.args(["--name", name, "--initial-cluster", &cluster, "--initial-cluster-token", "tkn"]);
+        command.args([
+            "--name",
+            name,
+            "--initial-cluster",
+            &cluster,
+            "--initial-cluster-token",
+            "tkn",
+        ]);
         command.args(["--listen-client-urls", &urls[0], "--advertise-client-urls", &urls[0]]);
         command.args(["--listen-peer-urls", &urls[1], "--initial-advertise-peer-urls", &urls[1]]);
         command.arg("--data-dir").arg(members.dir.join(name));
         command.stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(if debug { Stdio::inherit() } else { Stdio::null() });
-        let started = command.spawn().map_err(|e| format!("{}: {}", program.display(), gocompat::format_os_error(&e)))?;
+        let started = command
+            .spawn()
+            .map_err(|e| format!("{}: {}", program.display(), gocompat::format_os_error(&e)))?;
         members.processes.push(started);
     }
     let address = web::origin(&urls[0])?;
@@ -245,21 +286,24 @@ mod tests {
 
     #[test]
     fn listing_omits_values_and_peer_ids() {
-        let text = "# HELP b_total What \"b\" is.\n# TYPE b_total counter\nb_total{x=\"a b\"} 7\n\
-                    # HELP etcd_network_peer_sent_bytes_total Sent.\n# TYPE etcd_network_peer_sent_bytes_total counter\n\
-                    etcd_network_peer_sent_bytes_total{To=\"91bc\"} 1\n\
-                    # HELP grpc_server_handled_total Handled.\n# TYPE grpc_server_handled_total counter\n\
-                    grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"} 1\n\
-                    grpc_server_handled_total{grpc_code=\"Internal\",grpc_method=\"Put\"} 0\n\
-                    # HELP a Gauge.\n# TYPE a gauge\na 1e+06\n";
+        let text = "# HELP b_total What \"b\" is.\n# TYPE b_total counter\nb_total{x=\"a b\"} \
+                    7\n# HELP etcd_network_peer_sent_bytes_total Sent.\n# TYPE \
+                    etcd_network_peer_sent_bytes_total \
+                    counter\netcd_network_peer_sent_bytes_total{To=\"91bc\"} 1\n# HELP \
+                    grpc_server_handled_total Handled.\n# TYPE grpc_server_handled_total \
+                    counter\ngrpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"} \
+                    1\ngrpc_server_handled_total{grpc_code=\"Internal\",grpc_method=\"Put\"} 0\n# \
+                    HELP a Gauge.\n# TYPE a gauge\na 1e+06\n";
         assert_eq!(
             listing(text),
-            "# server version: unknown\n\n# name: \"a\"\n# description: \"Gauge.\"\n# type: \"gauge\"\na\n\n\
-             # name: \"b_total\"\n# description: \"What \\\"b\\\" is.\"\n# type: \"counter\"\nb_total{x=\"a b\"}\n\n\
-             # name: \"etcd_network_peer_sent_bytes_total\"\n# description: \"Sent.\"\n# type: \"counter\"\n\
-             etcd_network_peer_sent_bytes_total{To=\"REMOTE_PEER_NODE_ID\"}\n\n\
-             # name: \"grpc_server_handled_total\"\n# description: \"Handled.\"\n# type: \"counter\"\n# gRPC codes: \n\
-             #  - \"Internal\"\n#  - \"OK\"\ngrpc_server_handled_total{grpc_code=\"CODE\",grpc_method=\"Put\"}"
+            "# server version: unknown\n\n# name: \"a\"\n# description: \"Gauge.\"\n# type: \
+             \"gauge\"\na\n\n# name: \"b_total\"\n# description: \"What \\\"b\\\" is.\"\n# type: \
+             \"counter\"\nb_total{x=\"a b\"}\n\n# name: \"etcd_network_peer_sent_bytes_total\"\n# \
+             description: \"Sent.\"\n# type: \
+             \"counter\"\netcd_network_peer_sent_bytes_total{To=\"REMOTE_PEER_NODE_ID\"}\n\n# \
+             name: \"grpc_server_handled_total\"\n# description: \"Handled.\"\n# type: \
+             \"counter\"\n# gRPC codes: \n#  - \"Internal\"\n#  - \
+             \"OK\"\ngrpc_server_handled_total{grpc_code=\"CODE\",grpc_method=\"Put\"}"
         );
     }
 }

@@ -1,6 +1,8 @@
-//! etcd's standalone developer tools. `etcd-dump-db` prints the contents of a backend database, `etcd-dump-logs` prints a WAL, and `etcd-dump-metrics` lists a server's metrics.
+//! etcd's standalone developer tools. `etcd-dump-db` prints the contents of a backend database,
+//! `etcd-dump-logs` prints a WAL, and `etcd-dump-metrics` lists a server's metrics.
 //!
-//! Invariant: the tools are read-only. They wait for a locked database and do not repair a torn WAL.
+//! Invariant: the tools are read-only. They wait for a locked database and do not repair a torn
+//! WAL.
 
 mod db;
 mod goflag;

@@ -1,7 +1,9 @@
-//! Protobuf text formats as Go prints them. gogo/protobuf, whose format WAL dumps use, prints `a:1 b:<c:"x" > `. Its successor, protobuf-go, prints `a:1 b:{c:"x"}`.
+//! Protobuf text formats as Go prints them. gogo/protobuf, whose format WAL dumps use, prints
+//! `a:1 b:<c:"x" > `. Its successor, protobuf-go, prints `a:1 b:{c:"x"}`.
 
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _, Value,
+    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _,
+    Value,
 };
 use std::sync::OnceLock;
 
@@ -11,8 +13,9 @@ use std::sync::OnceLock;
 /// Panics if there is no such type. Callers pass only hard-coded names.
 pub fn descriptor(name: &str) -> MessageDescriptor {
     static POOL: OnceLock<DescriptorPool> = OnceLock::new();
-    let pool =
-        POOL.get_or_init(|| DescriptorPool::decode(api::pb::DESCRIPTORS).expect("embedded descriptors are valid"));
+    let pool = POOL.get_or_init(|| {
+        DescriptorPool::decode(api::pb::DESCRIPTORS).expect("embedded descriptors are valid")
+    });
     pool.get_message_by_name(name).expect("embedded descriptors contain all etcd messages")
 }
 
@@ -72,7 +75,8 @@ pub fn quote_octal(bytes: &[u8]) -> String {
     text + "\""
 }
 
-/// Quotes bytes as protobuf-go does: valid UTF-8 is kept, and control characters and invalid bytes are hex-escaped.
+/// Quotes bytes as protobuf-go does: valid UTF-8 is kept, and control characters and invalid bytes
+/// are hex-escaped.
 pub fn quote_hex(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -83,7 +87,9 @@ pub fn quote_hex(bytes: &[u8]) -> String {
                 '\t' => text += "\\t",
                 '"' => text += "\\\"",
                 '\\' => text += "\\\\",
-                c if (c as u32) < 0x20 || c as u32 == 0x7f => text += &format!("\\x{:02x}", c as u32),
+                c if (c as u32) < 0x20 || c as u32 == 0x7f => {
+                    text += &format!("\\x{:02x}", c as u32)
+                }
                 c if (0x80..0xa0).contains(&(c as u32)) => text += &format!("\\u{:04x}", c as u32),
                 c => text.push(c),
             }

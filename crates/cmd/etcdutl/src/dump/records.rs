@@ -39,13 +39,17 @@ pub fn revision(key: &[u8]) -> Result<String, String> {
 /// # Errors
 /// Fails if `key` is not a valid revision.
 pub fn parse_revision(key: &[u8]) -> Result<(i64, i64, bool), String> {
-    let number = |at: usize| key.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
+    let number =
+        |at: usize| key.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let (main, sub) = match (key.len(), number(0), number(9)) {
         (17 | 18, Some(main), Some(sub)) => (main, sub),
         (len, ..) => return Err(format!("invalid revision length: {len}")),
     };
     if key[8] != b'_' {
-        return Err(format!("invalid separator in bucket key: {}", gocompat::quote([key[8]]).replace('"', "'")));
+        return Err(format!(
+            "invalid separator in bucket key: {}",
+            gocompat::quote([key[8]]).replace('"', "'")
+        ));
     }
     if main < 0 || sub < 0 {
         return Err(format!("negative revision: main={main} sub={sub}"));
@@ -104,8 +108,11 @@ fn role(value: &[u8]) -> Result<String, String> {
             2 => Some("permType:READWRITE".to_owned()),
             other => Some(format!("permType:{other}")),
         };
-        let bytes = |name: &str, bytes: &[u8]| (!bytes.is_empty()).then(|| format!("{name}:{}", quote_hex(bytes)));
-        let fields = [kind, bytes("key", &permission.key), bytes("range_end", &permission.range_end)];
+        let bytes = |name: &str, bytes: &[u8]| {
+            (!bytes.is_empty()).then(|| format!("{name}:{}", quote_hex(bytes)))
+        };
+        let fields =
+            [kind, bytes("key", &permission.key), bytes("range_end", &permission.range_end)];
         fields.into_iter().flatten().collect::<Vec<_>>().join(" ")
     };
     let permissions: Vec<String> = role.key_permission.iter().map(permission).collect();
@@ -120,7 +127,11 @@ fn user(value: &[u8]) -> Result<String, String> {
         Some(options) if options.no_password => "no_password:true",
         Some(_) => "",
     };
-    Ok(format!("user={}, roles=[{}], option={option}", gocompat::quote(&user.name), roles.join(" ")))
+    Ok(format!(
+        "user={}, roles=[{}], option={option}",
+        gocompat::quote(&user.name),
+        roles.join(" ")
+    ))
 }
 
 fn meta(key: &[u8], value: &[u8]) -> Result<String, String> {

@@ -1,4 +1,5 @@
-//! A minimal blocking HTTP/1.1 client with one request per connection. HTTPS trusts the system's CAs.
+//! A minimal blocking HTTP/1.1 client with one request per connection. HTTPS trusts the system's
+//! CAs.
 
 use std::error::Error;
 use std::time::Duration;
@@ -19,7 +20,12 @@ pub struct Origin {
 
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}://{}", if self.is_tls { "https" } else { "http" }, gocompat::join_host_port(&self.host, self.port))
+        write!(
+            f,
+            "{}://{}",
+            if self.is_tls { "https" } else { "http" },
+            gocompat::join_host_port(&self.host, self.port)
+        )
     }
 }
 
@@ -41,18 +47,26 @@ pub fn origin(url: &str) -> Result<Origin, String> {
 }
 
 /// Sends a request and returns up to `limit` bytes of the raw response.
-fn send(origin: &Origin, method: &str, path: &str, body: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
+fn send(
+    origin: &Origin,
+    method: &str,
+    path: &str,
+    body: &str,
+    limit: u64,
+) -> Result<Vec<u8>, Box<dyn Error>> {
     let (authority, len) = (gocompat::join_host_port(&origin.host, origin.port), body.len());
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\nContent-Type: application/json\r\n\
-         Content-Length: {len}\r\n\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\nContent-Type: \
+         application/json\r\nContent-Length: {len}\r\n\r\n{body}"
     );
     let response = async {
-        let stream = TcpStream::connect(&authority).await.map_err(|e| gocompat::format_os_error(&e))?;
+        let stream =
+            TcpStream::connect(&authority).await.map_err(|e| gocompat::format_os_error(&e))?;
         if !origin.is_tls {
             return exchange(stream, &request, limit).await;
         }
-        let client = tls::Client::new(tls::CertStore::open(tls::Settings::default())?, &["http/1.1"])?;
+        let client =
+            tls::Client::new(tls::CertStore::open(tls::Settings::default())?, &["http/1.1"])?;
         exchange(client.connect(&origin.host, stream).await?, &request, limit).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -79,7 +93,9 @@ async fn exchange(
 /// Returns an error if the connection fails or the status is not 200.
 pub fn fetch(origin: &Origin, method: &str, path: &str, body: &str) -> Result<String, String> {
     let response = send(origin, method, path, body, RESPONSE_MAX).map_err(|e| e.to_string());
-    response.and_then(|response| body_of(&response)).map_err(|e| format!("{method} {origin}{path}: {e}"))
+    response
+        .and_then(|response| body_of(&response))
+        .map_err(|e| format!("{method} {origin}{path}: {e}"))
 }
 
 /// Opens a stream and closes it as soon as its response begins.
@@ -96,14 +112,18 @@ pub fn touch_stream(origin: &Origin, path: &str, body: &str) -> Result<(), Strin
 /// Fails if the response is malformed or truncated, or its status is not 200.
 pub fn body_of(response: &[u8]) -> Result<String, String> {
     const END: &[u8] = b"\r\n\r\n";
-    let end = response.windows(END.len()).position(|bytes| bytes == END).ok_or("incomplete HTTP response headers")?;
+    let end = response
+        .windows(END.len())
+        .position(|bytes| bytes == END)
+        .ok_or("incomplete HTTP response headers")?;
     let head = String::from_utf8_lossy(&response[..end]);
     let body = &response[end + END.len()..];
     let mut lines = head.lines();
     let status = lines.next().unwrap_or_default();
     let chunked = lines.any(|line| {
         let (name, value) = line.split_once(':').unwrap_or_default();
-        name.eq_ignore_ascii_case("transfer-encoding") && value.trim().eq_ignore_ascii_case("chunked")
+        name.eq_ignore_ascii_case("transfer-encoding")
+            && value.trim().eq_ignore_ascii_case("chunked")
     });
     let body = if chunked { decode_chunked(body)? } else { body.to_vec() };
     let body = String::from_utf8_lossy(&body).into_owned();
@@ -121,7 +141,8 @@ fn decode_chunked(mut rest: &[u8]) -> Result<Vec<u8>, String> {
         let end = rest.windows(2).position(|bytes| bytes == b"\r\n").ok_or(TRUNCATED)?;
         let line = String::from_utf8_lossy(&rest[..end]).into_owned();
         let digits = line.split(';').next().unwrap_or_default().trim();
-        let len = usize::from_str_radix(digits, 16).map_err(|_| format!("invalid chunk length {digits:?}"))?;
+        let len = usize::from_str_radix(digits, 16)
+            .map_err(|_| format!("invalid chunk length {digits:?}"))?;
         rest = &rest[end + 2..];
         if len == 0 {
             return Ok(body);
@@ -143,7 +164,10 @@ mod tests {
         for end in 0..chunked.len() - 4 {
             assert!(body_of(&chunked[..end]).is_err(), "{end}");
         }
-        assert_eq!(body_of(b"HTTP/1.1 404 Not Found\r\n\r\nno\n"), Err("HTTP/1.1 404 Not Found: no".into()));
+        assert_eq!(
+            body_of(b"HTTP/1.1 404 Not Found\r\n\r\nno\n"),
+            Err("HTTP/1.1 404 Not Found: no".into())
+        );
     }
 
     #[test]

@@ -22,19 +22,27 @@ struct Check<'a> {
     errors: Vec<String>,
 }
 
-/// Checks the newest state of the database and returns the errors found. With `from`, checks only the subtree at that page.
+/// Checks the newest state of the database and returns the errors found. With `from`, checks only
+/// the subtree at that page.
 ///
 /// # Errors
 /// Fails if neither meta page is valid.
-pub fn check(raw: &RawDb, from: Option<u64>, format_key: KeyFormatter) -> Result<Vec<String>, String> {
+pub fn check(
+    raw: &RawDb,
+    from: Option<u64>,
+    format_key: KeyFormatter,
+) -> Result<Vec<String>, String> {
     let (_, meta) = raw.newest_meta().ok_or("invalid database")?;
     let (free, errors) = (BTreeSet::new(), Vec::new());
-    let mut check = Check { raw, end: meta.end, format_key, free, reached: BTreeSet::from([0, 1]), errors };
+    let mut check =
+        Check { raw, end: meta.end, format_key, free, reached: BTreeSet::from([0, 1]), errors };
     if meta.has_freelist() {
         check.check_freelist(meta.freelist);
     } else if let (Some(_), Ok(used)) = (from, raw.reachable_pages()) {
-        // Treat unreachable pages as free. Only a partial check needs this, because a full check visits only reachable pages.
-        check.free = (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
+        // Treat unreachable pages as free. Only a partial check needs this, because a full check
+        // visits only reachable pages.
+        check.free =
+            (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
     }
     let root_bucket = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
     match from {
@@ -49,9 +57,12 @@ pub fn check(raw: &RawDb, from: Option<u64>, format_key: KeyFormatter) -> Result
             check.bucket(&root_bucket, 0);
             // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
-                let lost = (0..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !check.reached.contains(id));
-                let lost: Vec<u64> = lost.filter(|id| !check.free.contains(id)).take(ERRORS_MAX).collect();
-                lost.into_iter().for_each(|id| check.report(format!("page {id}: unreachable unfreed")));
+                let lost = (0..meta.end.min(raw.bytes / raw.page_size))
+                    .filter(|id| !check.reached.contains(id));
+                let lost: Vec<u64> =
+                    lost.filter(|id| !check.free.contains(id)).take(ERRORS_MAX).collect();
+                lost.into_iter()
+                    .for_each(|id| check.report(format!("page {id}: unreachable unfreed")));
             }
         }
     }
@@ -73,7 +84,10 @@ impl Check<'_> {
     fn check_freelist(&mut self, id: u64) {
         let page = match self.raw.page(id) {
             Ok(page) if page.kind() == Kind::Freelist => page,
-            Ok(page) => return self.report(format!("invalid freelist page: {id}, page type is {}", page.kind())),
+            Ok(page) => {
+                return self
+                    .report(format!("invalid freelist page: {id}, page type is {}", page.kind()));
+            }
             Err(reason) => return self.report(format!("page {id}: {reason}")),
         };
         self.reached.extend(id..=id + page.overflow());
@@ -94,7 +108,8 @@ impl Check<'_> {
 
     fn buckets_below(&mut self, root: &Root, depth: usize) {
         if depth > NESTED_MAX {
-            return self.report("buckets are nested too deeply; the file may contain a cycle".into());
+            return self
+                .report("buckets are nested too deeply; the file may contain a cycle".into());
         }
         match self.raw.buckets_in(root) {
             Ok(buckets) => buckets.iter().for_each(|(_, bucket)| self.bucket(bucket, depth + 1)),
@@ -109,7 +124,10 @@ impl Check<'_> {
         let walked = raw.walk(&Root::Page(root), &mut |page, ancestors| {
             match page {
                 Ok(page) => self.page(page, ancestors),
-                Err(reason) => self.report(format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())),
+                Err(reason) => self.report(format!(
+                    "page {}: {reason}",
+                    ancestors.last().copied().unwrap_or_default()
+                )),
             }
             if self.errors.len() < ERRORS_MAX { Ok(()) } else { Err("too many errors".into()) }
         });
@@ -135,19 +153,28 @@ impl Check<'_> {
         }
     }
 
-    /// Checks that the keys under page `id` are sorted and within the bounds set by its parent. Returns the last key.
-    fn check_key_order(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, ancestors: &mut Vec<u64>) -> Option<Vec<u8>> {
+    /// Checks that the keys under page `id` are sorted and within the bounds set by its parent.
+    /// Returns the last key.
+    fn check_key_order(
+        &mut self,
+        id: u64,
+        low: Option<&[u8]>,
+        high: Option<&[u8]>,
+        ancestors: &mut Vec<u64>,
+    ) -> Option<Vec<u8>> {
         // The page walk has already reported unreadable pages and excessive depth.
         if ancestors.len() > NESTED_MAX {
             return None;
         }
         let page = self.raw.page(id).ok()?;
         ancestors.push(id);
-        let elements: BTreeMap<usize, _> = (0..page.count()).filter_map(|n| Some((n, page.element(n).ok()?))).collect();
+        let elements: BTreeMap<usize, _> =
+            (0..page.count()).filter_map(|n| Some((n, page.element(n).ok()?))).collect();
         let mut last = low.map(<[u8]>::to_vec);
         for (index, element) in &elements {
             let before = last.clone();
-            let (page_id, kind) = if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
+            let (page_id, kind) =
+                if page.kind() == Kind::Branch { (element.child, "branch") } else { (id, "leaf") };
             self.order((page_id, kind, *index), element.key, before.as_deref(), high, ancestors);
             last = match page.kind() {
                 Kind::Branch => {
@@ -161,22 +188,37 @@ impl Check<'_> {
         if elements.is_empty() { None } else { last }
     }
 
-    fn order(&mut self, at: (u64, &str, usize), key: &[u8], before: Option<&[u8]>, high: Option<&[u8]>, ancestors: &[u64]) {
-        let ((page, kind, index), format_key, stack) = (at, self.format_key, format_stack(ancestors));
+    fn order(
+        &mut self,
+        at: (u64, &str, usize),
+        key: &[u8],
+        before: Option<&[u8]>,
+        high: Option<&[u8]>,
+        ancestors: &[u64],
+    ) {
+        let ((page, kind, index), format_key, stack) =
+            (at, self.format_key, format_stack(ancestors));
         let name = format!("key[{index}]=(hex){} on {kind} page({page})", format_key(key));
         let above = before.map(format_key).unwrap_or_default();
         if index == 0 && before.is_some_and(|before| before > key) {
-            self.report(format!("the first {name} needs to be >= the key in the ancestor ({above}). Stack: {stack}"));
+            self.report(format!(
+                "the first {name} needs to be >= the key in the ancestor ({above}). Stack: {stack}"
+            ));
         }
         if index > 0 && before.is_some_and(|before| before > key) {
-            self.report(format!("{name} needs to be > (found <) than previous element (hex){above}. Stack: {stack}"));
+            self.report(format!(
+                "{name} needs to be > (found <) than previous element (hex){above}. Stack: {stack}"
+            ));
         }
         if index > 0 && before == Some(key) {
-            self.report(format!("{name} needs to be > (found =) than previous element (hex){above}. Stack: {stack}"));
+            self.report(format!(
+                "{name} needs to be > (found =) than previous element (hex){above}. Stack: {stack}"
+            ));
         }
         if high.is_some_and(|high| key >= high) {
             self.report(format!(
-                "{name} needs to be < than key of the next element in ancestor (hex){above}. Pages stack: {stack}"
+                "{name} needs to be < than key of the next element in ancestor (hex){above}. \
+                 Pages stack: {stack}"
             ));
         }
     }

@@ -53,7 +53,9 @@ impl Meta {
 
     fn bytes(&self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
-        for (n, value) in [self.magic, self.version, self.page_size, self.flags].into_iter().enumerate() {
+        for (n, value) in
+            [self.magic, self.version, self.page_size, self.flags].into_iter().enumerate()
+        {
             bytes[4 * n..4 * n + 4].copy_from_slice(&value.to_le_bytes());
         }
         let long = [self.root, self.sequence, self.freelist, self.end, self.txid, self.checksum];

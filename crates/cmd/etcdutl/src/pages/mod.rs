@@ -1,4 +1,5 @@
-//! Raw access to the pages of a bbolt file, for tools that inspect files too corrupted for the backend to open.
+//! Raw access to the pages of a bbolt file, for tools that inspect files too corrupted for the
+//! backend to open.
 //!
 //! ```text
 //! page      id u64 | flags u16 | count u16 | overflow u32, then elements; overflow pages follow the page
@@ -6,7 +7,9 @@
 //! leaf      count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
 //! freelist  count × page u64; if count is 65535, the first u64 is the real count
 //! ```
-//! The file's contents are untrusted. A reference outside its page or the file is an error, with bbolt's message where it has one. Tree walks terminate even if pages form a cycle, because the number of page reads is limited to what a valid file could need.
+//! The file's contents are untrusted. A reference outside its page or the file is an error, with
+//! bbolt's message where it has one. Tree walks terminate even if pages form a cycle, because the
+//! number of page reads is limited to what a valid file could need.
 
 mod check;
 mod meta;
@@ -126,8 +129,9 @@ impl Page {
     /// Fails if the element points outside the page.
     pub fn element(&self, index: usize) -> Result<Element<'_>, String> {
         let is_leaf = self.kind() == Kind::Leaf;
-        self.element_as(index, is_leaf)
-            .ok_or_else(|| format!("element {index} of page {} points outside of the page", self.id()))
+        self.element_as(index, is_leaf).ok_or_else(|| {
+            format!("element {index} of page {} points outside of the page", self.id())
+        })
     }
 
     fn element_as(&self, index: usize, is_leaf: bool) -> Option<Element<'_>> {
@@ -165,7 +169,12 @@ impl Page {
             COUNT_OVERFLOW => (read_u64(&self.bytes, HEADER).unwrap_or_default(), HEADER + 8),
             count => (count as u64, HEADER),
         };
-        let pages = self.bytes.get(first..).unwrap_or_default().chunks_exact(8).filter_map(|id| read_u64(id, 0));
+        let pages = self
+            .bytes
+            .get(first..)
+            .unwrap_or_default()
+            .chunks_exact(8)
+            .filter_map(|id| read_u64(id, 0));
         (count, pages.take(usize::try_from(count).unwrap_or(usize::MAX)))
     }
 
@@ -182,7 +191,8 @@ impl Page {
     }
 }
 
-/// Maximum number of pages past the end of a truncated file that are tried and reported individually, as bbolt does.
+/// Maximum number of pages past the end of a truncated file that are tried and reported
+/// individually, as bbolt does.
 const PAGES_PAST_EOF_MAX: u64 = 1000;
 
 impl RawDb {
@@ -191,19 +201,23 @@ impl RawDb {
     /// # Errors
     /// Fails if the file cannot be opened.
     pub fn open_unvalidated(path: &Path) -> Result<RawDb, Exit> {
-        let failed = |e: std::io::Error| Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)));
+        let failed = |e: std::io::Error| {
+            Exit::error(format!("open {}: {}", path.display(), gocompat::format_os_error(&e)))
+        };
         let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
         let bytes = file.len().map_err(failed)?;
         Ok(RawDb { file, bytes, page_size: 0, high_water_mark: 0, read_budget: Cell::new(0) })
     }
 
-    /// Opens a database by its first meta page, without locking it. Another process may be writing to it.
+    /// Opens a database by its first meta page, without locking it. Another process may be writing
+    /// to it.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or is not a bbolt database.
     pub fn open_unlocked(path: &Path) -> Result<RawDb, Exit> {
         let raw = RawDb::open_unvalidated(path)?;
-        let meta = raw.meta(0).map_err(|reason| Exit::error(format!("read Page size: {reason}")))?;
+        let meta =
+            raw.meta(0).map_err(|reason| Exit::error(format!("read Page size: {reason}")))?;
         match meta.has_magic() {
             true => raw.with_meta(path, &meta),
             false => Err(Exit::error("read Page size: the Meta Page has wrong (unexpected) magic")),
@@ -213,13 +227,14 @@ impl RawDb {
     /// Takes a shared lock on a database and opens it by its newest valid meta page.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened, is still locked after `lock_timeout`, or is not a bbolt database.
+    /// Fails if the file cannot be opened, is still locked after `lock_timeout`, or is not a bbolt
+    /// database.
     pub fn open_locked(path: &Path, lock_timeout: Duration) -> Result<RawDb, Exit> {
         let raw = RawDb::open_unvalidated(path)?;
         let lock = || {
-            raw.file
-                .try_lock(LockKind::FlockShared)
-                .map_err(|e| Exit::error(format!("lock {}: {}", path.display(), gocompat::format_os_error(&e))))
+            raw.file.try_lock(LockKind::FlockShared).map_err(|e| {
+                Exit::error(format!("lock {}: {}", path.display(), gocompat::format_os_error(&e)))
+            })
         };
         if !file::wait_for(lock_timeout, lock)? {
             return Err(file::locked_error(path));
@@ -227,15 +242,26 @@ impl RawDb {
         match raw.newest_meta() {
             Some((_, meta)) => raw.with_meta(path, &meta),
             None => {
-                let fault = raw.meta(0).ok().and_then(|meta| meta.validation_error()).unwrap_or("the file is too short");
-                Err(Exit::error(format!("invalid database ({}: {fault}); use a backup of the file", path.display())))
+                let fault = raw
+                    .meta(0)
+                    .ok()
+                    .and_then(|meta| meta.validation_error())
+                    .unwrap_or("the file is too short");
+                Err(Exit::error(format!(
+                    "invalid database ({}: {fault}); use a backup of the file",
+                    path.display()
+                )))
             }
         }
     }
 
     fn with_meta(mut self, path: &Path, meta: &Meta) -> Result<RawDb, Exit> {
         if !PAGE_BYTES.contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
-            return Err(Exit::error(format!("{}: invalid page size of {} bytes", path.display(), meta.page_size)));
+            return Err(Exit::error(format!(
+                "{}: invalid page size of {} bytes",
+                path.display(),
+                meta.page_size
+            )));
         }
         self.page_size = meta.page_size.into();
         self.high_water_mark = meta.end;
@@ -259,7 +285,8 @@ impl RawDb {
         Meta::from_page(&bytes).ok_or_else(|| "EOF".to_owned())
     }
 
-    /// Reads meta page 0 or 1 without validating it. Page 1 is located with the page size from page 0.
+    /// Reads meta page 0 or 1 without validating it. Page 1 is located with the page size from
+    /// page 0.
     ///
     /// # Errors
     /// Fails if the file is too short.
@@ -272,15 +299,22 @@ impl RawDb {
 
     /// Returns the page ID and contents of the newest valid meta page.
     pub fn newest_meta(&self) -> Option<(u64, Meta)> {
-        let valid = |meta_id| self.meta(meta_id).ok().filter(|meta| meta.validation_error().is_none()).map(|meta| (meta_id, meta));
+        let valid = |meta_id| {
+            self.meta(meta_id)
+                .ok()
+                .filter(|meta| meta.validation_error().is_none())
+                .map(|meta| (meta_id, meta))
+        };
         let (first, second) = (valid(0), valid(1));
-        if second.as_ref().is_some_and(|(_, b)| first.as_ref().is_none_or(|(_, a)| b.txid > a.txid)) {
+        if second.as_ref().is_some_and(|(_, b)| first.as_ref().is_none_or(|(_, a)| b.txid > a.txid))
+        {
             return second;
         }
         first
     }
 
-    /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the end of the file in case the meta page is corrupted.
+    /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the
+    /// end of the file in case the meta page is corrupted.
     pub fn walk_end(&self) -> u64 {
         self.high_water_mark.min((self.bytes / self.page_size).saturating_add(PAGES_PAST_EOF_MAX))
     }
@@ -288,7 +322,8 @@ impl RawDb {
     /// Reads a page including its overflow pages.
     ///
     /// # Errors
-    /// Fails if the page is past the end of the file, has the wrong ID or has an impossible overflow count.
+    /// Fails if the page is past the end of the file, has the wrong ID or has an impossible
+    /// overflow count.
     pub fn page(&self, id: u64) -> Result<Page, String> {
         match self.read_budget.get().checked_sub(1) {
             Some(left) => self.read_budget.set(left),
@@ -298,14 +333,17 @@ impl RawDb {
         // The cast is safe, because the page size is at most 1 MiB.
         let page = Page::new(self.read(at, self.page_size as usize)?)?;
         if page.id() != id {
-            return Err(format!("error: invalid value due to unexpected Page id: {} != {id}", page.id()));
+            return Err(format!(
+                "error: invalid value due to unexpected Page id: {} != {id}",
+                page.id()
+            ));
         }
         let overflow = page.overflow();
         // Subtract the two meta pages and this page.
         if overflow >= self.high_water_mark.saturating_sub(3) && overflow > 0 {
             return Err(format!(
-                "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). Interrupting to avoid \
-                 risky OOM",
+                "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). \
+                 Interrupting to avoid risky OOM",
                 self.high_water_mark
             ));
         }

@@ -30,7 +30,11 @@ impl Bucket {
         let (Some(root), Some(sequence)) = (read_u64(value, 0), read_u64(value, 8)) else {
             return Err(format!("bucket header has {} bytes, expected 16", value.len()));
         };
-        let root = if root == 0 { Root::Inline(Page::new(value[16..].to_vec())?) } else { Root::Page(root) };
+        let root = if root == 0 {
+            Root::Inline(Page::new(value[16..].to_vec())?)
+        } else {
+            Root::Page(root)
+        };
         Ok(Bucket { root, sequence })
     }
 
@@ -43,11 +47,13 @@ impl Bucket {
     }
 }
 
-/// Callback for a tree walk. Receives a page, or its read error, and the page IDs from the root down to that page.
+/// Callback for a tree walk. Receives a page, or its read error, and the page IDs from the root
+/// down to that page.
 pub type Visit<'a> = &'a mut dyn FnMut(Result<&Page, String>, &[u64]) -> Result<(), String>;
 
 impl RawDb {
-    /// Visits every page of a tree, parents first. Unreadable pages are passed to `visit` as errors.
+    /// Visits every page of a tree, parents first. Unreadable pages are passed to `visit` as
+    /// errors.
     ///
     /// # Errors
     /// Returns the first error from `visit`.
@@ -85,9 +91,15 @@ impl RawDb {
     ///
     /// # Errors
     /// Fails if a page cannot be read or `visit` fails.
-    pub fn for_each_element(&self, root: &Root, visit: &mut dyn FnMut(Element) -> Result<(), String>) -> Result<(), String> {
+    pub fn for_each_element(
+        &self,
+        root: &Root,
+        visit: &mut dyn FnMut(Element) -> Result<(), String>,
+    ) -> Result<(), String> {
         self.walk(root, &mut |page, ancestors| {
-            let page = page.map_err(|reason| format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default()))?;
+            let page = page.map_err(|reason| {
+                format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())
+            })?;
             match page.kind() {
                 Kind::Leaf => (0..page.count()).try_for_each(|index| visit(page.element(index)?)),
                 Kind::Branch => Ok(()),
@@ -146,7 +158,9 @@ impl RawDb {
         let mut pending = vec![self.root_bucket()?.root];
         while let Some(root) = pending.pop() {
             self.walk(&root, &mut |page, ancestors| {
-                let page = page.map_err(|reason| format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default()))?;
+                let page = page.map_err(|reason| {
+                    format!("page {}: {reason}", ancestors.last().copied().unwrap_or_default())
+                })?;
                 if ancestors != [0] {
                     used.extend(page.id()..=page.id() + page.overflow());
                 }

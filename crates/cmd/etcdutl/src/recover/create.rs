@@ -1,8 +1,9 @@
-//! Creates the recovered member: copies the database, applies the remaining WAL entries, and restores the result like a database snapshot.
+//! Creates the recovered member: copies the database, applies the remaining WAL entries, and
+//! restores the result like a database snapshot.
 
 use crate::log;
-use crate::restore::RestorePlan;
 use crate::member_state::MemberState;
+use crate::restore::RestorePlan;
 use api::raft::EntryKind;
 use cli::Exit;
 use disk::RealDisk;
@@ -15,7 +16,8 @@ use store::{Options, Store};
 const FLUSH_BYTES: usize = 16 << 20;
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
-/// etcd's default `--max-learners`, so that replayed entries have the same effect as in a default cluster.
+/// etcd's default `--max-learners`, so that replayed entries have the same effect as in a default
+/// cluster.
 const LEARNERS_MAX: usize = 1;
 /// Minimum lease TTL with etcd's default election timeout, in seconds.
 const LEASE_TTL_MIN: i64 = 2;
@@ -23,7 +25,9 @@ const LEASE_TTL_MIN: i64 = 2;
 /// Creates a member of a new cluster from the files of the old member `best`.
 pub fn create_member(best: &MemberState, plan: &RestorePlan) -> Result<(), Exit> {
     let path = best.dir.join("member/snap/db");
-    let failed = |e: std::io::Error| Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)));
+    let failed = |e: std::io::Error| {
+        Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)))
+    };
     // `best` holds the lock on this file during the copy.
     let mut source = File::open(&path).map_err(failed)?;
     plan.copy(&mut source, best.db.size())?;
@@ -46,7 +50,10 @@ fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
             EntryKind::Normal => drop(store.apply(entry).map_err(Exit::error)?),
             EntryKind::ConfChange => drop(store.apply_conf_change(entry).map_err(Exit::error)?),
             EntryKind::ConfChangeV2 => {
-                return Err(Exit::error(format!("WAL entry {} has type ConfChangeV2, which etcd never writes", entry.index)));
+                return Err(Exit::error(format!(
+                    "WAL entry {} has type ConfChangeV2, which etcd never writes",
+                    entry.index
+                )));
             }
         }
         if store.overlay_bytes() > FLUSH_BYTES {
@@ -57,7 +64,8 @@ fn apply(best: &MemberState, path: &Path) -> Result<(), Exit> {
     let (first, last) = (best.applied + 1, best.last().1);
     if !missing.is_empty() {
         let path = log_string(&path.display().to_string());
-        let fields = [("path", path), ("first-index", first.to_string()), ("last-index", last.to_string())];
+        let fields =
+            [("path", path), ("first-index", first.to_string()), ("last-index", last.to_string())];
         log::info("recover/create.rs", "applied remaining WAL entries", &fields);
     }
     Ok(())

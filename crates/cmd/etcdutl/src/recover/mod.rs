@@ -1,30 +1,42 @@
-//! The `recover` command. Finds the most up-to-date of a cluster's surviving data directories, reports what would be lost, and creates the first member of a new cluster from it.
+//! The `recover` command. Finds the most up-to-date of a cluster's surviving data directories,
+//! reports what would be lost, and creates the first member of a new cluster from it.
 //!
 //! ```text
 //! directories ─► WALs, databases ─► sort by (term, index) ─► report     (inputs are not modified)
 //!                best database + its unapplied entries ─► snapshot restore ─► --data-dir
 //! ```
-//! An entry is committed once a quorum has it, and every later leader has it too (Raft §5.4). Among the logs of a quorum, the one with the highest last (term, index) therefore holds every acknowledged write. With less than a quorum, entries that only the missing members had are lost. A WAL that is corrupted in the middle does not count toward the quorum, because it has lost entries that its member acknowledged.
+//! An entry is committed once a quorum has it, and every later leader has it too (Raft §5.4). Among
+//! the logs of a quorum, the one with the highest last (term, index) therefore holds every
+//! acknowledged write. With less than a quorum, entries that only the missing members had are lost.
+//! A WAL that is corrupted in the middle does not count toward the quorum, because it has lost
+//! entries that its member acknowledged.
 //!
-//! All entries of the chosen WAL are kept, even those past its commit index, because the commit index is only recorded with later writes.
+//! All entries of the chosen WAL are kept, even those past its commit index, because the commit
+//! index is only recorded with later writes.
 
 mod create;
 mod report;
 
-use crate::restore::{FLAGS as RESTORE, RestorePlan};
 use crate::member_state::MemberState;
+use crate::restore::{FLAGS as RESTORE, RestorePlan};
 use crate::{Format, file};
 use cli::{Call, Exit, Flag, Kind, eprint_line};
 use std::path::Path;
 
 /// Flags of `recover`: those of `snapshot restore` that do not concern the snapshot file.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("data-dir", Kind::Text, "", "Path to the output data directory (if not set, only print the report)"),
+    Flag::new(
+        "data-dir",
+        Kind::Text,
+        "",
+        "Path to the output data directory (if not set, only print the report)",
+    ),
     Flag::new(
         "wal-dir",
         Kind::Text,
         "",
-        "Path to the output WAL directory (use --data-dir if none given). For an input WAL directory, use DATA-DIR=WAL-DIR",
+        "Path to the output WAL directory (use --data-dir if none given). For an input WAL \
+         directory, use DATA-DIR=WAL-DIR",
     ),
     RESTORE[2],
     RESTORE[3],
@@ -55,7 +67,9 @@ impl Candidate {
 /// Splits a `DIR[=WAL-DIR]` argument. An existing path that contains `=` is not split.
 fn parse_dir_arg(arg: &str) -> (String, Option<String>) {
     match arg.split_once('=') {
-        Some((dir, wal_dir)) if !Path::new(arg).exists() => (dir.to_owned(), Some(wal_dir.to_owned())),
+        Some((dir, wal_dir)) if !Path::new(arg).exists() => {
+            (dir.to_owned(), Some(wal_dir.to_owned()))
+        }
         _ => (arg.to_owned(), None),
     }
 }
@@ -84,15 +98,22 @@ impl Assessment {
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let format = Format::from_flags(&call.parsed)?;
     if call.args().is_empty() {
-        return Err(Exit::arguments("recover requires the data directories of the surviving members as arguments"));
+        return Err(Exit::arguments(
+            "recover requires the data directories of the surviving members as arguments",
+        ));
     }
     let assessment = assess(call)?;
     report::print(&assessment, format)?;
     let Some(best) = assessment.best() else {
-        return Err(Exit::error("none of the directories can be used: restore a snapshot (etcdutl snapshot restore)"));
+        return Err(Exit::error(
+            "none of the directories can be used: restore a snapshot (etcdutl snapshot restore)",
+        ));
     };
     if let Some(data) = best.v2_data().ok().filter(|data| !data.is_empty()) {
-        eprint_line(format!("Warning: {} holds {data}; v2 data is not copied to the new cluster", best.dir.display()));
+        eprint_line(format!(
+            "Warning: {} holds {data}; v2 data is not copied to the new cluster",
+            best.dir.display()
+        ));
     }
     if call.parsed.text("data-dir").is_empty() {
         report::print_next_steps(&assessment);
@@ -111,16 +132,21 @@ fn assess(call: &Call) -> Result<Assessment, Exit> {
     let mut candidates: Vec<Candidate> = (0..call.args().len())
         .map(|at| {
             let (dir, wal_dir) = parse_dir_arg(&call.arg(at));
-            let state = MemberState::load(Path::new(&dir), wal_dir.as_deref().map(Path::new), lock_timeout);
+            let state =
+                MemberState::load(Path::new(&dir), wal_dir.as_deref().map(Path::new), lock_timeout);
             Candidate { dir, wal_dir, state: state.map_err(|exit| exit.error.unwrap_or_default()) }
         })
         .collect();
-    let order = |candidate: &Candidate| candidate.state.as_ref().ok().map(|state| (state.last(), state.applied));
+    let order = |candidate: &Candidate| {
+        candidate.state.as_ref().ok().map(|state| (state.last(), state.applied))
+    };
     candidates.sort_by_key(|candidate| std::cmp::Reverse(order(candidate)));
     ensure_same_cluster(&candidates)?;
-    let usable: Vec<&MemberState> = candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
+    let usable: Vec<&MemberState> =
+        candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
     let voters = usable.first().map(|best| best.voters()).unwrap_or_default();
-    let is_intact = |id: u64| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
+    let is_intact =
+        |id: u64| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
     let present = voters.iter().filter(|id| is_intact(**id)).count();
     Ok(Assessment { voters: voters.len(), present, candidates })
 }

@@ -3,24 +3,33 @@
 use super::{Assessment, Candidate};
 use crate::member_state::MemberState;
 use crate::{Format, table};
-use cli::{Exit, print_line, eprint_line};
+use cli::{Exit, eprint_line, print_line};
 
-/// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their count, first index and last index.
+/// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their
+/// count, first index and last index.
 fn divergent_entries(best: &MemberState, other: &MemberState) -> Option<(usize, u64, u64)> {
     // Entries covered by the raft snapshot of `best` are not compared.
-    let differs = |index: u64, term: u64| index > best.snapshot.1 && best.term_at(index) != Some(term);
-    let others: Vec<u64> =
-        other.entries.iter().filter(|entry| differs(entry.index, entry.term)).map(|entry| entry.index).collect();
+    let differs =
+        |index: u64, term: u64| index > best.snapshot.1 && best.term_at(index) != Some(term);
+    let others: Vec<u64> = other
+        .entries
+        .iter()
+        .filter(|entry| differs(entry.index, entry.term))
+        .map(|entry| entry.index)
+        .collect();
     Some((others.len(), *others.first()?, *others.last()?))
 }
 
-/// Returns whether `other` ends before the raft snapshot of `best`, so that their logs cannot be compared.
+/// Returns whether `other` ends before the raft snapshot of `best`, so that their logs cannot be
+/// compared.
 fn is_far_behind(best: &MemberState, other: &MemberState) -> bool {
     other.last().1 < best.snapshot.1
 }
 
 fn remark(assessment: &Assessment, at: usize) -> String {
-    let (Some(best), Some(Candidate { state: Ok(state), .. })) = (assessment.best(), assessment.candidates.get(at)) else {
+    let (Some(best), Some(Candidate { state: Ok(state), .. })) =
+        (assessment.best(), assessment.candidates.get(at))
+    else {
         return "unusable".into();
     };
     let mut remarks = Vec::new();
@@ -32,10 +41,16 @@ fn remark(assessment: &Assessment, at: usize) -> String {
         remarks.push("far behind".to_owned());
     }
     if let Some((count, first, last)) = divergent_entries(best, state) {
-        remarks.push(format!("has {count} entries not in the first directory, indexes {first} to {last}"));
+        remarks.push(format!(
+            "has {count} entries not in the first directory, indexes {first} to {last}"
+        ));
     }
     if let Some(damage) = &state.damage {
-        remarks.push(format!("WAL is damaged: indexes {} to {} are missing", state.last().1 + 1, damage.commit));
+        remarks.push(format!(
+            "WAL is damaged: indexes {} to {} are missing",
+            state.last().1 + 1,
+            damage.commit
+        ));
     }
     match best.members.get(&state.member_id) {
         None => remarks.push("was removed from the cluster".to_owned()),
@@ -45,8 +60,18 @@ fn remark(assessment: &Assessment, at: usize) -> String {
     remarks.join("; ")
 }
 
-const HEADERS: [&str; 10] =
-    ["", "data dir", "member id", "name", "term", "index", "commit", "applied", "revision", "remark"];
+const HEADERS: [&str; 10] = [
+    "",
+    "data dir",
+    "member id",
+    "name",
+    "term",
+    "index",
+    "commit",
+    "applied",
+    "revision",
+    "remark",
+];
 
 fn cells(assessment: &Assessment, at: usize) -> Vec<String> {
     let candidate = &assessment.candidates[at];
@@ -58,22 +83,31 @@ fn cells(assessment: &Assessment, at: usize) -> Vec<String> {
         }
         Ok(state) => {
             let ((term, index), name) = (state.last(), state.name().to_owned());
-            cells.extend([format!("{:x}", state.member_id), name, term.to_string(), index.to_string()]);
+            cells.extend([
+                format!("{:x}", state.member_id),
+                name,
+                term.to_string(),
+                index.to_string(),
+            ]);
             let numbers = [state.hard_state.commit.to_string(), state.applied.to_string()];
-            cells.extend(numbers.into_iter().chain([state.revision.to_string(), remark(assessment, at)]));
+            cells.extend(
+                numbers.into_iter().chain([state.revision.to_string(), remark(assessment, at)]),
+            );
         }
     }
     cells
 }
 
-/// Describes each damaged WAL and the entries that it has lost. Such a directory does not count toward the quorum.
+/// Describes each damaged WAL and the entries that it has lost. Such a directory does not count
+/// toward the quorum.
 fn describe_damage(assessment: &Assessment) -> String {
     let Some((_, best)) = assessment.best().map(MemberState::last) else { return String::new() };
     let mut text = String::new();
     for candidate in &assessment.candidates {
         let Ok(MemberState { damage: Some(damage), .. }) = &candidate.state else { continue };
         text += &format!(
-            " {} does not count toward the quorum: its WAL is damaged or was truncated by a power failure ({} at offset {}), and entries up to index {} were committed.",
+            " {} does not count toward the quorum: its WAL is damaged or was truncated by a power \
+             failure ({} at offset {}), and entries up to index {} were committed.",
             candidate.dir,
             damage.path.display(),
             damage.offset,
@@ -92,19 +126,28 @@ fn describe_loss(assessment: &Assessment) -> String {
     let (Assessment { voters, present, .. }, (term, index)) = (assessment, best.last());
     let missing = voters.saturating_sub(*present);
     let damages = describe_damage(assessment);
-    let (intact, absent) = if damages.is_empty() { ("", "missing") } else { (" with an intact WAL", "missing or damaged") };
+    let (intact, absent) = if damages.is_empty() {
+        ("", "missing")
+    } else {
+        (" with an intact WAL", "missing or damaged")
+    };
     let mut text = match assessment.is_quorum() {
         true => format!(
-            "{present} of {voters} voters are present{intact} (quorum): the first directory has all acknowledged writes."
+            "{present} of {voters} voters are present{intact} (quorum): the first directory has \
+             all acknowledged writes."
         ),
         false => format!(
-            "{present} of {voters} voters are present{intact} (no quorum, {missing} {absent}): any writes acknowledged after term {term}, index {index} would be lost."
+            "{present} of {voters} voters are present{intact} (no quorum, {missing} {absent}): \
+             any writes acknowledged after term {term}, index {index} would be lost."
         ),
     };
     text += &damages;
     let dropped = assessment.candidates.iter().skip(1).filter_map(|candidate| {
         let (count, first, last) = divergent_entries(best, candidate.state.as_ref().ok()?)?;
-        Some(format!(" {} has {count} entries, indexes {first} to {last}, that would be discarded", candidate.dir))
+        Some(format!(
+            " {} has {count} entries, indexes {first} to {last}, that would be discarded",
+            candidate.dir
+        ))
     });
     let reason = match assessment.is_quorum() {
         true => ": they were never committed.",
@@ -114,7 +157,8 @@ fn describe_loss(assessment: &Assessment) -> String {
     if present < voters && best.entries.iter().any(|entry| entry.index > best.hard_state.commit) {
         let unknown = index - best.hard_state.commit;
         text += &format!(
-            " The last {unknown} entries of the first directory may not have been committed. They would be kept, because the commit index in a WAL can lag."
+            " The last {unknown} entries of the first directory may not have been committed. They \
+             would be kept, because the commit index in a WAL can lag."
         );
     }
     text
@@ -122,7 +166,8 @@ fn describe_loss(assessment: &Assessment) -> String {
 
 /// Prints the report.
 pub fn print(assessment: &Assessment, format: Format) -> Result<(), Exit> {
-    let rows: Vec<Vec<String>> = (0..assessment.candidates.len()).map(|at| cells(assessment, at)).collect();
+    let rows: Vec<Vec<String>> =
+        (0..assessment.candidates.len()).map(|at| cells(assessment, at)).collect();
     match format {
         Format::Simple => {
             let line = |row: &Vec<String>| format!("{}\n", row.join(", "));
@@ -170,10 +215,15 @@ fn json(assessment: &Assessment) -> String {
 
 /// Prints the commands that complete the recovery.
 pub fn print_next_steps(assessment: &Assessment) {
-    let (Some(best), Some(candidate)) = (assessment.best(), assessment.candidates.first()) else { return };
+    let (Some(best), Some(candidate)) = (assessment.best(), assessment.candidates.first()) else {
+        return;
+    };
     let name = if best.name().is_empty() { "default" } else { best.name() };
     eprint_line(format!(
-        "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir NEW-DIR --name {name} --initial-cluster {name}=URL --initial-advertise-peer-urls URL --bump-revision 1000000000 --mark-compacted\nThen start etcd with that --data-dir and --name, and use etcdctl member add to add the other members with empty data directories.",
+        "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir \
+         NEW-DIR --name {name} --initial-cluster {name}=URL --initial-advertise-peer-urls URL \
+         --bump-revision 1000000000 --mark-compacted\nThen start etcd with that --data-dir and \
+         --name, and use etcdctl member add to add the other members with empty data directories.",
         candidate.to_arg()
     ));
 }
@@ -186,12 +236,14 @@ mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
 
-    /// Builds one member of a three-member cluster, with entries of the given terms and the given commit index.
+    /// Builds one member of a three-member cluster, with entries of the given terms and the given
+    /// commit index.
     fn new_candidate(member: u64, terms: &[u64], commit: u64) -> Candidate {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         let db = bolt::Db::open(disk.shared(), Path::new("/db"), bolt::Options::default()).unwrap();
         let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, ..Entry::default() };
-        let members: BTreeMap<_, _> = (1..4).map(|id| (id, store::Member { id, ..store::Member::default() })).collect();
+        let members: BTreeMap<_, _> =
+            (1..4).map(|id| (id, store::Member { id, ..store::Member::default() })).collect();
         let dir = format!("m{member}");
         let state = MemberState {
             dir: Path::new(&dir).to_owned(),
@@ -216,13 +268,21 @@ mod tests {
 
     #[test]
     fn entries_replaced_by_later_leader_are_reported() {
-        // Member 2 was an isolated leader in term 2. Member 1 has the entry from the leader of term 3.
-        let assessment = new_assessment(vec![new_candidate(1, &[1, 1, 3], 3), new_candidate(2, &[1, 1, 2, 2, 2], 2)]);
+        // Member 2 was an isolated leader in term 2. Member 1 has the entry from the leader of
+        // term 3.
+        let assessment = new_assessment(vec![
+            new_candidate(1, &[1, 1, 3], 3),
+            new_candidate(2, &[1, 1, 2, 2, 2], 2),
+        ]);
         assert_eq!(remark(&assessment, 0), "most up to date");
-        assert_eq!(remark(&assessment, 1), "has 3 entries not in the first directory, indexes 3 to 5");
+        assert_eq!(
+            remark(&assessment, 1),
+            "has 3 entries not in the first directory, indexes 3 to 5"
+        );
         assert_eq!(
             describe_loss(&assessment),
-            "2 of 3 voters are present (quorum): the first directory has all acknowledged writes. m2 has 3 entries, indexes 3 to 5, that would be discarded: they were never committed."
+            "2 of 3 voters are present (quorum): the first directory has all acknowledged writes. \
+             m2 has 3 entries, indexes 3 to 5, that would be discarded: they were never committed."
         );
     }
 
@@ -230,11 +290,12 @@ mod tests {
     fn possible_loss_is_reported_without_quorum() {
         let assessment = new_assessment(vec![new_candidate(1, &[1, 1, 1], 1)]);
         let text = describe_loss(&assessment);
+        assert!(text.starts_with("1 of 3 voters are present (no quorum, 2 missing): "));
         assert!(
-            text.starts_with("1 of 3 voters are present (no quorum, 2 missing): ")
-        );
-        assert!(
-            text.contains("after term 1, index 3 would be lost. The last 2 entries of the first directory may not"),
+            text.contains(
+                "after term 1, index 3 would be lost. The last 2 entries of the first directory \
+                 may not"
+            ),
             "{text}"
         );
     }
@@ -245,20 +306,37 @@ mod tests {
         let damage = wal::TornRecord { path: "m1/0.wal".into(), offset: 640, commit: 5 };
         damaged.state.as_mut().unwrap().damage = Some(damage);
         let mut assessment = Assessment { candidates: vec![damaged], voters: 1, present: 0 };
-        assert_eq!(remark(&assessment, 0), "most up to date; WAL is damaged: indexes 4 to 5 are missing");
+        assert_eq!(
+            remark(&assessment, 0),
+            "most up to date; WAL is damaged: indexes 4 to 5 are missing"
+        );
         assert_eq!(
             describe_loss(&assessment),
-            "0 of 1 voters are present with an intact WAL (no quorum, 1 missing or damaged): any writes acknowledged after term 1, index 3 would be lost. m1 does not count toward the quorum: its WAL is damaged or was truncated by a power failure (m1/0.wal at offset 640), and entries up to index 5 were committed. Indexes 4 to 5 would be lost."
+            "0 of 1 voters are present with an intact WAL (no quorum, 1 missing or damaged): any \
+             writes acknowledged after term 1, index 3 would be lost. m1 does not count toward \
+             the quorum: its WAL is damaged or was truncated by a power failure (m1/0.wal at \
+             offset 640), and entries up to index 5 were committed. Indexes 4 to 5 would be lost."
         );
         // Nothing is lost if another member has those entries.
         assessment.candidates.insert(0, new_candidate(2, &[1; 5], 5));
-        assert!(describe_loss(&assessment).ends_with("entries up to index 5 were committed."), "{}", describe_loss(&assessment));
+        assert!(
+            describe_loss(&assessment).ends_with("entries up to index 5 were committed."),
+            "{}",
+            describe_loss(&assessment)
+        );
     }
 
     #[test]
     fn matching_logs_have_no_discarded_entries() {
-        let assessment = new_assessment(vec![new_candidate(1, &[1, 2], 2), new_candidate(2, &[1, 2], 1), new_candidate(3, &[1], 1)]);
-        assert_eq!((remark(&assessment, 1), remark(&assessment, 2)), ("equally up to date".into(), String::new()));
+        let assessment = new_assessment(vec![
+            new_candidate(1, &[1, 2], 2),
+            new_candidate(2, &[1, 2], 1),
+            new_candidate(3, &[1], 1),
+        ]);
+        assert_eq!(
+            (remark(&assessment, 1), remark(&assessment, 2)),
+            ("equally up to date".into(), String::new())
+        );
         assert!(!describe_loss(&assessment).contains("discarded"));
     }
 }

@@ -1,4 +1,5 @@
-//! Accepts client connections and copies bytes between each client and a member until both sides have closed.
+//! Accepts client connections and copies bytes between each client and a member until both sides
+//! have closed.
 
 use super::remotes::Remotes;
 use cli::Exit;
@@ -19,14 +20,17 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 9;
 
-/// Accepts and forwards connections forever. Connections beyond the file descriptor limit wait in the listen backlog.
+/// Accepts and forwards connections forever. Connections beyond the file descriptor limit wait in
+/// the listen backlog.
 ///
 /// # Errors
 /// Fails if the file descriptor limit is too low for a single connection.
 pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), Exit> {
     let allowed = max_connections();
     if allowed == 0 {
-        cli::eprint_line("file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)");
+        cli::eprint_line(
+            "file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)",
+        );
         return Err(Exit::code(1));
     }
     let slots = Arc::new(Semaphore::new(allowed));
@@ -36,7 +40,8 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
             match listener.accept().await {
                 Ok((client, _)) => break client,
                 Err(e) => {
-                    // The process is out of file descriptors, or the client already disconnected. Back off and retry.
+                    // The process is out of file descriptors, or the client already disconnected.
+                    // Back off and retry.
                     tracing::warn!(error = %gocompat::format_os_error(&e), "failed to accept a client connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -50,7 +55,8 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
     }
 }
 
-/// Raises the file descriptor limit and returns the maximum number of connections, each of which uses two descriptors.
+/// Raises the file descriptor limit and returns the maximum number of connections, each of which
+/// uses two descriptors.
 fn max_connections() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -62,7 +68,8 @@ fn max_connections() -> usize {
     usize::try_from(pairs).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
-/// Forwards one client connection to a member. A half-close is propagated, and an error on either side closes both.
+/// Forwards one client connection to a member. A half-close is propagated, and an error on either
+/// side closes both.
 async fn forward(mut client: TcpStream, remotes: &Remotes) {
     let Some(mut member) = remotes.connect().await else { return };
     for stream in [&client, &member] {
@@ -70,7 +77,13 @@ async fn forward(mut client: TcpStream, remotes: &Remotes) {
             tracing::debug!(error = %e, "failed to set TCP socket options");
         }
     }
-    let copied = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER_BYTES, BUFFER_BYTES).await;
+    let copied = tokio::io::copy_bidirectional_with_sizes(
+        &mut client,
+        &mut member,
+        BUFFER_BYTES,
+        BUFFER_BYTES,
+    )
+    .await;
     if let Err(e) = copied {
         tracing::debug!(error = %gocompat::format_os_error(&e), "proxied connection failed");
     }

@@ -4,19 +4,23 @@
 //! client ─► accept ─► forward (pick a remote, dial it, copy both ways) ─► member
 //!                         └── a dial that fails deactivates the remote ── monitor ──► active again
 //! ```
-//! Messages and exit codes match etcd's `etcdmain/gateway.go` and `proxy/tcpproxy`. There are two deliberate differences: a half-closed connection stays open until the other side finishes sending, and SRV priorities also apply to endpoints without weights.
+//! Messages and exit codes match etcd's `etcdmain/gateway.go` and `proxy/tcpproxy`. There are two
+//! deliberate differences: a half-closed connection stays open until the other side finishes
+//! sending, and SRV priorities also apply to endpoints without weights.
 
 mod forward;
 mod remotes;
 
-use crate::addresses::{join_host_port, format_listen_error, lookup_host, split_host_port, without_scheme};
+use crate::addresses::{
+    format_listen_error, join_host_port, lookup_host, split_host_port, without_scheme,
+};
 use crate::discover::{self, SrvConfig};
+use cli::{Call, Command, Exit, Flag, Kind};
+use client::dns::{Record, Resolver};
+use remotes::Remotes;
 use server::listen::listen;
 use server::logging::{self, Level, LogRecord, Settings};
 use server::systemd;
-use client::dns::{Record, Resolver};
-use cli::{Call, Command, Exit, Flag, Kind};
-use remotes::Remotes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -41,16 +45,27 @@ pub const COMMAND: Command = Command {
 const FLAGS: &[Flag] = &[
     Flag::new("listen-addr", Kind::Text, "127.0.0.1:23790", "listen address"),
     Flag::new("discovery-srv", Kind::Text, "", "DNS domain used to bootstrap initial cluster"),
-    Flag::new("discovery-srv-name", Kind::Text, "", "service name to query when using DNS discovery"),
+    Flag::new(
+        "discovery-srv-name",
+        Kind::Text,
+        "",
+        "service name to query when using DNS discovery",
+    ),
     Flag::switch("insecure-discovery", "accept insecure SRV records"),
     Flag::new(
         "trusted-ca-file",
         Kind::Text,
         "",
-        "path to the client server TLS CA file for verifying the discovered endpoints when discovery-srv is provided.",
+        "path to the client server TLS CA file for verifying the discovered endpoints when \
+         discovery-srv is provided.",
     ),
     Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "comma separated etcd cluster endpoints"),
-    Flag::new("retry-delay", Kind::Duration, "1m0s", "duration of delay before retrying failed endpoints"),
+    Flag::new(
+        "retry-delay",
+        Kind::Duration,
+        "1m0s",
+        "duration of delay before retrying failed endpoints",
+    ),
 ];
 
 fn start(call: &mut Call) -> Result<(), Exit> {
@@ -94,7 +109,9 @@ async fn serve(call: &mut Call) -> Result<(), Exit> {
     let delay = u64::try_from(flags.nanoseconds("retry-delay")).ok().filter(|delay| *delay > 0);
     let remotes = Arc::new(Remotes::new(records, delay.map_or(RETRY_DELAY, Duration::from_nanos)));
     systemd::notify_init();
-    LogRecord::new(Level::Info, "ready to proxy client requests").with("endpoints", remotes.addresses()).log();
+    LogRecord::new(Level::Info, "ready to proxy client requests")
+        .with("endpoints", remotes.addresses())
+        .log();
     tokio::spawn(remotes.clone().monitor());
     forward::accept(listener, remotes).await
 }
@@ -113,23 +130,33 @@ fn static_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
         });
         Some(Record { target: host.to_owned(), port, priority: 0, weight: 0 })
     };
-    let failed = |endpoint: &String| fail_on_stdout(&format!("error parsing endpoint {}", gocompat::quote(without_scheme(endpoint))));
+    let failed = |endpoint: &String| {
+        fail_on_stdout(&format!(
+            "error parsing endpoint {}",
+            gocompat::quote(without_scheme(endpoint))
+        ))
+    };
     endpoints.iter().map(|endpoint| record(endpoint).ok_or_else(|| failed(endpoint))).collect()
 }
 
-/// Rejects endpoints that resolve to the listen address, because the gateway would connect to itself until it runs out of file descriptors.
+/// Rejects endpoints that resolve to the listen address, because the gateway would connect to
+/// itself until it runs out of file descriptors.
 fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
-    let (host, port) =
-        split_host_port(listen).ok_or_else(|| fail_on_stdout(&format!("failed to validate listen address: {listen}\n")))?;
-    let listen_ips = lookup_host(host).map_err(|_| fail_on_stdout(&format!("failed to resolve listen host: {host}\n")))?;
+    let (host, port) = split_host_port(listen)
+        .ok_or_else(|| fail_on_stdout(&format!("failed to validate listen address: {listen}\n")))?;
+    let listen_ips = lookup_host(host)
+        .map_err(|_| fail_on_stdout(&format!("failed to resolve listen host: {host}\n")))?;
     for record in records {
         let target = &record.target;
-        let addresses = lookup_host(target).map_err(|_| fail_on_stdout(&format!("failed to resolve endpoint host: {target}\n")))?;
+        let addresses = lookup_host(target)
+            .map_err(|_| fail_on_stdout(&format!("failed to resolve endpoint host: {target}\n")))?;
         let same_port = port.parse() == Ok(record.port);
-        if let Some(address) = addresses.iter().find(|address| same_port && listen_ips.contains(address)) {
+        if let Some(address) =
+            addresses.iter().find(|address| same_port && listen_ips.contains(address))
+        {
             return Err(fail_on_stdout(&format!(
-                "SRV or endpoint ({target}:{port}->{address}:{port}) should not resolve to the gateway listen addr \
-                 ({listen})\n"
+                "SRV or endpoint ({target}:{port}->{address}:{port}) should not resolve to the \
+                 gateway listen addr ({listen})\n"
             )));
         }
     }
@@ -138,6 +165,7 @@ fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
 
 async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
     let (host, port) = split_host_port(address).unwrap_or_default();
-    let port: u16 = port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
+    let port: u16 =
+        port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
     listen(host, port).await.map_err(|e| fail(format_listen_error(&join_host_port(host, port), &e)))
 }

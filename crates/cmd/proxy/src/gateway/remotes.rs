@@ -1,17 +1,19 @@
 //! Endpoint selection for the gateway, with temporary deactivation of unreachable endpoints.
 
 use crate::addresses::{format_dial_error, join_host_port};
-use server::logging::{Level, LogRecord};
 use client::dns::Record;
 use parking_lot::Mutex;
+use server::logging::{Level, LogRecord};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// Timeout of one connection attempt. Go etcd relies on the OS timeout of two minutes, which is longer than clients wait.
+/// Timeout of one connection attempt. Go etcd relies on the OS timeout of two minutes, which is
+/// longer than clients wait.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// If some endpoints have weights, one in this many connections goes to an unweighted one (RFC 2782: "a very small chance").
+/// If some endpoints have weights, one in this many connections goes to an unweighted one (RFC
+/// 2782: "a very small chance").
 const UNWEIGHTED_ONE_IN: u32 = 100;
 
 /// The gateway's endpoints and whether each is active.
@@ -46,7 +48,8 @@ impl Remotes {
         join_host_port(&self.records[index].target, self.records[index].port)
     }
 
-    /// Connects to an active endpoint, deactivating those that fail. Returns `None` if none is left.
+    /// Connects to an active endpoint, deactivating those that fail. Returns `None` if none is
+    /// left.
     pub async fn connect(&self) -> Option<TcpStream> {
         while let Some(index) = self.pick(random) {
             match self.dial(index).await {
@@ -62,11 +65,21 @@ impl Remotes {
 
     async fn dial(&self, index: usize) -> io::Result<TcpStream> {
         let Record { target, port, .. } = &self.records[index];
-        let result = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((gocompat::resolvable(target), *port))).await;
+        let result = tokio::time::timeout(
+            DIAL_TIMEOUT,
+            TcpStream::connect((gocompat::resolvable(target), *port)),
+        )
+        .await;
         result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    fn dial_failure_record(&self, level: Level, text: &str, index: usize, e: &io::Error) -> LogRecord {
+    fn dial_failure_record(
+        &self,
+        level: Level,
+        text: &str,
+        index: usize,
+        e: &io::Error,
+    ) -> LogRecord {
         let address = self.address(index);
         LogRecord::new(level, text)
             .with_str("address", &address)
@@ -74,13 +87,15 @@ impl Remotes {
             .with_str("error", &format_dial_error(&address, e))
     }
 
-    /// Picks one of the active endpoints with the best priority: by weight if any has one, otherwise round-robin.
+    /// Picks one of the active endpoints with the best priority: by weight if any has one,
+    /// otherwise round-robin.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<usize> {
         let mut state = self.state.lock();
         let active = || (0..self.records.len()).filter(|index| !state.inactive[*index]);
         let best = active().map(|index| self.records[index].priority).min()?;
-        let (unweighted, weighted): (Vec<usize>, Vec<usize>) =
-            active().filter(|index| self.records[*index].priority == best).partition(|index| self.records[*index].weight == 0);
+        let (unweighted, weighted): (Vec<usize>, Vec<usize>) = active()
+            .filter(|index| self.records[*index].priority == best)
+            .partition(|index| self.records[*index].weight == 0);
         if weighted.is_empty() || (!unweighted.is_empty() && random(UNWEIGHTED_ONE_IN) == 0) {
             state.picked = state.picked.wrapping_add(1);
             return Some(unweighted[(state.picked - 1) % unweighted.len()]);
@@ -109,11 +124,18 @@ impl Remotes {
         match self.dial(index).await {
             Ok(_) => {
                 self.state.lock().inactive[index] = false;
-                LogRecord::new(Level::Info, "activated").with_str("address", &self.address(index)).log();
+                LogRecord::new(Level::Info, "activated")
+                    .with_str("address", &self.address(index))
+                    .log();
             }
             Err(e) => {
-                self.dial_failure_record(Level::Warn, "failed to activate endpoint (stay inactive for another interval)", index, &e)
-                    .log();
+                self.dial_failure_record(
+                    Level::Warn,
+                    "failed to activate endpoint (stay inactive for another interval)",
+                    index,
+                    &e,
+                )
+                .log();
             }
         }
     }

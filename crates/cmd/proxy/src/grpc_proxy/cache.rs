@@ -1,8 +1,12 @@
 //! A cache of range responses for serializable reads (etcd `proxy/grpcproxy/cache`).
 //!
-//! The cache never returns data older than a write made through this proxy. It may miss writes that bypass the proxy, which serializable reads permit. It differs from Go etcd's cache in three ways:
-//! * Authenticated reads are not cached. Go etcd serves them to any caller, regardless of permissions.
-//! * A response is not cached if it raced with a write to its keys or came from a member that has not applied an earlier write. Go etcd caches it indefinitely.
+//! The cache never returns data older than a write made through this proxy. It may miss writes that
+//! bypass the proxy, which serializable reads permit. It differs from Go etcd's cache in three
+//! ways:
+//! * Authenticated reads are not cached. Go etcd serves them to any caller, regardless of
+//!   permissions.
+//! * A response is not cached if it raced with a write to its keys or came from a member that has
+//!   not applied an earlier write. Go etcd caches it indefinitely.
 //! * The total size is bounded, as well as the number of entries.
 
 use api::pb::etcdserverpb as pb;
@@ -16,7 +20,8 @@ use std::sync::Arc;
 const ENTRIES_MAX: usize = 2048;
 /// Maximum total size of the cache in bytes. Least recently used entries are evicted first.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum number of writes tracked for in-flight reads. A read that spans more writes is not cached.
+/// Maximum number of writes tracked for in-flight reads. A read that spans more writes is not
+/// cached.
 const WRITES_MAX: usize = 4096;
 
 /// An LRU cache of range responses.
@@ -35,7 +40,8 @@ struct State {
     compacted: i64,
     /// Highest revision written through this proxy.
     last_write_revision: i64,
-    /// Number of invalidations so far, used as a sequence number to order writes and in-flight reads.
+    /// Number of invalidations so far, used as a sequence number to order writes and in-flight
+    /// reads.
     writes: u64,
     /// Number of in-flight reads, keyed by the value of `writes` when they started.
     inflight_reads: BTreeMap<u64, usize>,
@@ -95,12 +101,17 @@ impl Cache {
         InflightRead { cache: self, since }
     }
 
-    /// Invalidates cached responses that overlap a range. Called both before a write is sent and after it completes.
+    /// Invalidates cached responses that overlap a range. Called both before a write is sent and
+    /// after it completes.
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
         let stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
-        let stale_keys: Vec<Key> =
-            state.entries.iter().filter(|(_, entry)| stale(entry)).map(|(key, _)| key.clone()).collect();
+        let stale_keys: Vec<Key> = state
+            .entries
+            .iter()
+            .filter(|(_, entry)| stale(entry))
+            .map(|(key, _)| key.clone())
+            .collect();
         stale_keys.iter().for_each(|key| state.remove(key));
         state.writes += 1;
         if !state.inflight_reads.is_empty() {
@@ -112,7 +123,8 @@ impl Cache {
         }
     }
 
-    /// Records the revision of a completed write. Later responses from members behind this revision are returned but not cached.
+    /// Records the revision of a completed write. Later responses from members behind this revision
+    /// are returned but not cached.
     pub fn record_write(&self, revision: i64) {
         let mut state = self.state.lock();
         state.last_write_revision = state.last_write_revision.max(revision);
@@ -135,9 +147,13 @@ impl InflightRead<'_> {
     pub fn store(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
         let mut state = self.cache.state.lock();
         let range = (request.key.clone(), request.range_end.clone());
-        let conflicts = |(at, key, end): &(u64, Bytes, Bytes)| *at > self.since && overlap(&range, (key, end));
+        let conflicts =
+            |(at, key, end): &(u64, Bytes, Bytes)| *at > self.since && overlap(&range, (key, end));
         let fixed = request.revision > 0;
-        let is_old = response.header.as_ref().is_some_and(|header| header.revision < state.last_write_revision);
+        let is_old = response
+            .header
+            .as_ref()
+            .is_some_and(|header| header.revision < state.last_write_revision);
         if request.revision > 0 && request.revision <= state.compacted {
             return;
         }
@@ -177,7 +193,13 @@ impl State {
         Some(response)
     }
 
-    fn insert(&mut self, key: Key, range: (Bytes, Bytes), fixed: bool, response: pb::RangeResponse) {
+    fn insert(
+        &mut self,
+        key: Key,
+        range: (Bytes, Bytes),
+        fixed: bool,
+        response: pb::RangeResponse,
+    ) {
         let bytes = response.encoded_len() + key.len();
         if bytes > BYTES_MAX / 8 {
             return;
@@ -234,7 +256,9 @@ mod tests {
     #[test]
     fn writes_invalidate_overlapping_entries() {
         let cache = Cache::default();
-        for (n, (key, end)) in [("a", ""), ("a", "c"), ("c", ""), ("a", "\0"), ("c", "d")].into_iter().enumerate() {
+        for (n, (key, end)) in
+            [("a", ""), ("a", "c"), ("c", ""), ("a", "\0"), ("c", "d")].into_iter().enumerate()
+        {
             cache.begin_read().store(&request(key, end, 0), &response(n as i64));
         }
         cache.begin_read().store(&request("b", "", 5), &response(9));
@@ -280,10 +304,16 @@ mod tests {
         cache.record_write(10);
         cache.begin_read().store(&request("a", "", 0), &at(9));
         cache.begin_read().store(&request("a", "", -1), &at(9));
-        assert_eq!((cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", -1))), (None, None));
+        assert_eq!(
+            (cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", -1))),
+            (None, None)
+        );
         cache.begin_read().store(&request("a", "", 0), &at(10));
         cache.begin_read().store(&request("a", "", 5), &at(9));
-        assert_eq!((cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", 5))), (Some(10), Some(9)));
+        assert_eq!(
+            (cached(&cache, &request("a", "", 0)), cached(&cache, &request("a", "", 5))),
+            (Some(10), Some(9))
+        );
     }
 
     #[test]

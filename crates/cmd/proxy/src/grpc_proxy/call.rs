@@ -3,8 +3,8 @@
 use api::wire::Message;
 use client::Client;
 use client::Codec;
-use http::{HeaderMap, Request, Response};
 use grpc::Metered;
+use http::{HeaderMap, Request, Response};
 use std::pin::Pin;
 use std::time::Duration;
 use tokio_stream::Stream;
@@ -38,7 +38,10 @@ impl CallContext {
             return Err(Status::deadline_exceeded("context deadline exceeded"));
         }
         Ok(CallContext {
-            token: text("token").or(text("authorization")).map(grpc::bare_token).filter(|token| !token.is_empty()),
+            token: text("token")
+                .or(text("authorization"))
+                .map(grpc::bare_token)
+                .filter(|token| !token.is_empty()),
             leader_required: text("hasleader") == Some("true"),
             timeout,
         })
@@ -61,8 +64,9 @@ where
     Q: Message,
     R: Message,
 {
-    let grpc =
-        Grpc::new(Codec::default()).accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(REQUEST_MAX);
+    let grpc = Grpc::new(Codec::default())
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(REQUEST_MAX);
     // Like grpc-go, compress the response with gzip if the request was compressed.
     match headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip") {
         true => grpc.send_compressed(CompressionEncoding::Gzip),
@@ -104,7 +108,8 @@ where
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
     let request = Metered::wrap(request, REQUEST_MAX, true);
-    // tonic drops the body after decoding, but the request must count against the memory budget until the response is ready.
+    // tonic drops the body after decoding, but the request must count against the memory budget
+    // until the response is ready.
     let _counted = request.body().clone();
     grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await
 }
@@ -124,7 +129,9 @@ where
 
     fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> ResponseFuture<S> {
         let responses = self.0.take().map(|handler| handler(request.into_inner()));
-        let responses = responses.ok_or_else(|| Status::internal("RPC handler was called twice")).map(tonic::Response::new);
+        let responses = responses
+            .ok_or_else(|| Status::internal("RPC handler was called twice"))
+            .map(tonic::Response::new);
         Box::pin(std::future::ready(responses))
     }
 }

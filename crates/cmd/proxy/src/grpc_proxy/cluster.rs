@@ -1,24 +1,29 @@
-//! The member list that the proxy serves. It lists proxies instead of members, so that clients that sync their endpoints keep using proxies (etcd `proxy/grpcproxy/{cluster,register}.go`).
+//! The member list that the proxy serves. It lists proxies instead of members, so that clients that
+//! sync their endpoints keep using proxies (etcd `proxy/grpcproxy/{cluster,register}.go`).
 //!
-//! Proxies with the same `--resolver-prefix` discover each other through `client::naming`. Each registers an endpoint under a lease of `--resolver-ttl` seconds, with its host name as JSON-encoded metadata:
+//! Proxies with the same `--resolver-prefix` discover each other through `client::naming`. Each
+//! registers an endpoint under a lease of `--resolver-ttl` seconds, with its host name as
+//! JSON-encoded metadata:
 //! ```text
 //! PREFIX/ADDRESS  =  {"Op":0,"Addr":"ADDRESS","Metadata":"{\"name\":\"HOST\"}"}
 //! ```
 
-use server::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::naming::{Endpoint, Naming, Update};
 use client::{Client, Error, Namespace, Session};
 use parking_lot::Mutex;
 use serde_json::Value;
+use server::logging::{Level, LogRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Delay before retrying registration or the endpoint watch (etcd `registerRetryRate`, `resolveRetryRate`).
+/// Delay before retrying registration or the endpoint watch (etcd `registerRetryRate`,
+/// `resolveRetryRate`).
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of proxies tracked, because a misconfigured prefix could match any number of keys.
+/// Maximum number of proxies tracked, because a misconfigured prefix could match any number of
+/// keys.
 const PROXIES_MAX: usize = 1024;
 
 /// The cluster membership as presented to the proxy's clients.
@@ -60,7 +65,11 @@ impl ClusterView {
         if !registered.is_empty() {
             return Some(registered);
         }
-        let own = pb::Member { name: host_name(), client_ur_ls: vec![self.address.clone()], ..Default::default() };
+        let own = pb::Member {
+            name: host_name(),
+            client_ur_ls: vec![self.address.clone()],
+            ..Default::default()
+        };
         Some(vec![own])
     }
 
@@ -68,7 +77,10 @@ impl ClusterView {
     pub async fn watch_registrations(self: Arc<Self>, registration: Registration) {
         let warn = |error: &Error| {
             let record = LogRecord::new(Level::Warn, "failed to establish endpoint watch");
-            record.with_str("prefix", &registration.prefix).with_str("error", &error.to_string()).log();
+            record
+                .with_str("prefix", &registration.prefix)
+                .with_str("error", &error.to_string())
+                .log();
         };
         let mut updates = match registration.naming() {
             Ok(naming) => naming.watch(),
@@ -89,7 +101,9 @@ impl ClusterView {
         let mut registered = self.registered.lock();
         match update {
             Update::Add { name, endpoint } => match proxy(endpoint) {
-                Some(member) if registered.len() < PROXIES_MAX || registered.contains_key(&name) => {
+                Some(member)
+                    if registered.len() < PROXIES_MAX || registered.contains_key(&name) =>
+                {
                     registered.insert(name, member);
                 }
                 _ => drop(registered.remove(&name)),
@@ -103,7 +117,11 @@ impl ClusterView {
 fn proxy(endpoint: Endpoint) -> Option<pb::Member> {
     let metadata: Value = serde_json::from_str(endpoint.metadata.as_str()?).ok()?;
     let name = metadata.get("name").and_then(Value::as_str).unwrap_or_default();
-    Some(pb::Member { name: name.to_owned(), client_ur_ls: vec![endpoint.addr], ..Default::default() })
+    Some(pb::Member {
+        name: name.to_owned(),
+        client_ur_ls: vec![endpoint.addr],
+        ..Default::default()
+    })
 }
 
 /// Parses the address from a proxy's registration value. Exported for fuzzing.
@@ -131,14 +149,17 @@ impl Registration {
         loop {
             match self.register().await {
                 Ok(session) => {
-                    let record = LogRecord::new(Level::Info, "registered session with lease").with_str("addr", &self.address);
+                    let record = LogRecord::new(Level::Info, "registered session with lease")
+                        .with_str("addr", &self.address);
                     record.with("lease-ttl", self.ttl).log();
                     session.until_expired().await;
                     let text = "session expired; possible network partition or server restart";
                     LogRecord::new(Level::Warn, text).log();
                     LogRecord::new(Level::Warn, "creating a new session to rejoin").log();
                 }
-                Err(e) => LogRecord::new(Level::Warn, "failed to create a session").with_str("error", &e.to_string()).log(),
+                Err(e) => LogRecord::new(Level::Warn, "failed to create a session")
+                    .with_str("error", &e.to_string())
+                    .log(),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -166,7 +187,14 @@ mod tests {
         let proxy = |value: &[u8]| Endpoint::parse(value).and_then(proxy);
         let member = proxy(br#"{"Op":0,"Addr":"a:1","Metadata":"{\"name\":\"host\"}"}"#).unwrap();
         assert_eq!((member.name.as_str(), member.client_ur_ls), ("host", vec!["a:1".to_owned()]));
-        for other in [&b""[..], b"{}", b"[1]", br#"{"Addr":"a:1"}"#, br#"{"Addr":1,"Metadata":"{}"}"#, b"\xff"] {
+        for other in [
+            &b""[..],
+            b"{}",
+            b"[1]",
+            br#"{"Addr":"a:1"}"#,
+            br#"{"Addr":1,"Metadata":"{}"}"#,
+            b"\xff",
+        ] {
             assert_eq!(proxy(other), None);
         }
     }
@@ -175,7 +203,9 @@ mod tests {
     fn view_tracks_registrations_up_to_limit() {
         let view = ClusterView::new("own:1".into());
         let endpoint = |addr: &str| Endpoint { addr: addr.into(), metadata: "{}".into() };
-        let add = |name: String, addr: &str| view.apply(Update::Add { name: name.into(), endpoint: endpoint(addr) });
+        let add = |name: String, addr: &str| {
+            view.apply(Update::Add { name: name.into(), endpoint: endpoint(addr) })
+        };
         (0..=PROXIES_MAX).for_each(|n| add(format!("{n:05}"), "a:1"));
         assert_eq!(view.members().unwrap().len(), PROXIES_MAX);
         add("00000".into(), "b:1");

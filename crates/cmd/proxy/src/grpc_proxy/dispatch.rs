@@ -1,19 +1,21 @@
-//! Request routing for the gRPC proxy. RPCs that the proxy must inspect are decoded and handled here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, locks, elections, health checks and unknown methods.
+//! Request routing for the gRPC proxy. RPCs that the proxy must inspect are decoded and handled
+//! here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, locks,
+//! elections, health checks and unknown methods.
 
 use super::call::{CallContext, streaming, unary};
 use super::cluster::ClusterView;
 use super::kv::Kv;
 use super::lease::{self, LeaseProxy};
-use super::metrics::{CallLog, instrument_response, instrument_request};
+use super::metrics::{CallLog, instrument_request, instrument_response};
 use super::watch::{self, WatchProxy};
 use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
 use client::Client;
+use grpc::RelayFuture;
+use grpc::metrics::ProxyCallMetrics;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, Version};
 use hyper::body::Incoming;
-use grpc::RelayFuture;
-use grpc::metrics::ProxyCallMetrics;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_stream::StreamExt as _;
@@ -43,14 +45,17 @@ impl grpc::Relay for ClientHandler {
     fn handle(&self, request: Request<Incoming>, _: bool) -> RelayFuture<Body> {
         let services = self.0.clone();
         Box::pin(async move {
-            let is_grpc =
-                request.headers().get(CONTENT_TYPE).is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"));
+            let is_grpc = request
+                .headers()
+                .get(CONTENT_TYPE)
+                .is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"));
             if request.version() != Version::HTTP_2 || !is_grpc {
                 return services.serve_http(request).await;
             }
             let path = request.uri().path().to_owned();
             let log = services.logs_calls.then(|| CallLog::begin(&path));
-            // Start recording metrics now, so that an RPC abandoned by the client is counted as canceled.
+            // Start recording metrics now, so that an RPC abandoned by the client is counted as
+            // canceled.
             let call_metrics = ProxyCallMetrics::begin(&path);
             let request = instrument_request(call_metrics.as_ref(), request);
             instrument_response(call_metrics, log, services.call(&path, request).await)
@@ -74,8 +79,13 @@ impl grpc::Relay for MetricsHandler {
 /// Timeout of a linearizable MemberList before falling back to a serializable one.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lists members, trying a linearizable read first. Requests may reach any member, so a client could otherwise still see a member that it just removed. Without a quorum, a serializable request gets the possibly stale list.
-async fn members(client: &Client, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, client::Error> {
+/// Lists members, trying a linearizable read first. Requests may reach any member, so a client
+/// could otherwise still see a member that it just removed. Without a quorum, a serializable
+/// request gets the possibly stale list.
+async fn members(
+    client: &Client,
+    request: pb::MemberListRequest,
+) -> Result<pb::MemberListResponse, client::Error> {
     if !request.linearizable {
         let newest = pb::MemberListRequest { linearizable: true };
         if let Ok(list) = client.with_timeout(QUORUM_TIMEOUT).member_list(newest).await {
@@ -85,15 +95,23 @@ async fn members(client: &Client, request: pb::MemberListRequest) -> Result<pb::
     client.member_list(request).await
 }
 
-/// Forwards MoveLeader, retrying on the leader. Only the leader accepts it, and proxy clients cannot choose a member.
-async fn move_leader(client: &Client, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, client::Error> {
+/// Forwards MoveLeader, retrying on the leader. Only the leader accepts it, and proxy clients
+/// cannot choose a member.
+async fn move_leader(
+    client: &Client,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, client::Error> {
     let not_leader = match client.move_leader(request).await {
         Err(e) if e.is(&api::Error::NotLeader) => e,
         result => return result,
     };
     let leader = client.status(pb::StatusRequest {}).await?.leader;
     let members = client.member_list(pb::MemberListRequest { linearizable: false }).await?.members;
-    match members.iter().find(|member| member.id == leader).and_then(|member| member.client_ur_ls.first()) {
+    match members
+        .iter()
+        .find(|member| member.id == leader)
+        .and_then(|member| member.client_ur_ls.first())
+    {
         Some(url) => client.with_endpoint(url).move_leader(request).await,
         None => Err(not_leader),
     }
@@ -114,13 +132,21 @@ impl Services {
         };
         let (kv, view) = (self.kv.clone(), self.view.clone());
         match path {
-            "/etcdserverpb.KV/Range" => unary(request, move |q| async move { kv.range(context, q).await }).await,
-            "/etcdserverpb.KV/Put" => unary(request, move |q| async move { kv.put(context, q).await }).await,
+            "/etcdserverpb.KV/Range" => {
+                unary(request, move |q| async move { kv.range(context, q).await }).await
+            }
+            "/etcdserverpb.KV/Put" => {
+                unary(request, move |q| async move { kv.put(context, q).await }).await
+            }
             "/etcdserverpb.KV/DeleteRange" => {
                 unary(request, move |q| async move { kv.delete_range(context, q).await }).await
             }
-            "/etcdserverpb.KV/Txn" => unary(request, move |q| async move { kv.txn(context, q).await }).await,
-            "/etcdserverpb.KV/Compact" => unary(request, move |q| async move { kv.compact(context, q).await }).await,
+            "/etcdserverpb.KV/Txn" => {
+                unary(request, move |q| async move { kv.txn(context, q).await }).await
+            }
+            "/etcdserverpb.KV/Compact" => {
+                unary(request, move |q| async move { kv.compact(context, q).await }).await
+            }
             "/etcdserverpb.Watch/Watch" => self.watch(context, request).await,
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(context, request).await,
             "/etcdserverpb.Cluster/MemberList" if !view.address.is_empty() => {
@@ -130,7 +156,9 @@ impl Services {
                 };
                 unary(request, list).await
             }
-            "/etcdserverpb.KV/RangeStream" if kv.namespace.is_some() => self.range_stream(context, request).await,
+            "/etcdserverpb.KV/RangeStream" if kv.namespace.is_some() => {
+                self.range_stream(context, request).await
+            }
             "/etcdserverpb.Lease/LeaseTimeToLive" if kv.namespace.is_some() => {
                 unary(request, move |q| async move { self.time_to_live(context, q).await }).await
             }
@@ -153,20 +181,24 @@ impl Services {
 
     async fn watch(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
         let watches = self.watches.clone();
-        let options = watch::WatchOptions { token: context.token, leader_required: context.leader_required };
+        let options =
+            watch::WatchOptions { token: context.token, leader_required: context.leader_required };
         let account = grpc::Account::new(&grpc::Owner::of(&request));
         streaming(request, move |requests| watch::serve(&watches, options, account, requests)).await
     }
 
     async fn keep_alive(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
         let leases = self.leases.clone();
-        let options = lease::StreamOptions { token: context.token, leader_required: context.leader_required };
+        let options =
+            lease::StreamOptions { token: context.token, leader_required: context.leader_required };
         streaming(request, move |requests| leases.serve(&options, requests)).await
     }
 
-    /// Serves RangeStream, adding the namespace prefix to the request and stripping it from each chunk.
+    /// Serves RangeStream, adding the namespace prefix to the request and stripping it from each
+    /// chunk.
     async fn range_stream(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
-        let (client, namespace) = (context.upstream_client(&self.client), self.kv.namespace.clone());
+        let (client, namespace) =
+            (context.upstream_client(&self.client), self.kv.namespace.clone());
         let chunks = move |mut requests: tonic::Streaming<pb::RangeRequest>| {
             let (out, chunks) = tokio::sync::mpsc::channel(1);
             tokio::spawn(async move {
@@ -178,7 +210,9 @@ impl Services {
                     }
                     let mut stream = client.range_stream(request).await?;
                     while let Some(mut chunk) = stream.next().await? {
-                        if let (Some(namespace), Some(range)) = (&namespace, &mut chunk.range_response) {
+                        if let (Some(namespace), Some(range)) =
+                            (&namespace, &mut chunk.range_response)
+                        {
                             namespace.unprefix_range(range);
                         }
                         if out.send(Ok(chunk)).await.is_err() {
@@ -205,7 +239,8 @@ impl Services {
         context: CallContext,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let mut response = context.upstream_client(&self.client).lease_time_to_live(request).await?;
+        let mut response =
+            context.upstream_client(&self.client).lease_time_to_live(request).await?;
         if let Some(namespace) = &self.kv.namespace {
             namespace.unprefix_lease_keys(&mut response);
         }
@@ -218,7 +253,8 @@ impl Services {
         // The upstream connection sets its own host.
         head.headers.remove(HOST);
         let request = Request::from_parts(head, body);
-        // The forwarded headers already carry the caller's metadata. The timeout only bounds the wait for a connection.
+        // The forwarded headers already carry the caller's metadata. The timeout only bounds the
+        // wait for a connection.
         let client = match context.timeout {
             Some(timeout) => self.client.with_timeout(timeout),
             None => self.client.clone(),

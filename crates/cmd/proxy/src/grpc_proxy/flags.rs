@@ -1,15 +1,30 @@
 //! The flags of `etcd grpc-proxy start` and their conversion to settings.
 
-use server::config::tls_version;
-use client::Config;
 use cli::{Exit, Flag, Kind, Parsed};
+use client::Config;
+use server::config::tls_version;
 use std::time::Duration;
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("listen-addr", Kind::Text, "127.0.0.1:23790", "listen address"),
-    Flag::new("discovery-srv", Kind::Text, "", "domain name to query for SRV records describing cluster endpoints"),
-    Flag::new("discovery-srv-name", Kind::Text, "", "service name to query when using DNS discovery"),
-    Flag::new("metrics-addr", Kind::Text, "", "listen for endpoint /metrics requests on an additional interface"),
+    Flag::new(
+        "discovery-srv",
+        Kind::Text,
+        "",
+        "domain name to query for SRV records describing cluster endpoints",
+    ),
+    Flag::new(
+        "discovery-srv-name",
+        Kind::Text,
+        "",
+        "service name to query when using DNS discovery",
+    ),
+    Flag::new(
+        "metrics-addr",
+        Kind::Text,
+        "",
+        "listen for endpoint /metrics requests on an additional interface",
+    ),
     Flag::switch("insecure-discovery", "accept insecure SRV records"),
     Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "comma separated etcd cluster endpoints"),
     Flag::new(
@@ -46,14 +61,25 @@ pub const FLAGS: &[Flag] = &[
         "",
         "prefix to use for registering proxy (must be shared with other grpc-proxy members)",
     ),
-    Flag::new("resolver-ttl", Kind::Int, "0", "specify TTL, in seconds, when registering proxy endpoints"),
+    Flag::new(
+        "resolver-ttl",
+        Kind::Int,
+        "0",
+        "specify TTL, in seconds, when registering proxy endpoints",
+    ),
     Flag::new("namespace", Kind::Text, "", "string to prefix to all keys for namespacing requests"),
     Flag::switch(
         "enable-pprof",
-        "Enable runtime profiling data via HTTP server. Address is at client URL + \"/debug/pprof/\"",
+        "Enable runtime profiling data via HTTP server. Address is at client URL + \
+         \"/debug/pprof/\"",
     ),
     Flag::new("data-dir", Kind::Text, "default.proxy", "Data directory for persistent data"),
-    Flag::new("max-send-bytes", Kind::Int, "1572864", "message send limits in bytes (default value is 1.5 MiB)"),
+    Flag::new(
+        "max-send-bytes",
+        Kind::Int,
+        "1572864",
+        "message send limits in bytes (default value is 1.5 MiB)",
+    ),
     Flag::new(
         "max-recv-bytes",
         Kind::Int,
@@ -70,7 +96,8 @@ pub const FLAGS: &[Flag] = &[
         "grpc-keepalive-interval",
         Kind::Duration,
         "2h0m0s",
-        "Frequency duration of server-to-client ping to check if a connection is alive (0 to disable).",
+        "Frequency duration of server-to-client ping to check if a connection is alive (0 to \
+         disable).",
     ),
     Flag::new(
         "grpc-keepalive-timeout",
@@ -78,16 +105,41 @@ pub const FLAGS: &[Flag] = &[
         "20s",
         "Additional duration of wait before closing a non-responsive connection (0 to disable).",
     ),
-    Flag::new("cert", Kind::Text, "", "identify secure connections with etcd servers using this TLS certificate file"),
-    Flag::new("key", Kind::Text, "", "identify secure connections with etcd servers using this TLS key file"),
-    Flag::new("cacert", Kind::Text, "", "verify certificates of TLS-enabled secure etcd servers using this CA bundle"),
+    Flag::new(
+        "cert",
+        Kind::Text,
+        "",
+        "identify secure connections with etcd servers using this TLS certificate file",
+    ),
+    Flag::new(
+        "key",
+        Kind::Text,
+        "",
+        "identify secure connections with etcd servers using this TLS key file",
+    ),
+    Flag::new(
+        "cacert",
+        Kind::Text,
+        "",
+        "verify certificates of TLS-enabled secure etcd servers using this CA bundle",
+    ),
     Flag::switch(
         "insecure-skip-tls-verify",
-        "skip authentication of etcd server TLS certificates (CAUTION: this option should be enabled only for testing \
-         purposes)",
+        "skip authentication of etcd server TLS certificates (CAUTION: this option should be \
+         enabled only for testing purposes)",
     ),
-    Flag::new("cert-file", Kind::Text, "", "identify secure connections to the proxy using this TLS certificate file"),
-    Flag::new("key-file", Kind::Text, "", "identify secure connections to the proxy using this TLS key file"),
+    Flag::new(
+        "cert-file",
+        Kind::Text,
+        "",
+        "identify secure connections to the proxy using this TLS certificate file",
+    ),
+    Flag::new(
+        "key-file",
+        Kind::Text,
+        "",
+        "identify secure connections to the proxy using this TLS key file",
+    ),
     Flag::new(
         "trusted-ca-file",
         Kind::Text,
@@ -98,7 +150,8 @@ pub const FLAGS: &[Flag] = &[
         "listen-cipher-suites",
         Kind::List,
         "",
-        "Comma-separated list of supported TLS cipher suites between client/proxy (empty will be auto-populated by Go).",
+        "Comma-separated list of supported TLS cipher suites between client/proxy (empty will be \
+         auto-populated by Go).",
     ),
     Flag::switch("auto-tls", "proxy TLS using generated certificates"),
     Flag::new("client-crl-file", Kind::Text, "", "proxy client certificate revocation list file."),
@@ -118,7 +171,8 @@ pub const FLAGS: &[Flag] = &[
         "tls-max-version",
         Kind::Text,
         "",
-        "Maximum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3 (empty defers to Go).",
+        "Maximum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3 (empty \
+         defers to Go).",
     ),
     Flag::switch(
         "experimental-serializable-ordering",
@@ -149,8 +203,11 @@ pub fn check(flags: &Parsed) -> Result<(), Exit> {
         cli::eprint_line(text);
         Err(Exit::code(1))
     };
-    let (prefix, ttl, url) =
-        (flags.text("resolver-prefix"), flags.int("resolver-ttl"), flags.text("advertise-client-url"));
+    let (prefix, ttl, url) = (
+        flags.text("resolver-prefix"),
+        flags.int("resolver-ttl"),
+        flags.text("advertise-client-url"),
+    );
     if !prefix.is_empty() && ttl < 1 {
         return reject(format!("invalid resolver-ttl {ttl}"));
     }
@@ -168,14 +225,17 @@ pub fn check(flags: &Parsed) -> Result<(), Exit> {
         if !version.is_empty() && tls_version(version).is_none() {
             let version = gocompat::quote(version);
             return reject(format!(
-                "{flag} is invalid: unexpected TLS version {version} (must be one of: TLS1.2, TLS1.3)"
+                "{flag} is invalid: unexpected TLS version {version} (must be one of: TLS1.2, \
+                 TLS1.3)"
             ));
         }
     }
     if tls_version(max).is_some_and(|max| tls_version(min).is_some_and(|min| min > max)) {
         return reject(format!("min version ({min}) is greater than max version ({max})"));
     }
-    if tls_version(min) == Some(tls::Version::Tls13) && !flags.list("listen-cipher-suites").is_empty() {
+    if tls_version(min) == Some(tls::Version::Tls13)
+        && !flags.list("listen-cipher-suites").is_empty()
+    {
         return reject("cipher suites cannot be configured when only TLS1.3 is enabled".into());
     }
     Ok(())
@@ -206,7 +266,8 @@ pub fn cluster_connections(flags: &Parsed) -> Config {
     let defaults = Config::default();
     let positive = |name: &str| usize::try_from(flags.int(name)).ok().filter(|bytes| *bytes > 0);
     Config {
-        keepalive_time: Some(duration(flags, "dial-keepalive-time")).filter(|interval| !interval.is_zero()),
+        keepalive_time: Some(duration(flags, "dial-keepalive-time"))
+            .filter(|interval| !interval.is_zero()),
         keepalive_timeout: duration(flags, "dial-keepalive-timeout"),
         keepalive_idle: flags.is_true("permit-without-stream"),
         send_bytes_max: positive("max-send-bytes").unwrap_or(defaults.send_bytes_max),
@@ -219,20 +280,30 @@ pub fn cluster_connections(flags: &Parsed) -> Config {
 pub fn cluster_tls(flags: &Parsed) -> Option<tls::Settings> {
     let [cert, key, trusted_ca] = ["cert", "key", "cacert"].map(|name| flags.text(name).to_owned());
     let skip_verify = flags.is_true("insecure-skip-tls-verify");
-    let is_configured = skip_verify || [&cert, &key, &trusted_ca].iter().any(|text| !text.is_empty());
-    is_configured.then(|| tls::Settings { cert, key, trusted_ca, skip_verify, ..tls::Settings::default() })
+    let is_configured =
+        skip_verify || [&cert, &key, &trusted_ca].iter().any(|text| !text.is_empty());
+    is_configured.then(|| tls::Settings {
+        cert,
+        key,
+        trusted_ca,
+        skip_verify,
+        ..tls::Settings::default()
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Checks only the configuration, because the minimum ping interval of ten seconds is too long to wait for in a test.
+    /// Checks only the configuration, because the minimum ping interval of ten seconds is too long
+    /// to wait for in a test.
     #[test]
     fn upstream_config_follows_flags() {
         let config = |args: &[&str]| {
             let args: Vec<_> = args.iter().map(std::ffi::OsString::from).collect();
-            cluster_connections(&cli::parse(&FLAGS.iter().collect::<Vec<_>>(), &args).expect("flags"))
+            cluster_connections(
+                &cli::parse(&FLAGS.iter().collect::<Vec<_>>(), &args).expect("flags"),
+            )
         };
         let defaults = config(&[]);
         assert_eq!((defaults.keepalive_time, defaults.keepalive_idle), (None, false));

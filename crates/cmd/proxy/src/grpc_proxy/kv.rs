@@ -5,13 +5,14 @@ use super::call::CallContext;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Client, Leasing, Namespace, Ordered};
+use grpc::metrics;
 use parking_lot::Mutex;
 use pb::request_op::Request;
-use grpc::metrics;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// How long to assume that auth is disabled after an unauthenticated request succeeds. Cached data was read without credentials, so it must not be served once auth is enabled.
+/// How long to assume that auth is disabled after an unauthenticated request succeeds. Cached data
+/// was read without credentials, so it must not be served once auth is enabled.
 const AUTH_PROBE_TTL: Duration = Duration::from_secs(1);
 /// How long a read of a leased key waits for the cluster to confirm that auth is disabled.
 const LEASED_AUTH_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -33,7 +34,12 @@ pub struct Kv {
 }
 
 impl Kv {
-    pub fn new(client: Client, namespace: Option<Namespace>, ordered: Option<Ordered>, leasing: Option<Leasing>) -> Kv {
+    pub fn new(
+        client: Client,
+        namespace: Option<Namespace>,
+        ordered: Option<Ordered>,
+        leasing: Option<Leasing>,
+    ) -> Kv {
         Kv {
             client,
             namespace,
@@ -45,33 +51,47 @@ impl Kv {
         }
     }
 
-    /// Returns whether the cache may be used: the request has no auth token and read ordering is disabled.
+    /// Returns whether the cache may be used: the request has no auth token and read ordering is
+    /// disabled.
     fn is_cacheable(&self, context: &CallContext) -> bool {
         context.token.is_none() && self.ordered.is_none()
     }
 
-    /// Checks that the caller may be served from memory. For a caller without a token, probes whether auth is disabled, unless that was confirmed recently.
+    /// Checks that the caller may be served from memory. For a caller without a token, probes
+    /// whether auth is disabled, unless that was confirmed recently.
     async fn check_auth(&self, context: &CallContext) -> Result<(), Status> {
-        let auth_disabled = self.auth_disabled_at.lock().is_some_and(|sent| sent.elapsed() < AUTH_PROBE_TTL);
+        let auth_disabled =
+            self.auth_disabled_at.lock().is_some_and(|sent| sent.elapsed() < AUTH_PROBE_TTL);
         if context.token.is_some() || auth_disabled {
             return Ok(());
         }
         let sent = Instant::now();
-        let probe =
-            pb::RangeRequest { key: "\0".into(), serializable: true, count_only: true, ..Default::default() };
+        let probe = pb::RangeRequest {
+            key: "\0".into(),
+            serializable: true,
+            count_only: true,
+            ..Default::default()
+        };
         context.upstream_client(&self.client).range(probe).await?;
         *self.auth_disabled_at.lock() = Some(sent);
         Ok(())
     }
 
-    /// Like `check_auth`, but succeeds if the cluster is unreachable, because leased keys must stay readable then. The lease bounds the exposure, since it cannot be renewed without credentials once auth is enabled.
+    /// Like `check_auth`, but succeeds if the cluster is unreachable, because leased keys must stay
+    /// readable then. The lease bounds the exposure, since it cannot be renewed without credentials
+    /// once auth is enabled.
     async fn check_auth_leased(&self, context: &CallContext) -> Result<(), Status> {
-        let probe_failed = || self.probe_failed_at.lock().is_some_and(|at| at.elapsed() < AUTH_PROBE_TTL);
+        let probe_failed =
+            || self.probe_failed_at.lock().is_some_and(|at| at.elapsed() < AUTH_PROBE_TTL);
         if self.leasing.is_none() || probe_failed() {
             return Ok(());
         }
         match tokio::time::timeout(LEASED_AUTH_PROBE_TIMEOUT, self.check_auth(context)).await {
-            Ok(Err(status)) if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) => Err(status),
+            Ok(Err(status))
+                if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) =>
+            {
+                Err(status)
+            }
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) | Err(_) => {
                 *self.probe_failed_at.lock() = Some(Instant::now());
@@ -85,7 +105,11 @@ impl Kv {
         *self.auth_disabled_at.lock() = None;
     }
 
-    pub async fn range(&self, context: CallContext, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+    pub async fn range(
+        &self,
+        context: CallContext,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Status> {
         let is_cacheable = self.is_cacheable(&context);
         if request.serializable && is_cacheable {
             let found = self.cache.get(&request).map_err(|e| {
@@ -108,7 +132,9 @@ impl Kv {
         let client = context.upstream_client(&self.client);
         let mut response = match (&self.leasing, &self.ordered) {
             // A leased key is always current, so it needs no ordering check.
-            (Some(leasing), _) if !inner.serializable => leasing.with_client(client).range(inner).await?,
+            (Some(leasing), _) if !inner.serializable => {
+                leasing.with_client(client).range(inner).await?
+            }
             (_, Some(ordered)) => ordered.with_client(client).range(inner).await?,
             (Some(leasing), None) => leasing.with_client(client).range(inner).await?,
             (None, None) => client.range(inner).await?,
@@ -124,7 +150,11 @@ impl Kv {
         Ok(response)
     }
 
-    pub async fn put(&self, context: CallContext, mut request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
+    pub async fn put(
+        &self,
+        context: CallContext,
+        mut request: pb::PutRequest,
+    ) -> Result<pb::PutResponse, Status> {
         let guard = InvalidationGuard::new(self, vec![(request.key.clone(), Bytes::new())]);
         if let Some(namespace) = &self.namespace {
             namespace.prefix_put(&mut request)?;
@@ -146,7 +176,8 @@ impl Kv {
         context: CallContext,
         mut request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Status> {
-        let guard = InvalidationGuard::new(self, vec![(request.key.clone(), request.range_end.clone())]);
+        let guard =
+            InvalidationGuard::new(self, vec![(request.key.clone(), request.range_end.clone())]);
         if let Some(namespace) = &self.namespace {
             namespace.prefix_delete_range(&mut request)?;
         }
@@ -162,7 +193,11 @@ impl Kv {
         Ok(response)
     }
 
-    pub async fn txn(&self, context: CallContext, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
+    pub async fn txn(
+        &self,
+        context: CallContext,
+        mut request: pb::TxnRequest,
+    ) -> Result<pb::TxnResponse, Status> {
         let mut ranges = Vec::new();
         collect_written(&request, &mut ranges);
         let guard = InvalidationGuard::new(self, ranges);
@@ -199,7 +234,8 @@ impl Kv {
     }
 }
 
-/// Invalidates the cached ranges of a write before it is sent, and again on drop, whether or not it succeeded.
+/// Invalidates the cached ranges of a write before it is sent, and again on drop, whether or not it
+/// succeeded.
 struct InvalidationGuard<'a> {
     kv: &'a Kv,
     ranges: Vec<(Bytes, Bytes)>,
@@ -229,13 +265,17 @@ impl Drop for InvalidationGuard<'_> {
     }
 }
 
-/// Collects the ranges that a transaction may write. As in Go etcd, compared ranges are included, because the comparison may reveal newer data than the cache holds.
+/// Collects the ranges that a transaction may write. As in Go etcd, compared ranges are included,
+/// because the comparison may reveal newer data than the cache holds.
 fn collect_written(txn: &pb::TxnRequest, ranges: &mut Vec<(Bytes, Bytes)>) {
-    ranges.extend(txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone())));
+    ranges
+        .extend(txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone())));
     for operation in txn.success.iter().chain(&txn.failure) {
         match &operation.request {
             Some(Request::RequestPut(put)) => ranges.push((put.key.clone(), Bytes::new())),
-            Some(Request::RequestDeleteRange(delete)) => ranges.push((delete.key.clone(), delete.range_end.clone())),
+            Some(Request::RequestDeleteRange(delete)) => {
+                ranges.push((delete.key.clone(), delete.range_end.clone()))
+            }
             Some(Request::RequestTxn(txn)) => collect_written(txn, ranges),
             Some(Request::RequestRange(_)) | None => {}
         }

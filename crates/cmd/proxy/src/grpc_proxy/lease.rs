@@ -1,6 +1,8 @@
-//! The proxy's LeaseKeepAlive service. Client streams share an upstream stream, and near-simultaneous requests for the same lease are coalesced.
+//! The proxy's LeaseKeepAlive service. Client streams share an upstream stream, and
+//! near-simultaneous requests for the same lease are coalesced.
 //!
-//! Unlike Go etcd's proxy, this one never renews a lease on its own, so a lease does not outlive its clients by an extra TTL.
+//! Unlike Go etcd's proxy, this one never renews a lease on its own, so a lease does not outlive
+//! its clients by an extra TTL.
 
 use api::pb::etcdserverpb as pb;
 use client::{Client, Method};
@@ -14,11 +16,14 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::Status;
 
 const KEEP_ALIVE: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
-/// Maximum number of responses queued for a client. The proxy stops reading the client's requests while the queue is full.
+/// Maximum number of responses queued for a client. The proxy stops reading the client's requests
+/// while the queue is full.
 const RESPONSES_MAX: usize = 64;
-/// Keepalives for one lease within this window share an upstream request. It is short because a client measures the TTL from its own request.
+/// Keepalives for one lease within this window share an upstream request. It is short because a
+/// client measures the TTL from its own request.
 const COALESCE_WINDOW: Duration = Duration::from_millis(100);
-/// An upstream stream is abandoned if a request gets no response for this long, because the member may be stalled.
+/// An upstream stream is abandoned if a request gets no response for this long, because the member
+/// may be stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STREAM_CLOSED: &str = "lease keepalive stream to the cluster was closed";
 const STREAM_STALLED: &str = "lease keepalive stream to the cluster timed out";
@@ -27,7 +32,8 @@ const STREAM_STALLED: &str = "lease keepalive stream to the cluster timed out";
 #[derive(Debug)]
 pub struct LeaseProxy {
     client: Client,
-    /// One upstream stream per distinct `StreamOptions`. Each is dropped when its last client disconnects.
+    /// One upstream stream per distinct `StreamOptions`. Each is dropped when its last client
+    /// disconnects.
     shared: Mutex<HashMap<StreamOptions, Weak<SharedStream>>>,
 }
 
@@ -51,9 +57,11 @@ struct State {
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     /// When the stream last received a response.
     last_response: Option<Instant>,
-    /// Generation of the current stream, so that closing an old stream does not affect its successor.
+    /// Generation of the current stream, so that closing an old stream does not affect its
+    /// successor.
     generation: u64,
-    /// Pending requests by stream generation and lease ID, in send order, which is also response order. A response on a new stream never completes a request from an old one.
+    /// Pending requests by stream generation and lease ID, in send order, which is also response
+    /// order. A response on a new stream never completes a request from an old one.
     waiting: HashMap<(u64, i64), VecDeque<PendingRenewal>>,
 }
 
@@ -94,7 +102,8 @@ impl LeaseProxy {
         let (out, responses) = mpsc::channel(RESPONSES_MAX);
         let shared = self.shared(options);
         tokio::spawn(async move {
-            // Keep the upstream stream open until the last response, because a client that half-closes still expects it.
+            // Keep the upstream stream open until the last response, because a client that
+            // half-closes still expects it.
             let held = shared.clone();
             // The task also stops if the client disconnects while idle.
             let (queue, queued) = mpsc::channel(RESPONSES_MAX);
@@ -116,7 +125,10 @@ impl LeaseProxy {
 }
 
 /// Sends responses in request order, stopping after the first error.
-async fn send_responses(mut queued: mpsc::Receiver<oneshot::Receiver<RenewalResult>>, out: &mpsc::Sender<RenewalResult>) {
+async fn send_responses(
+    mut queued: mpsc::Receiver<oneshot::Receiver<RenewalResult>>,
+    out: &mpsc::Sender<RenewalResult>,
+) {
     while let Some(waiter) = queued.recv().await {
         let result = waiter.await.unwrap_or_else(|_| Err(Status::unavailable(STREAM_CLOSED)));
         let failed = result.is_err();
@@ -127,32 +139,44 @@ async fn send_responses(mut queued: mpsc::Receiver<oneshot::Receiver<RenewalResu
 }
 
 impl SharedStream {
-    /// Requests a lease renewal and returns a receiver for the result. The upstream queue is bounded by the clients' in-flight requests.
+    /// Requests a lease renewal and returns a receiver for the result. The upstream queue is
+    /// bounded by the clients' in-flight requests.
     fn renew(self: &Arc<Self>, lease: i64) -> oneshot::Receiver<RenewalResult> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         let out = self.stream(&mut state);
         let key = (state.generation, lease);
         let waiting = state.waiting.entry(key).or_default();
-        if let Some(pending) = waiting.back_mut().filter(|pending| pending.sent_at.elapsed() < COALESCE_WINDOW) {
+        if let Some(pending) =
+            waiting.back_mut().filter(|pending| pending.sent_at.elapsed() < COALESCE_WINDOW)
+        {
             pending.waiters.push(sender);
         } else if out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok() {
             waiting.push_back(PendingRenewal { sent_at: Instant::now(), waiters: vec![sender] });
         } else {
-            // The stream has closed and is about to fail its waiters. Fail this request immediately.
+            // The stream has closed and is about to fail its waiters. Fail this request
+            // immediately.
             state.waiting.remove(&key);
         }
         receiver
     }
 
-    fn stream(self: &Arc<Self>, state: &mut State) -> mpsc::UnboundedSender<pb::LeaseKeepAliveRequest> {
+    fn stream(
+        self: &Arc<Self>,
+        state: &mut State,
+    ) -> mpsc::UnboundedSender<pb::LeaseKeepAliveRequest> {
         if let Some(out) = state.out.clone().filter(|out| !out.is_closed()) {
             return out;
         }
         let (out, requests) = mpsc::unbounded_channel();
         (state.out, state.last_response) = (Some(out.clone()), None);
         state.generation += 1;
-        tokio::spawn(SharedStream::run(Arc::downgrade(self), self.client.clone(), state.generation, requests));
+        tokio::spawn(SharedStream::run(
+            Arc::downgrade(self),
+            self.client.clone(),
+            state.generation,
+            requests,
+        ));
         out
     }
 
@@ -164,8 +188,10 @@ impl SharedStream {
         requests: mpsc::UnboundedReceiver<pb::LeaseKeepAliveRequest>,
     ) {
         let responses = async {
-            let opened =
-                client.stream::<_, pb::LeaseKeepAliveResponse>(KEEP_ALIVE, UnboundedReceiverStream::new(requests));
+            let opened = client.stream::<_, pb::LeaseKeepAliveResponse>(
+                KEEP_ALIVE,
+                UnboundedReceiverStream::new(requests),
+            );
             let mut stream = match opened.await {
                 Err(e) => return Some(Status::from(e)),
                 Ok(stream) => stream,
@@ -219,7 +245,9 @@ impl SharedStream {
             return false;
         }
         let mut oldest = state.waiting.iter().filter(|((stream, _), _)| *stream == generation);
-        oldest.any(|(_, waiting)| waiting.front().is_some_and(|pending| pending.sent_at.elapsed() >= STALL_TIMEOUT))
+        oldest.any(|(_, waiting)| {
+            waiting.front().is_some_and(|pending| pending.sent_at.elapsed() >= STALL_TIMEOUT)
+        })
     }
 
     fn close(&self, generation: u64, status: &Status) {
@@ -229,7 +257,10 @@ impl SharedStream {
                 state.out = None;
             }
             let orphaned = state.waiting.extract_if(|(stream, _), _| *stream == generation);
-            orphaned.flat_map(|(_, waiting)| waiting).flat_map(|pending| pending.waiters).collect::<Vec<_>>()
+            orphaned
+                .flat_map(|(_, waiting)| waiting)
+                .flat_map(|pending| pending.waiters)
+                .collect::<Vec<_>>()
         };
         for waiter in waiting {
             drop(waiter.send(Err(status.clone())));
@@ -256,7 +287,10 @@ mod tests {
         let mut new = shared.renew(7);
         let response = pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() };
         shared.close(1, &Status::unavailable(STREAM_CLOSED));
-        assert_eq!(old.try_recv().expect("result is ready").expect_err("old stream is closed").message(), STREAM_CLOSED);
+        assert_eq!(
+            old.try_recv().expect("result is ready").expect_err("old stream is closed").message(),
+            STREAM_CLOSED
+        );
         assert!(new.try_recv().is_err(), "the request on the new stream must still be pending");
         shared.on_response(2, response);
         assert_eq!(new.try_recv().expect("result is ready").expect("renewal succeeds"), response);
@@ -265,17 +299,31 @@ mod tests {
     /// Simulates a stalled member, which accepts connections but never responds.
     #[tokio::test]
     async fn stalled_member_fails_pending_renewals() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let listener =
+            std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
         let address = listener.local_addr().expect("listener has an address").to_string();
-        let client = Client::new(&client::Config { endpoints: vec![address], ..Default::default() }).expect("a client");
+        let client =
+            Client::new(&client::Config { endpoints: vec![address], ..Default::default() })
+                .expect("a client");
         let shared = Arc::new(SharedStream { client, state: Mutex::default() });
         let (first, coalesced) = (shared.renew(7), shared.renew(7));
-        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 1, "simultaneous renewals share one request");
+        assert_eq!(
+            shared.state.lock().waiting[&(1, 7)].len(),
+            1,
+            "simultaneous renewals share one request"
+        );
         tokio::time::sleep(2 * COALESCE_WINDOW).await;
         let later = shared.renew(7);
-        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 2, "a later renewal needs its own request");
+        assert_eq!(
+            shared.state.lock().waiting[&(1, 7)].len(),
+            2,
+            "a later renewal needs its own request"
+        );
         for waiter in [first, coalesced, later] {
-            assert_eq!(waiter.await.expect("result is sent").expect_err("renewal times out").message(), STREAM_STALLED);
+            assert_eq!(
+                waiter.await.expect("result is sent").expect_err("renewal times out").message(),
+                STREAM_STALLED
+            );
         }
         assert!(shared.state.lock().out.is_none(), "the stalled stream must be discarded");
     }

@@ -1,10 +1,10 @@
 //! gRPC proxy metrics: the same per-RPC metrics as a member, plus the savings from coalescing.
 
 use bytes::{Buf as _, Bytes};
+use grpc::metrics::{self, ProxyCallMetrics, RequestMeter};
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
-use grpc::metrics::{self, RequestMeter, ProxyCallMetrics};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -20,16 +20,26 @@ pub fn events_coalesced(watchers: usize) {
 }
 
 /// Wraps a request body to count received messages, if the method is a known etcd RPC.
-pub fn instrument_request(call_metrics: Option<&ProxyCallMetrics>, request: Request<Incoming>) -> Request<Body> {
+pub fn instrument_request(
+    call_metrics: Option<&ProxyCallMetrics>,
+    request: Request<Incoming>,
+) -> Request<Body> {
     let counter = call_metrics.map(ProxyCallMetrics::request_meter);
     request.map(|body| match counter {
-        Some(counter) => Body::new(CountedRequestBody { body, counter, messages: MessageScanner::default() }),
+        Some(counter) => {
+            Body::new(CountedRequestBody { body, counter, messages: MessageScanner::default() })
+        }
         None => Body::new(body),
     })
 }
 
-/// Wraps a response to record its metrics and log the RPC on completion. Unknown methods have no metrics.
-pub fn instrument_response(call_metrics: Option<ProxyCallMetrics>, log: Option<CallLog>, response: Response<Body>) -> Response<Body> {
+/// Wraps a response to record its metrics and log the RPC on completion. Unknown methods have no
+/// metrics.
+pub fn instrument_response(
+    call_metrics: Option<ProxyCallMetrics>,
+    log: Option<CallLog>,
+    response: Response<Body>,
+) -> Response<Body> {
     if call_metrics.is_none() && log.is_none() {
         return response;
     }
@@ -37,10 +47,13 @@ pub fn instrument_response(call_metrics: Option<ProxyCallMetrics>, log: Option<C
     if let Some(code) = code_of(response.headers()) {
         call.end(code);
     }
-    response.map(|body| Body::new(CountedResponseBody { body, call, messages: MessageScanner::default() }))
+    response.map(|body| {
+        Body::new(CountedResponseBody { body, call, messages: MessageScanner::default() })
+    })
 }
 
-/// Logs an RPC when it finishes, for `--experimental-enable-grpc-logging`. Keys and values are not logged.
+/// Logs an RPC when it finishes, for `--experimental-enable-grpc-logging`. Keys and values are not
+/// logged.
 pub struct CallLog {
     path: String,
     started: Instant,
@@ -135,7 +148,10 @@ impl http_body::Body for CountedResponseBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
@@ -165,7 +181,10 @@ impl http_body::Body for CountedRequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let this = self.get_mut();
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled
@@ -191,7 +210,9 @@ mod tests {
         for size in 1..=stream.len() {
             let mut messages = MessageScanner::default();
             let mut lengths = Vec::new();
-            stream.chunks(size).for_each(|chunk| messages.feed(chunk, |length| lengths.push(length)));
+            stream
+                .chunks(size)
+                .for_each(|chunk| messages.feed(chunk, |length| lengths.push(length)));
             assert_eq!(lengths, [3, 0, 1], "{size}");
         }
     }

@@ -1,4 +1,5 @@
-//! `etcd grpc-proxy start`: a gRPC proxy that reduces cluster load by caching reads and coalescing watches and lease keepalives.
+//! `etcd grpc-proxy start`: a gRPC proxy that reduces cluster load by caching reads and coalescing
+//! watches and lease keepalives.
 //!
 //! ```text
 //! clients ─► grpc::relay (TLS, limits, pings) ─► dispatch ─┬─ kv       namespacing, read ordering, range cache
@@ -8,7 +9,9 @@
 //!                                                         ├─ web      /metrics, /health, /proxy/…
 //!                                                         └─ other RPCs, unchanged ─► client::Client::relay ─► members
 //! ```
-//! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no permissions of its own. A slow client never blocks other clients. See docs/COMPAT.md for differences from Go etcd's proxy.
+//! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no
+//! permissions of its own. A slow client never blocks other clients. See docs/COMPAT.md for
+//! differences from Go etcd's proxy.
 
 mod cache;
 mod call;
@@ -22,8 +25,8 @@ mod start;
 mod watch;
 mod web;
 
-pub use cluster::proxy_address;
 use cli::Command;
+pub use cluster::proxy_address;
 
 /// The `etcd grpc-proxy` command.
 pub const COMMAND: Command = Command {

@@ -1,6 +1,6 @@
 //! Startup of the gRPC proxy.
 
-use super::cluster::{Registration, ClusterView};
+use super::cluster::{ClusterView, Registration};
 use super::dispatch::{ClientHandler, MetricsHandler, Services};
 use super::flags::{self, duration};
 use super::kv::Kv;
@@ -8,18 +8,18 @@ use super::lease::LeaseProxy;
 use super::watch::WatchProxy;
 use super::web::HttpService;
 use crate::addresses::{format_listen_error, split_host_port};
-use server::config::Url;
 use crate::discover::{self, SrvConfig};
-use server::runtime::net;
-use server::listen::listen;
-use server::logging::{self, Level, LogRecord};
-use server::systemd;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::{Call, Exit, Parsed};
 use client::dns::Resolver;
 use client::{Client, Config, Leasing, Namespace, Ordered};
-use cli::{Call, Exit, Parsed};
-use grpc::{Connection, TlsPolicy, Limits, Listener, Protocols, ConnectionLimit, Relay, Security};
+use grpc::{Connection, ConnectionLimit, Limits, Listener, Protocols, Relay, Security, TlsPolicy};
+use server::config::Url;
+use server::listen::listen;
+use server::logging::{self, Level, LogRecord};
+use server::runtime::net;
+use server::systemd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,14 +27,16 @@ use tls::{CertStore, self_signed_cert};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-/// Timeout for connecting to a member, and for an RPC to wait for a connection (etcd's `DialTimeout`).
+/// Timeout for connecting to a member, and for an RPC to wait for a connection (etcd's
+/// `DialTimeout`).
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// ALPN protocols offered to clients.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 /// Delay between startup attempts to recover read ordering or to start key leasing.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
-/// TTL in seconds of the session lease used for key leasing (clientv3 `concurrency.defaultSessionTTL`).
+/// TTL in seconds of the session lease used for key leasing (clientv3
+/// `concurrency.defaultSessionTTL`).
 const LEASING_TTL: i64 = 60;
 
 /// Runs `etcd grpc-proxy start`.
@@ -44,7 +46,8 @@ pub fn start(call: &mut Call) -> Result<(), Exit> {
     let level = if args.is_true("debug") { Level::Debug } else { Level::Info };
     logging::init(&logging::Settings { level, ..logging::Settings::default() }).map_err(fail)?;
     let max_connections = net::connections_allowed().map_err(|e| fail(e.to_string()))?;
-    let runtime = net::single_threaded().map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
+    let runtime = net::single_threaded()
+        .map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(args, max_connections))
 }
 
@@ -65,12 +68,19 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     let listen = args.text("listen-addr");
     let listener = listen_at(listen).await?;
     let security = security(&listener_tls)?;
-    LogRecord::new(Level::Info, "listening for gRPC proxy client requests").with_str("address", listen).log();
+    LogRecord::new(Level::Info, "listening for gRPC proxy client requests")
+        .with_str("address", listen)
+        .log();
     let services = services(args, &listener_tls).await?;
     let threads = spawn_workers(&ClientHandler(services.clone()), limits(args))?;
     let (_running, stop) = watch::channel(false);
-    let clients =
-        grpc::accept(Listener::Tcp(listener), (Protocols::All, security), ConnectionLimit::new(max_connections), &threads, stop.clone());
+    let clients = grpc::accept(
+        Listener::Tcp(listener),
+        (Protocols::All, security),
+        ConnectionLimit::new(max_connections),
+        &threads,
+        stop.clone(),
+    );
     let metrics = serve_metrics(args, &listener_tls, services, stop).await?;
     LogRecord::new(Level::Info, "started gRPC proxy").with_str("address", listen).log();
     systemd::notify_init();
@@ -80,7 +90,8 @@ async fn serve(args: &Parsed, max_connections: usize) -> Result<(), Exit> {
     }
 }
 
-/// Returns the TLS settings of the client listener, generating a self-signed certificate for `--auto-tls`.
+/// Returns the TLS settings of the client listener, generating a self-signed certificate for
+/// `--auto-tls`.
 fn listener_tls(args: &Parsed) -> Result<Option<tls::Settings>, Exit> {
     let mut settings = flags::listener_tls(args);
     let is_empty = settings.is_empty() && settings.trusted_ca.is_empty();
@@ -90,11 +101,15 @@ fn listener_tls(args: &Parsed) -> Result<Option<tls::Settings>, Exit> {
     if is_empty {
         let dir = Path::new(args.text("data-dir")).join("fixtures").join("proxy");
         let host = split_host_port(args.text("listen-addr")).unwrap_or_default().0.to_owned();
-        let generated = self_signed_cert(&dir, &[host], args.uint("self-signed-cert-validity")).map_err(fail)?;
-        (settings.cert, settings.key) = (generated.cert.display().to_string(), generated.key.display().to_string());
+        let generated = self_signed_cert(&dir, &[host], args.uint("self-signed-cert-validity"))
+            .map_err(fail)?;
+        (settings.cert, settings.key) =
+            (generated.cert.display().to_string(), generated.key.display().to_string());
         settings.skip_verify = true;
     }
-    LogRecord::new(Level::Info, "gRPC proxy server TLS").with_str("tls-info", &format_tls_info(&settings)).log();
+    LogRecord::new(Level::Info, "gRPC proxy server TLS")
+        .with_str("tls-info", &format_tls_info(&settings))
+        .log();
     Ok(Some(settings))
 }
 
@@ -102,32 +117,41 @@ fn listener_tls(args: &Parsed) -> Result<Option<tls::Settings>, Exit> {
 fn format_tls_info(settings: &tls::Settings) -> String {
     let tls::Settings { cert, key, trusted_ca, crl, client_cert_auth, .. } = settings;
     format!(
-        "cert = {cert}, key = {key}, client-cert=, client-key=, trusted-ca = {trusted_ca}, client-cert-auth = \
-         {client_cert_auth}, crl-file = {crl}"
+        "cert = {cert}, key = {key}, client-cert=, client-key=, trusted-ca = {trusted_ca}, \
+         client-cert-auth = {client_cert_auth}, crl-file = {crl}"
     )
 }
 
 fn security(settings: &Option<tls::Settings>) -> Result<Security, Exit> {
     let Some(settings) = settings else { return Ok(Security::Plain) };
-    let server = CertStore::open(settings.clone()).and_then(|live| tls::Server::new(live, PROTOCOLS));
+    let server =
+        CertStore::open(settings.clone()).and_then(|live| tls::Server::new(live, PROTOCOLS));
     let server = server.map_err(|reason| fatal("failed to create TLS listener", &reason))?;
-    Ok(Security::Tls(TlsPolicy { server: Arc::new(server), client_cert_auth: false, addresses: None }))
+    Ok(Security::Tls(TlsPolicy {
+        server: Arc::new(server),
+        client_cert_auth: false,
+        addresses: None,
+    }))
 }
 
 async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
     let missing = || fail(format!("listen tcp: address {address}: missing port in address"));
     let (host, port) = split_host_port(address).ok_or_else(missing)?;
-    let port: u16 = port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
+    let port: u16 =
+        port.parse().map_err(|_| fail(format!("listen tcp: lookup tcp/{port}: unknown port")))?;
     listen(host, port).await.map_err(|e| fail(format_listen_error(address, &e)))
 }
 
 fn limits(args: &Parsed) -> Limits {
-    // Unlike the server, Go's proxy defaults the ping interval and timeout separately, to grpc-go's values.
-    let or =
-        |name, seconds| Some(duration(args, name)).filter(|d| !d.is_zero()).unwrap_or(Duration::from_secs(seconds));
+    // Unlike the server, Go's proxy defaults the ping interval and timeout separately, to grpc-go's
+    // values.
+    let or = |name, seconds| {
+        Some(duration(args, name)).filter(|d| !d.is_zero()).unwrap_or(Duration::from_secs(seconds))
+    };
     Limits {
         max_request_bytes: 0,
-        max_concurrent_streams: u32::try_from(args.uint("max-concurrent-streams")).unwrap_or(u32::MAX),
+        max_concurrent_streams: u32::try_from(args.uint("max-concurrent-streams"))
+            .unwrap_or(u32::MAX),
         keepalive_min_time: duration(args, "grpc-keepalive-min-time"),
         keepalive_interval: or("grpc-keepalive-interval", 2 * 60 * 60),
         keepalive_timeout: or("grpc-keepalive-timeout", 20),
@@ -137,7 +161,10 @@ fn limits(args: &Parsed) -> Limits {
 }
 
 /// Spawns the threads that serve connections, each with its own runtime.
-fn spawn_workers(handler: &impl Relay, limits: Limits) -> Result<Vec<mpsc::UnboundedSender<Connection>>, Exit> {
+fn spawn_workers(
+    handler: &impl Relay,
+    limits: Limits,
+) -> Result<Vec<mpsc::UnboundedSender<Connection>>, Exit> {
     let failed = |e: std::io::Error| fail(format!("cannot start a thread: {e}"));
     let mut threads = Vec::new();
     for n in 0..net::threads() {
@@ -150,7 +177,10 @@ fn spawn_workers(handler: &impl Relay, limits: Limits) -> Result<Vec<mpsc::Unbou
     Ok(threads)
 }
 
-async fn services(args: &Parsed, listener_tls: &Option<tls::Settings>) -> Result<Arc<Services>, Exit> {
+async fn services(
+    args: &Parsed,
+    listener_tls: &Option<tls::Settings>,
+) -> Result<Arc<Services>, Exit> {
     let config = cluster_config(args).await?;
     let endpoint = config.endpoints.first().cloned().unwrap_or_default();
     let secure = config.tls.clone();
@@ -161,12 +191,15 @@ async fn services(args: &Parsed, listener_tls: &Option<tls::Settings>) -> Result
         recover_order(ordered).await;
     }
     let namespace = Some(args.text("namespace")).filter(|prefix| !prefix.is_empty());
-    let namespace = namespace.map(|prefix| Namespace::new(Bytes::copy_from_slice(prefix.as_bytes())));
+    let namespace =
+        namespace.map(|prefix| Namespace::new(Bytes::copy_from_slice(prefix.as_bytes())));
     let leasing = start_leasing(args, &cluster).await;
     let view = ClusterView::new(args.text("advertise-client-url").to_owned());
     register(args, &cluster, &namespace, &view);
     if args.is_true("enable-pprof") {
-        LogRecord::new(Level::Info, "gRPC proxy enabled pprof").with_str("path", "/debug/pprof").log();
+        LogRecord::new(Level::Info, "gRPC proxy enabled pprof")
+            .with_str("path", "/debug/pprof")
+            .log();
         if let Err(reason) = oxetcd_pprof::heap::start() {
             tracing::warn!(error = reason, "failed to enable heap profiling");
         }
@@ -189,7 +222,8 @@ async fn services(args: &Parsed, listener_tls: &Option<tls::Settings>) -> Result
     }))
 }
 
-/// Starts key leasing under `--experimental-leasing-prefix`, if set. Retries until it succeeds, which delays serving.
+/// Starts key leasing under `--experimental-leasing-prefix`, if set. Retries until it succeeds,
+/// which delays serving.
 async fn start_leasing(args: &Parsed, cluster: &Client) -> Option<Leasing> {
     let text = |name: &str| Bytes::copy_from_slice(args.text(name).as_bytes());
     let (namespace, prefix) = (text("namespace"), text("experimental-leasing-prefix"));
@@ -198,9 +232,13 @@ async fn start_leasing(args: &Parsed, cluster: &Client) -> Option<Leasing> {
     }
     loop {
         let (namespace, prefix) = (namespace.clone(), prefix.clone());
-        match Leasing::join_in(cluster, namespace, prefix, LEASING_TTL, client::Limits::default()).await {
+        match Leasing::join_in(cluster, namespace, prefix, LEASING_TTL, client::Limits::default())
+            .await
+        {
             Ok(leasing) => return Some(leasing),
-            Err(e) => LogRecord::new(Level::Warn, "failed to lease keys").with_str("error", &e.to_string()).log(),
+            Err(e) => LogRecord::new(Level::Warn, "failed to lease keys")
+                .with_str("error", &e.to_string())
+                .log(),
         }
         tokio::time::sleep(RECOVERY_WAIT).await;
     }
@@ -221,7 +259,13 @@ async fn cluster_config(args: &Parsed) -> Result<Config, Exit> {
         check_cluster_tls(settings)?;
     }
     let connections = flags::cluster_connections(args);
-    Ok(Config { endpoints, tls, dial_timeout: DIAL_TIMEOUT, connect_wait: Some(DIAL_TIMEOUT), ..connections })
+    Ok(Config {
+        endpoints,
+        tls,
+        dial_timeout: DIAL_TIMEOUT,
+        connect_wait: Some(DIAL_TIMEOUT),
+        ..connections
+    })
 }
 
 async fn endpoints(args: &Parsed) -> Result<Vec<String>, Exit> {
@@ -238,7 +282,8 @@ async fn endpoints(args: &Parsed) -> Result<Vec<String>, Exit> {
     })
 }
 
-/// Rejects a client certificate with a Common Name, because every proxy client would get that user's permissions (etcd#11970).
+/// Rejects a client certificate with a Common Name, because every proxy client would get that
+/// user's permissions (etcd#11970).
 fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     let live = CertStore::open(settings.clone()).map_err(fail)?;
     let name = live.client_cert_names().map(|names| names.common_name).unwrap_or_default();
@@ -247,16 +292,22 @@ fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     }
     if settings.skip_verify {
         tracing::warn!(
-            "--insecure-skip-tls-verify was given, this grpc proxy process skips authentication of etcd server TLS \
-             certificates. This option should be enabled only for testing purposes."
+            "--insecure-skip-tls-verify was given, this grpc proxy process skips authentication \
+             of etcd server TLS certificates. This option should be enabled only for testing \
+             purposes."
         );
     }
-    LogRecord::new(Level::Info, "gRPC proxy client TLS").with_str("tls-info", &format_tls_info(settings)).log();
+    LogRecord::new(Level::Info, "gRPC proxy client TLS")
+        .with_str("tls-info", &format_tls_info(settings))
+        .log();
     Ok(())
 }
 
 /// Returns a client for the proxy's own advertised address, used by `/proxy/health`.
-async fn self_client(address: &str, listener_tls: &Option<tls::Settings>) -> Result<Option<Client>, Exit> {
+async fn self_client(
+    address: &str,
+    listener_tls: &Option<tls::Settings>,
+) -> Result<Option<Client>, Exit> {
     if address.is_empty() {
         return Ok(None);
     }
@@ -267,7 +318,9 @@ async fn self_client(address: &str, listener_tls: &Option<tls::Settings>) -> Res
         ..Config::default()
     };
     let client = connect(config).await?;
-    LogRecord::new(Level::Info, "create proxy client").with_str("grpcProxyAdvertiseClientURL", address).log();
+    LogRecord::new(Level::Info, "create proxy client")
+        .with_str("grpcProxyAdvertiseClientURL", address)
+        .log();
     Ok(Some(client))
 }
 
@@ -284,7 +337,10 @@ fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
             tokio::time::sleep(interval).await;
             match cluster.with_timeout(DIAL_TIMEOUT).sync().await {
                 Ok(endpoints) if endpoints != logged => {
-                    tracing::info!(endpoints = endpoints.join(","), "set etcd endpoints by autoSync");
+                    tracing::info!(
+                        endpoints = endpoints.join(","),
+                        "set etcd endpoints by autoSync"
+                    );
                     logged = endpoints;
                 }
                 Ok(_) => {}
@@ -297,14 +353,20 @@ fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
 /// Waits for a linearizable read, so that read ordering starts from the cluster's current revision.
 async fn recover_order(cluster: &Ordered) {
     tracing::info!("waiting for linearized read from cluster to recover ordering");
-    let request = pb::RangeRequest { key: Bytes::from_static(b"_"), keys_only: true, ..Default::default() };
+    let request =
+        pb::RangeRequest { key: Bytes::from_static(b"_"), keys_only: true, ..Default::default() };
     while let Err(e) = cluster.range(request.clone()).await {
         tracing::warn!(error = %e, "ordering recovery failed, retrying in 1s");
         tokio::time::sleep(RECOVERY_WAIT).await;
     }
 }
 
-fn register(args: &Parsed, cluster: &Client, namespace: &Option<Namespace>, view: &Arc<ClusterView>) {
+fn register(
+    args: &Parsed,
+    cluster: &Client,
+    namespace: &Option<Namespace>,
+    view: &Arc<ClusterView>,
+) {
     let prefix = args.text("resolver-prefix");
     if prefix.is_empty() {
         return;
@@ -320,7 +382,8 @@ fn register(args: &Parsed, cluster: &Client, namespace: &Option<Namespace>, view
     tokio::spawn(view.clone().watch_registrations(registration));
 }
 
-/// Binds `--metrics-addr` and returns a future that serves it on this thread. The future stays pending if the flag is unset.
+/// Binds `--metrics-addr` and returns a future that serves it on this thread. The future stays
+/// pending if the flag is unset.
 async fn serve_metrics(
     args: &Parsed,
     listener_tls: &Option<tls::Settings>,
@@ -331,7 +394,8 @@ async fn serve_metrics(
     let bound = match address {
         "" => None,
         text => {
-            let failed = |reason: String| fail(format!("cannot parse {}: {reason}", gocompat::quote(text)));
+            let failed =
+                |reason: String| fail(format!("cannot parse {}: {reason}", gocompat::quote(text)));
             let url = Url::parse_list(text).map_err(failed)?.into_iter().next();
             let url = url.ok_or_else(|| fail(format!("cannot parse {}", gocompat::quote(text))))?;
             let security = match url.is_tls() {
@@ -339,7 +403,9 @@ async fn serve_metrics(
                 false => Security::Plain,
             };
             let listener = listen_at(url.authority()).await?;
-            LogRecord::new(Level::Info, "gRPC proxy listening for metrics").with_str("address", text).log();
+            LogRecord::new(Level::Info, "gRPC proxy listening for metrics")
+                .with_str("address", text)
+                .log();
             Some((listener, security))
         }
     };
@@ -350,7 +416,13 @@ async fn serve_metrics(
         let serving = grpc::relay(connections, limits, MetricsHandler(services));
         LogRecord::new(Level::Info, "gRPC proxy server metrics URL serving").log();
         let (threads, permits) = ([out], ConnectionLimit::new(METRICS_CONNECTIONS));
-        let accepting = grpc::accept(Listener::Tcp(listener), (Protocols::Metrics, security), permits, &threads, stop);
+        let accepting = grpc::accept(
+            Listener::Tcp(listener),
+            (Protocols::Metrics, security),
+            permits,
+            &threads,
+            stop,
+        );
         tokio::select! {
             result = accepting => result,
             () = serving => Ok(()),

@@ -1,4 +1,5 @@
-//! The gRPC proxy's HTTP endpoints: the cluster's metrics and health, and the proxy's own under `/proxy/`.
+//! The gRPC proxy's HTTP endpoints: the cluster's metrics and health, and the proxy's own under
+//! `/proxy/`.
 
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -60,7 +61,9 @@ impl HttpService {
     }
 
     async fn check_proxy_health(&self) -> Option<String> {
-        let Some(self_client) = &self.self_client else { return Some("no connection to proxy".into()) };
+        let Some(self_client) = &self.self_client else {
+            return Some("no connection to proxy".into());
+        };
         if let Some(reason) = check_health(self_client).await {
             return Some(reason);
         }
@@ -76,7 +79,11 @@ impl HttpService {
         match tokio::time::timeout(METRICS_TIMEOUT, self.fetch_metrics()).await {
             Ok(Ok(page)) => text_response(StatusCode::OK, "text/plain; version=0.0.4", page),
             Ok(Err(reason)) => {
-                tracing::warn!(endpoint = self.endpoint, error = reason, "failed to get a member's metrics");
+                tracing::warn!(
+                    endpoint = self.endpoint,
+                    error = reason,
+                    "failed to get a member's metrics"
+                );
                 error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error")
             }
             Err(_) => error(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error"),
@@ -86,10 +93,13 @@ impl HttpService {
     async fn fetch_metrics(&self) -> Result<Vec<u8>, String> {
         let address = Address::parse(&self.endpoint);
         let authority = address.authority();
-        let stream = client::connect_tcp(authority).await.map_err(|e| gocompat::format_os_error(&e))?;
+        let stream =
+            client::connect_tcp(authority).await.map_err(|e| gocompat::format_os_error(&e))?;
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
         match self.secure.as_ref().filter(|_| is_secure) {
-            Some(secure) => get(secure.connect(address.server_name(), stream).await?, authority).await,
+            Some(secure) => {
+                get(secure.connect(address.server_name(), stream).await?, authority).await
+            }
             None => get(stream, authority).await,
         }
     }
@@ -101,11 +111,13 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let to_string = |e: hyper::Error| e.to_string();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(to_string)?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(to_string)?;
     // The connection task exits once the response is complete and the sender is dropped.
     tokio::spawn(connection);
     let request = Request::get("/metrics").header(http::header::HOST, host).body(Body::empty());
-    let response = sender.send_request(request.map_err(|e| e.to_string())?).await.map_err(to_string)?;
+    let response =
+        sender.send_request(request.map_err(|e| e.to_string())?).await.map_err(to_string)?;
     let mut body = response.into_body();
     let mut page = Vec::new();
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -119,7 +131,8 @@ where
     Ok(page)
 }
 
-/// Reads a key and returns the reason if that fails. An auth error counts as healthy, because the cluster responded.
+/// Reads a key and returns the reason if that fails. An auth error counts as healthy, because the
+/// cluster responded.
 async fn check_health(client: &Client) -> Option<String> {
     let request = pb::RangeRequest { key: Bytes::from_static(KEY), ..Default::default() };
     match client.with_timeout(READ_TIMEOUT).range(request).await {
@@ -131,10 +144,17 @@ async fn check_health(client: &Client) -> Option<String> {
 
 fn health(reason: Option<String>) -> Response<Body> {
     match reason {
-        None => text_response(StatusCode::OK, "text/plain; charset=utf-8", r#"{"health":"true","reason":""}"#),
+        None => text_response(
+            StatusCode::OK,
+            "text/plain; charset=utf-8",
+            r#"{"health":"true","reason":""}"#,
+        ),
         Some(reason) => {
             let reason = gocompat::json_string(&reason);
-            error(StatusCode::SERVICE_UNAVAILABLE, &format!(r#"{{"health":"false","reason":{reason}}}"#))
+            error(
+                StatusCode::SERVICE_UNAVAILABLE,
+                &format!(r#"{{"health":"false","reason":{reason}}}"#),
+            )
         }
     }
 }
@@ -146,7 +166,11 @@ fn error(code: StatusCode, text: &str) -> Response<Body> {
     response
 }
 
-fn text_response(code: StatusCode, content_type: &'static str, text: impl Into<Bytes>) -> Response<Body> {
+fn text_response(
+    code: StatusCode,
+    content_type: &'static str,
+    text: impl Into<Bytes>,
+) -> Response<Body> {
     let mut response = Response::new(Body::new(FullBody(Some(text.into()))));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -1,7 +1,8 @@
 //! Encodes nested transactions in linear time.
 //!
-//! prost computes the length of a message again for every message that encloses it, so its cost is the size of a
-//! transaction times its depth. This module computes each length once. It produces the same bytes as prost.
+//! prost computes the length of a message again for every message that encloses it, so its cost is
+//! the size of a transaction times its depth. This module computes each length once. It produces
+//! the same bytes as prost.
 
 use crate::pb::etcdserverpb::{
     InternalRaftRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
@@ -21,7 +22,8 @@ pub fn encode<M: Message + 'static>(message: &M, out: &mut impl BufMut) {
     let any: &dyn Any = message;
     if let Some(request) = any.downcast_ref::<TxnRequest>().filter(|txn| has_nested(*txn)) {
         write_outermost(request, out);
-    } else if let Some(response) = any.downcast_ref::<TxnResponse>().filter(|txn| has_nested(*txn)) {
+    } else if let Some(response) = any.downcast_ref::<TxnResponse>().filter(|txn| has_nested(*txn))
+    {
         write_outermost(response, out);
     } else {
         message.encode_raw(out);
@@ -101,7 +103,8 @@ fn write_outermost(txn: &impl Txn, out: &mut impl BufMut) {
     write(txn, &mut lengths.into_iter().skip(1), out);
 }
 
-/// Returns the encoded length of `txn`. Appends that length to `lengths`, followed by those of the transactions inside.
+/// Returns the encoded length of `txn`. Appends that length to `lengths`, followed by those of the
+/// transactions inside.
 fn measure<T: Txn>(txn: &T, lengths: &mut Vec<usize>) -> usize {
     let slot = lengths.len();
     lengths.push(txn.head().encoded_len());
@@ -120,7 +123,8 @@ fn write<T: Txn>(txn: &T, lengths: &mut impl Iterator<Item = usize>, out: &mut i
     for (number, op) in txn.ops() {
         match T::nested(op) {
             Some(nested) => {
-                let length = lengths.next().expect("measure visits the transactions in the same order");
+                let length =
+                    lengths.next().expect("measure visits the transactions in the same order");
                 write_prefix(number, field_length(OP_TXN, length), out);
                 write_prefix(OP_TXN, length, out);
                 write(nested, lengths, out);

@@ -1,8 +1,9 @@
 //! Decodes transactions that are nested more deeply than prost allows.
 //!
-//! prost's limit can be switched off only for the whole program, which would let any input overflow the stack. Instead,
-//! this module follows the few fields through which messages contain themselves and gives every other field to prost.
-//! The input must come from [`super::normalize`], which has checked the wire types and bounded the depth.
+//! prost's limit can be switched off only for the whole program, which would let any input overflow
+//! the stack. Instead, this module follows the few fields through which messages contain themselves
+//! and gives every other field to prost. The input must come from [`super::normalize`], which has
+//! checked the wire types and bounded the depth.
 
 use super::DecodeError;
 use super::normalize::{Field, Rules};
@@ -40,7 +41,8 @@ fn merge_recursive(message: &mut dyn Recursive, mut input: &[u8]) -> Result<(), 
 
 /// A message that can contain transactions to any depth.
 trait Recursive: MergeFields {
-    /// Returns the message into which the value of this field is merged, if the field can lead to a transaction.
+    /// Returns the message into which the value of this field is merged, if the field can lead to a
+    /// transaction.
     fn child(&mut self, number: u64) -> Option<&mut dyn Recursive>;
 }
 

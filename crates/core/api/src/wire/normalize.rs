@@ -1,4 +1,5 @@
-//! Removes from an encoded message the fields that Go treats as unknown. Nothing in this module recurses.
+//! Removes from an encoded message the fields that Go treats as unknown. Nothing in this module
+//! recurses.
 
 use super::schema::{self, FieldType, Schema};
 use super::{DEPTH_MAX, DecodeError};
@@ -21,7 +22,8 @@ const NUMBER_IN_GROUP_MAX: u64 = (1 << 31) - 1;
 pub enum Rules {
     /// Accepts the inputs that Go etcd 3.7 accepts from a client.
     Client,
-    /// Accepts anything that any Go etcd release may have stored. gogo/protobuf does not validate strings, the last byte of a varint, or the field numbers of unknown fields and groups.
+    /// Accepts anything that any Go etcd release may have stored. gogo/protobuf does not validate
+    /// strings, the last byte of a varint, or the field numbers of unknown fields and groups.
     Stored,
 }
 
@@ -82,7 +84,8 @@ impl Reader<'_> {
         Ok((tag >> 3, tag & 7))
     }
 
-    /// Skips a value that is not a group. Returns the offset at which it starts, after any length prefix.
+    /// Skips a value that is not a group. Returns the offset at which it starts, after any length
+    /// prefix.
     fn skip_value(&mut self, wire_type: u64) -> Result<usize, DecodeError> {
         let length = match wire_type {
             VARINT => {
@@ -95,7 +98,8 @@ impl Reader<'_> {
             _ => return Err(DecodeError::Malformed),
         };
         let start = self.at;
-        let length = usize::try_from(length).ok().filter(|length| *length <= self.input.len() - start);
+        let length =
+            usize::try_from(length).ok().filter(|length| *length <= self.input.len() - start);
         self.at += length.ok_or(DecodeError::Malformed)?;
         Ok(start)
     }
@@ -129,8 +133,13 @@ struct OpenMessage {
     prefix: Range<usize>,
 }
 
-/// Returns a copy of `input` that has only known fields with the expected wire types. The copy is never longer.
-pub fn normalize(schema: &'static Schema, input: &[u8], rules: Rules) -> Result<Vec<u8>, DecodeError> {
+/// Returns a copy of `input` that has only known fields with the expected wire types. The copy is
+/// never longer.
+pub fn normalize(
+    schema: &'static Schema,
+    input: &[u8],
+    rules: Rules,
+) -> Result<Vec<u8>, DecodeError> {
     let depth_max = match rules {
         // The log entry wraps the request in one more message.
         Rules::Client => DEPTH_MAX - 1,
@@ -155,7 +164,11 @@ pub fn normalize(schema: &'static Schema, input: &[u8], rules: Rules) -> Result<
                 }
                 let prefix = output.len() + tag_end..output.len() + value.start;
                 output.extend_from_slice(&rest[..value.start]);
-                open.push(OpenMessage { schema: schema::lookup(name), end: at + value.end, prefix });
+                open.push(OpenMessage {
+                    schema: schema::lookup(name),
+                    end: at + value.end,
+                    prefix,
+                });
                 at += value.start;
                 continue;
             }
@@ -185,7 +198,8 @@ fn copy_string(string: &[u8], rules: Rules, output: &mut Vec<u8>) -> Result<(), 
     Ok(())
 }
 
-/// Writes `value` as a varint that fills `slot`. A message only shrinks, so its new length fits its old prefix.
+/// Writes `value` as a varint that fills `slot`. A message only shrinks, so its new length fits its
+/// old prefix.
 fn write_padded_varint(mut value: usize, slot: &mut [u8]) {
     let width = slot.len();
     for (n, byte) in slot.iter_mut().enumerate() {

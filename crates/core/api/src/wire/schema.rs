@@ -23,7 +23,9 @@ pub enum FieldType {
 pub type Schema = BTreeMap<u64, FieldType>;
 
 static SCHEMAS: LazyLock<BTreeMap<String, Schema>> = LazyLock::new(|| {
-    let files = FileDescriptorSet::decode(crate::pb::DESCRIPTORS).expect("the descriptors are generated").file;
+    let files = FileDescriptorSet::decode(crate::pb::DESCRIPTORS)
+        .expect("the descriptors are generated")
+        .file;
     let mut schemas = BTreeMap::new();
     files.iter().for_each(|file| register(file.package(), &file.message_type, &mut schemas));
     schemas
@@ -48,14 +50,20 @@ pub fn lookup(name: &str) -> &'static Schema {
 fn fields(message: &DescriptorProto) -> Schema {
     let fields = message.field.iter().map(|field| {
         let field_type = match field.r#type() {
-            Type::Message => FieldType::Message(field.type_name().trim_start_matches('.').to_owned()),
+            Type::Message => {
+                FieldType::Message(field.type_name().trim_start_matches('.').to_owned())
+            }
             Type::Bytes => FieldType::Bytes,
             Type::String => FieldType::String,
-            Type::Bool | Type::Enum | Type::Int32 | Type::Int64 | Type::Uint32 | Type::Uint64 => match field.label() {
-                Label::Repeated => FieldType::RepeatedVarint,
-                Label::Optional | Label::Required => FieldType::Varint,
-            },
-            other => panic!("{}.{} has the unsupported type {other:?}", message.name(), field.name()),
+            Type::Bool | Type::Enum | Type::Int32 | Type::Int64 | Type::Uint32 | Type::Uint64 => {
+                match field.label() {
+                    Label::Repeated => FieldType::RepeatedVarint,
+                    Label::Optional | Label::Required => FieldType::Varint,
+                }
+            }
+            other => {
+                panic!("{}.{} has the unsupported type {other:?}", message.name(), field.name())
+            }
         };
         (u64::from(field.number().unsigned_abs()), field_type)
     });

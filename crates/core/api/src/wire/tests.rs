@@ -20,8 +20,12 @@ fn field(number: u32, value: &[u8]) -> Vec<u8> {
 
 #[test]
 fn field_with_unexpected_wire_type_is_ignored() {
-    for extra in [&b"\x1a\x00"[..], b"\x08\x07", b"\x1d1234", b"\x1912345678", b"\x0b\x0a\x01x\x0c"] {
-        assert!(pb::PutRequest::decode(&[b"\x0a\x01k", extra].concat()[..]).is_err(), "prost accepts {extra:?}");
+    for extra in [&b"\x1a\x00"[..], b"\x08\x07", b"\x1d1234", b"\x1912345678", b"\x0b\x0a\x01x\x0c"]
+    {
+        assert!(
+            pb::PutRequest::decode(&[b"\x0a\x01k", extra].concat()[..]).is_err(),
+            "prost accepts {extra:?}"
+        );
         assert_eq!(put_with(extra, Rules::Client), Ok(put_k()), "{extra:?}");
     }
 }
@@ -31,7 +35,10 @@ fn unknown_field_does_not_select_oneof_variant() {
     // Field 3 of RequestOp would replace the put with a delete if it were a message.
     let op = [field(2, &put_k().encode_to_vec()), b"\x18\x01".to_vec()].concat();
     let txn: pb::TxnRequest = decode(&field(2, &op)[..]).unwrap();
-    assert_eq!(txn.success, [pb::RequestOp { request: Some(request_op::Request::RequestPut(put_k())) }]);
+    assert_eq!(
+        txn.success,
+        [pb::RequestOp { request: Some(request_op::Request::RequestPut(put_k())) }]
+    );
 }
 
 #[test]
@@ -68,7 +75,9 @@ fn unknown_groups_nest_as_deeply_as_in_go() {
 #[test]
 fn gogo_only_input_is_accepted_from_storage_but_not_from_clients() {
     let overlong_varint = b"\x78\xff\xff\xff\xff\xff\xff\xff\xff\xff\x7f";
-    for extra in [&overlong_varint[..], b"\x7b\x74", b"\x7b\x00\x00\x7c", b"\xf8\xff\xff\xff\x3f\x00"] {
+    for extra in
+        [&overlong_varint[..], b"\x7b\x74", b"\x7b\x00\x00\x7c", b"\xf8\xff\xff\xff\x3f\x00"]
+    {
         assert_eq!(put_with(extra, Rules::Client), Err(DecodeError::Malformed), "{extra:?}");
         assert_eq!(put_with(extra, Rules::Stored), Ok(put_k()), "{extra:?}");
     }
@@ -80,8 +89,17 @@ fn gogo_only_input_is_accepted_from_storage_but_not_from_clients() {
 #[test]
 fn truncated_and_invalid_fields_are_refused() {
     let huge_length = b"\x12\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
-    for extra in [&b"\x12\x02x"[..], b"\x18", b"\x18\x80", b"\x7b", b"\x7c", b"\x7e", b"\x7f", b"\x7d123", huge_length]
-    {
+    for extra in [
+        &b"\x12\x02x"[..],
+        b"\x18",
+        b"\x18\x80",
+        b"\x7b",
+        b"\x7c",
+        b"\x7e",
+        b"\x7f",
+        b"\x7d123",
+        huge_length,
+    ] {
         for rules in [Rules::Client, Rules::Stored] {
             assert_eq!(put_with(extra, rules), Err(DecodeError::Malformed), "{extra:?}");
         }
@@ -100,7 +118,9 @@ fn deepest_accepted_request_decodes_from_log_entry() {
         let deepest = nest(4999, 2, Vec::new());
         let mut txn = &decode::<pb::TxnRequest>(&deepest[..]).unwrap();
         let mut levels = 0;
-        while let Some(pb::RequestOp { request: Some(request_op::Request::RequestTxn(inner)) }) = txn.success.first() {
+        while let Some(pb::RequestOp { request: Some(request_op::Request::RequestTxn(inner)) }) =
+            txn.success.first()
+        {
             (txn, levels) = (inner, levels + 1);
         }
         assert_eq!(levels, 4999);
@@ -149,7 +169,9 @@ fn nested_transactions_encode_as_with_prost() {
     let entry = pb::InternalRaftRequest { header, txn: Some(request), ..Default::default() };
     assert_eq!(encode_entry(entry.clone()), entry.encode_to_vec());
 
-    let level = |inner: Vec<u8>| [field(1, b"\x18\x05"), b"\x10\x01".to_vec(), field(3, &field(4, &inner))].concat();
+    let level = |inner: Vec<u8>| {
+        [field(1, b"\x18\x05"), b"\x10\x01".to_vec(), field(3, &field(4, &inner))].concat()
+    };
     let bytes = (0..60).fold(field(3, &field(2, b"")), |inner, _| level(inner));
     let mut encoded = Vec::new();
     encode(&decode::<pb::TxnResponse>(&bytes[..]).unwrap(), &mut encoded);

@@ -1,24 +1,30 @@
-//! Admission control: the checks that a request must pass before it is proposed or served as a read.
+//! Admission control: the checks that a request must pass before it is proposed or served as a
+//! read.
 
 use super::{Internal, Member, Output, PendingRead, Waiter, request_timeout_ms};
-use crate::{Request, Response, Principal, access};
+use crate::{Principal, Request, Response, access};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use store::auth::Claim;
 use store::validate;
 
-/// Maximum number of committed but unapplied entries before proposals are rejected (etcd `maxGapBetweenApplyAndCommitIndex`).
+/// Maximum number of committed but unapplied entries before proposals are rejected (etcd
+/// `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_GAP_MAX: u64 = 5000;
-/// Maximum number of committed but unapplied entries before prioritized lease revocations are rejected (etcd `maxPriorityGap`).
+/// Maximum number of committed but unapplied entries before prioritized lease revocations are
+/// rejected (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 impl<T> Member<T> {
-    /// Submits a request with the member's own root permissions. The response is delivered as an [`Output`] that carries `responder`.
+    /// Submits a request with the member's own root permissions. The response is delivered as an
+    /// [`Output`] that carries `responder`.
     pub fn call(&mut self, now_ms: u64, responder: T, request: Request) {
         self.call_as(now_ms, responder, &Principal::Member, request);
     }
 
-    /// Submits a request on behalf of `principal`. The response is delivered as an [`Output`] that carries `responder`. A Snapshot request yields [`Output::Snapshot`] once the backend is flushed.
+    /// Submits a request on behalf of `principal`. The response is delivered as an [`Output`] that
+    /// carries `responder`. A Snapshot request yields [`Output::Snapshot`] once the backend is
+    /// flushed.
     pub fn call_as(&mut self, now_ms: u64, responder: T, principal: &Principal, request: Request) {
         self.now_ms = self.now_ms.max(now_ms);
         if self.stopping {
@@ -29,8 +35,15 @@ impl<T> Member<T> {
         }
     }
 
-    fn admit(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
-        if let Err(e) = access::check_admission(principal, &request, &self.applied, &mut self.lease_access) {
+    fn admit(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), (T, api::Error)> {
+        if let Err(e) =
+            access::check_admission(principal, &request, &self.applied, &mut self.lease_access)
+        {
             return Err((responder, e));
         }
         match request {
@@ -41,7 +54,9 @@ impl<T> Member<T> {
                 Ok(()) => self.read(responder, principal, Request::Range(r)),
             },
             Request::Put(r) => {
-                let Some(responder) = self.check_space(responder, validate::put_cost(&r)) else { return Ok(()) };
+                let Some(responder) = self.check_space(responder, validate::put_cost(&r)) else {
+                    return Ok(());
+                };
                 match validate::check_put(&r) {
                     Err(e) => Err((responder, e)),
                     Ok(()) => self.propose(responder, principal, |q| q.put = Some(r)),
@@ -58,10 +73,18 @@ impl<T> Member<T> {
             }
             Request::LeaseGrant(r) => self.admit_grant(responder, principal, r),
             Request::LeaseRevoke(r) => {
-                let gap = if self.config.tuning.priority_request { APPLY_GAP_PRIORITY_MAX } else { APPLY_GAP_MAX };
-                self.propose_within(gap, responder, principal, Waiter::Client, |q| q.lease_revoke = Some(r))
+                let gap = if self.config.tuning.priority_request {
+                    APPLY_GAP_PRIORITY_MAX
+                } else {
+                    APPLY_GAP_MAX
+                };
+                self.propose_within(gap, responder, principal, Waiter::Client, |q| {
+                    q.lease_revoke = Some(r)
+                })
             }
-            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => self.admit_lease_request(responder, principal, request),
+            Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => {
+                self.admit_lease_request(responder, principal, request)
+            }
             Request::LeaseLeases(_) => self.list_leases(responder),
             Request::Alarm(r) => self.propose(responder, principal, |q| q.alarm = Some(r)),
             Request::Status(_) => self.status(responder),
@@ -77,48 +100,100 @@ impl<T> Member<T> {
             Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),
             Request::MoveLeader(r) => self.move_leader(responder, r.target_id),
             Request::Downgrade(r) => self.downgrade(responder, principal, r),
-            Request::MemberList(ref r) if r.linearizable => self.read(responder, principal, request),
-            Request::MemberList(_) => self.read_now(responder, principal, request),
-            Request::MemberAdd(_) | Request::MemberRemove(_) | Request::MemberUpdate(_) | Request::MemberPromote(_) => {
-                self.change_membership(responder, principal, request)
+            Request::MemberList(ref r) if r.linearizable => {
+                self.read(responder, principal, request)
             }
-            Request::AssignToken(r) => self.propose(responder, &Principal::Anonymous, |q| q.authenticate = Some(r)),
-            Request::Authenticate(_) => Err((responder, api::Error::Other("internal error: Authenticate must be handled before it reaches raft".into()))),
+            Request::MemberList(_) => self.read_now(responder, principal, request),
+            Request::MemberAdd(_)
+            | Request::MemberRemove(_)
+            | Request::MemberUpdate(_)
+            | Request::MemberPromote(_) => self.change_membership(responder, principal, request),
+            Request::AssignToken(r) => {
+                self.propose(responder, &Principal::Anonymous, |q| q.authenticate = Some(r))
+            }
+            Request::Authenticate(_) => Err((
+                responder,
+                api::Error::Other(
+                    "internal error: Authenticate must be handled before it reaches raft".into(),
+                ),
+            )),
             other => self.admit_auth(responder, principal, other),
         }
     }
 
     /// Admits an auth, user or role request. All of them go through raft, even the read-only ones.
-    fn admit_auth(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+    fn admit_auth(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), (T, api::Error)> {
         // Reject overlong names, because applying such an entry crashes Go etcd members.
-        if let Request::UserAdd(pb::AuthUserAddRequest { name, .. }) | Request::RoleAdd(pb::AuthRoleAddRequest { name }) =
-            &request
+        if let Request::UserAdd(pb::AuthUserAddRequest { name, .. })
+        | Request::RoleAdd(pb::AuthRoleAddRequest { name }) = &request
             && let Err(e) = validate::check_name(name)
         {
             return Err((responder, e));
         }
         match request {
-            Request::AuthEnable(r) => self.propose(responder, principal, |q| q.auth_enable = Some(r)),
-            Request::AuthDisable(r) => self.propose(responder, principal, |q| q.auth_disable = Some(r)),
-            Request::AuthStatus(r) => self.propose(responder, principal, |q| q.auth_status = Some(r)),
-            Request::UserAdd(r) => self.propose(responder, principal, |q| q.auth_user_add = Some(r)),
-            Request::UserGet(r) => self.propose(responder, principal, |q| q.auth_user_get = Some(r)),
-            Request::UserList(r) => self.propose(responder, principal, |q| q.auth_user_list = Some(r)),
-            Request::UserDelete(r) => self.propose(responder, principal, |q| q.auth_user_delete = Some(r)),
-            Request::UserChangePassword(r) => self.propose(responder, principal, |q| q.auth_user_change_password = Some(r)),
-            Request::UserGrantRole(r) => self.propose(responder, principal, |q| q.auth_user_grant_role = Some(r)),
-            Request::UserRevokeRole(r) => self.propose(responder, principal, |q| q.auth_user_revoke_role = Some(r)),
-            Request::RoleAdd(r) => self.propose(responder, principal, |q| q.auth_role_add = Some(r)),
-            Request::RoleGet(r) => self.propose(responder, principal, |q| q.auth_role_get = Some(r)),
-            Request::RoleList(r) => self.propose(responder, principal, |q| q.auth_role_list = Some(r)),
-            Request::RoleDelete(r) => self.propose(responder, principal, |q| q.auth_role_delete = Some(r)),
-            Request::RoleGrantPermission(r) => self.propose(responder, principal, |q| q.auth_role_grant_permission = Some(r)),
-            Request::RoleRevokePermission(r) => self.propose(responder, principal, |q| q.auth_role_revoke_permission = Some(r)),
+            Request::AuthEnable(r) => {
+                self.propose(responder, principal, |q| q.auth_enable = Some(r))
+            }
+            Request::AuthDisable(r) => {
+                self.propose(responder, principal, |q| q.auth_disable = Some(r))
+            }
+            Request::AuthStatus(r) => {
+                self.propose(responder, principal, |q| q.auth_status = Some(r))
+            }
+            Request::UserAdd(r) => {
+                self.propose(responder, principal, |q| q.auth_user_add = Some(r))
+            }
+            Request::UserGet(r) => {
+                self.propose(responder, principal, |q| q.auth_user_get = Some(r))
+            }
+            Request::UserList(r) => {
+                self.propose(responder, principal, |q| q.auth_user_list = Some(r))
+            }
+            Request::UserDelete(r) => {
+                self.propose(responder, principal, |q| q.auth_user_delete = Some(r))
+            }
+            Request::UserChangePassword(r) => {
+                self.propose(responder, principal, |q| q.auth_user_change_password = Some(r))
+            }
+            Request::UserGrantRole(r) => {
+                self.propose(responder, principal, |q| q.auth_user_grant_role = Some(r))
+            }
+            Request::UserRevokeRole(r) => {
+                self.propose(responder, principal, |q| q.auth_user_revoke_role = Some(r))
+            }
+            Request::RoleAdd(r) => {
+                self.propose(responder, principal, |q| q.auth_role_add = Some(r))
+            }
+            Request::RoleGet(r) => {
+                self.propose(responder, principal, |q| q.auth_role_get = Some(r))
+            }
+            Request::RoleList(r) => {
+                self.propose(responder, principal, |q| q.auth_role_list = Some(r))
+            }
+            Request::RoleDelete(r) => {
+                self.propose(responder, principal, |q| q.auth_role_delete = Some(r))
+            }
+            Request::RoleGrantPermission(r) => {
+                self.propose(responder, principal, |q| q.auth_role_grant_permission = Some(r))
+            }
+            Request::RoleRevokePermission(r) => {
+                self.propose(responder, principal, |q| q.auth_role_revoke_permission = Some(r))
+            }
             _ => Err((responder, api::Error::Other("internal error: not an auth request".into()))),
         }
     }
 
-    fn admit_txn(&mut self, responder: T, principal: &Principal, r: pb::TxnRequest) -> Result<(), (T, api::Error)> {
+    fn admit_txn(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        r: pb::TxnRequest,
+    ) -> Result<(), (T, api::Error)> {
         if validate::is_read_only(&r) {
             if let Err(e) = validate::check_txn(&r, self.config.max_txn_ops) {
                 return Err((responder, e));
@@ -128,25 +203,36 @@ impl<T> Member<T> {
                 false => self.read(responder, principal, Request::Txn(r)),
             };
         }
-        let Some(responder) = self.check_space(responder, validate::txn_cost(&r)) else { return Ok(()) };
+        let Some(responder) = self.check_space(responder, validate::txn_cost(&r)) else {
+            return Ok(());
+        };
         match validate::check_txn(&r, self.config.max_txn_ops) {
             Err(e) => Err((responder, e)),
             Ok(()) => self.propose(responder, principal, |q| q.txn = Some(r)),
         }
     }
 
-    fn admit_grant(&mut self, responder: T, principal: &Principal, mut r: pb::LeaseGrantRequest) -> Result<(), (T, api::Error)> {
-        let Some(responder) = self.check_space(responder, validate::LEASE_GRANT_COST) else { return Ok(()) };
+    fn admit_grant(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        mut r: pb::LeaseGrantRequest,
+    ) -> Result<(), (T, api::Error)> {
+        let Some(responder) = self.check_space(responder, validate::LEASE_GRANT_COST) else {
+            return Ok(());
+        };
         if let Err(e) = access::check_user(principal, &self.applied) {
             return Err((responder, e));
         }
         while r.id == 0 {
-            r.id = i64::try_from(self.ids.next_id() & 0x7fff_ffff_ffff_ffff).expect("the top bit is clear");
+            r.id = i64::try_from(self.ids.next_id() & 0x7fff_ffff_ffff_ffff)
+                .expect("the top bit is clear");
         }
         self.propose(responder, principal, |q| q.lease_grant = Some(r))
     }
 
-    /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects the request. A full disk raises no alarm, so writes resume as soon as space is freed.
+    /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects
+    /// the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
         if cost > 0 && !self.has_space() {
             self.reply(responder, Err(api::Error::NoSpace));
@@ -160,7 +246,9 @@ impl<T> Member<T> {
     }
 
     fn check_quota(&self, cost: i64) -> bool {
-        self.config.quota_bytes <= 0 || cost == 0 || self.store.size() + cost < self.config.quota_bytes
+        self.config.quota_bytes <= 0
+            || cost == 0
+            || self.store.size() + cost < self.config.quota_bytes
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
@@ -218,7 +306,9 @@ impl<T> Member<T> {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        if self.store.unflushed_bytes().max(self.uncommitted_bytes()) > self.config.max_unwritten_bytes {
+        if self.store.unflushed_bytes().max(self.uncommitted_bytes())
+            > self.config.max_unwritten_bytes
+        {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
         let claim = match principal.claim(self.applied.auth()) {
@@ -229,15 +319,19 @@ impl<T> Member<T> {
         if data.len() > self.config.max_request_bytes {
             return Err((responder, api::Error::RequestTooLarge));
         }
-        // Reject the request if the local WAL is full. The peers might commit it, but this member could not apply it or respond.
-        if self.wal_dropped_entries && self.leader_term.is_none() || !self.reserve_wal_space(data.len() as u64) {
+        // Reject the request if the local WAL is full. The peers might commit it, but this member
+        // could not apply it or respond.
+        if self.wal_dropped_entries && self.leader_term.is_none()
+            || !self.reserve_wal_space(data.len() as u64)
+        {
             return Err((responder, api::Error::NoSpace));
         }
         self.submit(id, data, wrap(responder), self.is_between_leaders());
         Ok(())
     }
 
-    /// Returns the number of committed but unapplied entries. Proposals are rejected above [`APPLY_GAP_MAX`].
+    /// Returns the number of committed but unapplied entries. Proposals are rejected above
+    /// [`APPLY_GAP_MAX`].
     pub fn apply_gap(&self) -> u64 {
         let status = self.raft.basic_status();
         status.hard_state.commit.saturating_sub(status.applied)
@@ -245,19 +339,30 @@ impl<T> Member<T> {
 
     /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
     pub(super) fn uncommitted_bytes(&self) -> usize {
-        usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX).saturating_add(self.held.local_bytes())
+        usize::try_from(self.raft.uncommitted_bytes())
+            .unwrap_or(usize::MAX)
+            .saturating_add(self.held.local_bytes())
     }
 
     /// Proposes a request that originates in the member and has no client.
-    pub(super) fn propose_internal(&mut self, kind: Internal, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
+    pub(super) fn propose_internal(
+        &mut self,
+        kind: Internal,
+        fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) {
         self.propose_as(Waiter::Internal(kind), fill);
     }
 
-    pub(super) fn propose_as(&mut self, waiter: Waiter<T>, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
+    pub(super) fn propose_as(
+        &mut self,
+        waiter: Waiter<T>,
+        fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) {
         self.propose_with_identity(Claim::default(), waiter, fill);
     }
 
-    /// Proposes an internal request as root or anonymously. Only lease revocations need root, because other internal proposals are not authorized at apply time.
+    /// Proposes an internal request as root or anonymously. Only lease revocations need root,
+    /// because other internal proposals are not authorized at apply time.
     pub(super) fn propose_with_identity(
         &mut self,
         claim: Claim,
@@ -265,7 +370,8 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
         let (id, data) = self.encode(claim, fill);
-        // During a leadership transfer, hold only the NOSPACE alarm, because a client waits for it. The next leader redoes other internal work.
+        // During a leadership transfer, hold only the NOSPACE alarm, because a client waits for it.
+        // The next leader redoes other internal work.
         let hold = match waiter {
             Waiter::NoSpace(_) => self.is_between_leaders(),
             _ => self.raft.leader() == 0,
@@ -273,17 +379,26 @@ impl<T> Member<T> {
         self.submit(id, data, waiter, hold);
     }
 
-    fn encode(&mut self, claim: Claim, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> (u64, Bytes) {
+    fn encode(
+        &mut self,
+        claim: Claim,
+        fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) -> (u64, Bytes) {
         let id = self.ids.next_id();
         let mut request = pb::InternalRaftRequest {
-            header: Some(pb::RequestHeader { id, username: claim.user, auth_revision: claim.revision }),
+            header: Some(pb::RequestHeader {
+                id,
+                username: claim.user,
+                auth_revision: claim.revision,
+            }),
             ..pb::InternalRaftRequest::default()
         };
         fill(&mut request);
         (id, api::wire::encode_entry(request).into())
     }
 
-    /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there is a leader, because raft would drop it.
+    /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there
+    /// is a leader, because raft would drop it.
     fn submit(&mut self, id: u64, data: Bytes, waiter: Waiter<T>, hold: bool) {
         self.pending.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
         if !hold {
@@ -303,17 +418,34 @@ impl<T> Member<T> {
         }
     }
 
-    fn read_now(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+    fn read_now(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), (T, api::Error)> {
         self.out.push(Output::Read { responder, principal: principal.clone(), request });
         Ok(())
     }
 
-    pub(super) fn read(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
-        if failpoint::mutant!("readAtOnce") && matches!(request, Request::Range(_) | Request::Txn(_)) {
+    pub(super) fn read(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), (T, api::Error)> {
+        if failpoint::mutant!("readAtOnce")
+            && matches!(request, Request::Range(_) | Request::Txn(_))
+        {
             return self.read_now(responder, principal, request);
         }
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
-        self.reads_waiting.push(PendingRead { responder, principal: principal.clone(), request, deadline_ms });
+        self.reads_waiting.push(PendingRead {
+            responder,
+            principal: principal.clone(),
+            request,
+            deadline_ms,
+        });
         Ok(())
     }
 
@@ -325,7 +457,11 @@ impl<T> Member<T> {
             errors.push(api::Error::NoLeader.to_string());
         }
         for alarm in applied.alarms() {
-            errors.push(format!("memberID:{} alarm:{}", alarm.member_id, alarm.alarm().as_str_name()));
+            errors.push(format!(
+                "memberID:{} alarm:{}",
+                alarm.member_id,
+                alarm.alarm().as_str_name()
+            ));
         }
         let downgrade = applied.downgrade();
         let response = pb::StatusResponse {

@@ -1,14 +1,20 @@
 //! Member startup, from a new data directory or from one left by a crash, a clean stop or Go etcd.
 //!
-//! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry. Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent index are not applied to raft again, because the `members` bucket already reflects them.
+//! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry.
+//! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
+//! index are not applied to raft again, because the `members` bucket already reflects them.
 
-use super::flush::FlushState;
 use super::events::{self, BackendSize, hex, size_text};
-use super::{Config, Member, compaction, force, install, leases, membership, peers, member_set, versions};
+use super::flush::FlushState;
+use super::{
+    Config, Member, compaction, force, install, leases, member_set, membership, peers, versions,
+};
 use crate::autocompact::AutoCompactor;
 use crate::{Fatal, IdGenerator, Layout, WalTask, WalWriter, v2};
 use api::pb::etcdserverpb::Metadata;
-use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
+use api::raft::{
+    ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
+};
 use api::version::Version;
 use bytes::Bytes;
 use disk::SharedDisk;
@@ -34,7 +40,8 @@ pub struct InitialMember {
 pub struct InitialCluster {
     pub cluster_id: u64,
     pub id: u64,
-    /// All initial members, including this one. Empty when joining an existing cluster, whose leader replicates the membership.
+    /// All initial members, including this one. Empty when joining an existing cluster, whose
+    /// leader replicates the membership.
     pub members: Vec<InitialMember>,
 }
 
@@ -46,11 +53,13 @@ pub struct BootConfig {
     pub wal: WalOptions,
     pub store: store::Options,
     pub member: Config,
-    /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL stores its own IDs.
+    /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL
+    /// stores its own IDs.
     pub initial: Result<InitialCluster, String>,
-    /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored membership does not include it.
+    /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored
+    /// membership does not include it.
     pub force_new_cluster: Option<Vec<String>>,
-    /// Current time of the driver's monotonic clock, in milliseconds.
+    /// Current time of the runtime's monotonic clock, in milliseconds.
     pub now_ms: u64,
     /// Wall-clock time in milliseconds since the Unix epoch.
     pub wall_ms: u64,
@@ -78,7 +87,8 @@ impl<T> Member<T> {
         }
         let warnings = layout.prepare(&boot.disk)?;
         let existing = wal_exists?;
-        let opened = if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
+        let opened =
+            if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
         let (member_id, cluster) = identity(&opened.replay.metadata)?;
         let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
         if existing {
@@ -93,8 +103,14 @@ impl<T> Member<T> {
     }
 }
 
-/// Opens the snapshot directory and deletes leftover files, except the database snapshot at index `db_snapshot`, which is still to be installed. The data directory must be locked, or the files could be in use by another member.
-fn snapshotter(boot: &BootConfig, layout: &Layout, db_snapshot: Option<u64>) -> Result<Snapshotter, Fatal> {
+/// Opens the snapshot directory and deletes leftover files, except the database snapshot at index
+/// `db_snapshot`, which is still to be installed. The data directory must be locked, or the files
+/// could be in use by another member.
+fn snapshotter(
+    boot: &BootConfig,
+    layout: &Layout,
+    db_snapshot: Option<u64>,
+) -> Result<Snapshotter, Fatal> {
     let snapshotter = Snapshotter::new(boot.disk.clone(), &layout.snap);
     snapshotter.remove_orphans(db_snapshot)?;
     Ok(snapshotter)
@@ -107,12 +123,16 @@ fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let initial = initial(boot)?;
     if initial.id == 0 {
-        return Err(Fatal::new(format!("{} contains WAL files but no usable WAL; remove them", layout.wal.display())));
+        return Err(Fatal::new(format!(
+            "{} contains WAL files but no usable WAL; remove them",
+            layout.wal.display()
+        )));
     }
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     if store.consistent_index() > 0 {
         return Err(Fatal::new(format!(
-            "WAL directory {} is missing, but {} already has data (consistent index {}). Restore the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
+            "WAL directory {} is missing, but {} already has data (consistent index {}). Restore \
+             the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
             layout.wal.display(),
             layout.db.display(),
             store.consistent_index()
@@ -128,14 +148,18 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
-/// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does. Sorting by ID gives all members identical logs. A joining member starts with an empty log.
+/// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does.
+/// Sorting by ID gives all members identical logs. A joining member starts with an empty log.
 fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Result<(), Fatal> {
     if initial.members.is_empty() {
         return Ok(());
     }
     let mut initial_members: Vec<&InitialMember> = initial.members.iter().collect();
     initial_members.sort_by_key(|initial_member| initial_member.id);
-    replay.entries = (1..).zip(initial_members).map(|(index, initial_member)| bootstrap_entry(index, initial_member)).collect();
+    replay.entries = (1..)
+        .zip(initial_members)
+        .map(|(index, initial_member)| bootstrap_entry(index, initial_member))
+        .collect();
     replay.hard_state = HardState { term: 1, vote: 0, commit: replay.entries.len() as u64 };
     wal.append(&replay.hard_state, &replay.entries)?;
     wal.sync()?;
@@ -144,7 +168,9 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
 
 /// Repeats the bootstrap if a crash during the first start left a WAL without a hard state.
 ///
-/// This is safe because nothing was acknowledged, and necessary because no leader can be elected without members. The flags must match the IDs in the WAL. A joining member waits for the leader instead.
+/// This is safe because nothing was acknowledged, and necessary because no leader can be elected
+/// without members. The flags must match the IDs in the WAL. A joining member waits for the leader
+/// instead.
 fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
     let (node_id, cluster_id) = identity(&replay.metadata)?;
     let initial = initial(boot)?;
@@ -153,7 +179,9 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
     }
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
         return Err(Fatal::new(format!(
-            "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but the flags describe member {:x} of new cluster {:x}; remove the data directory, or start with the original flags",
+            "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but \
+             the flags describe member {:x} of new cluster {:x}; remove the data directory, or \
+             start with the original flags",
             initial.id, initial.cluster_id
         )));
     }
@@ -168,28 +196,44 @@ fn identity(metadata: &Bytes) -> Result<(u64, u64), Fatal> {
 }
 
 fn bootstrap_entry(index: u64, initial_member: &InitialMember) -> Entry {
-    let context = store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
-    let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: initial_member.id, context: context.into() };
+    let context =
+        store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
+    let change = ConfChange {
+        id: 0,
+        kind: ConfChangeKind::AddNode,
+        node_id: initial_member.id,
+        context: context.into(),
+    };
     Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }
 
 fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let snapshots = wal::valid_snapshots(&boot.disk, &layout.wal)?;
-    // Use the highest index, not the last record: a local snapshot may have been recorded after a newer one from the leader.
+    // Use the highest index, not the last record: a local snapshot may have been recorded after a
+    // newer one from the leader.
     let newest = match failpoint::mutant!("olderSnapshotRecorded") {
         true => snapshots.last(),
         false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
     };
     let Some(snapshot) = newest.cloned() else {
         return Err(Fatal::new(format!(
-            "cannot replay the WAL in {} because it has no snapshot record; restore it from a backup",
+            "cannot replay the WAL in {} because it has no snapshot record; restore it from a \
+             backup",
             layout.wal.display()
         )));
     };
-    if !boot.disk.exists(&layout.db).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))? {
-        return Err(Fatal::new(format!("database file ({}) of the backend is missing", layout.db.display())));
+    if !boot
+        .disk
+        .exists(&layout.db)
+        .map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))?
+    {
+        return Err(Fatal::new(format!(
+            "database file ({}) of the backend is missing",
+            layout.db.display()
+        )));
     }
-    // Lock and read the backend and the WAL before modifying either, so that a failed start leaves the files intact for recovery.
+    // Lock and read the backend and the WAL before modifying either, so that a failed start leaves
+    // the files intact for recovery.
     let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     let (opening, mut replay) = Recovery::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     if v2::is_possible(store.cluster_version()) {
@@ -209,7 +253,8 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     if !install_pending {
         check_indexes(layout, &snapshot, &store, &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
-        // This check is only for sole voters, and a member with a database snapshot from a leader is not one.
+        // This check is only for sole voters, and a member with a database snapshot from a leader
+        // is not one.
         check_torn(boot, &store, &opening, &replay)?;
     }
     let snapshotter = snapshotter(boot, layout, install_pending.then_some(snapshot.index))?;
@@ -223,22 +268,36 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     }
     if let Some(peer_urls) = &boot.force_new_cluster {
         let (member_id, cluster_id) = identity(&replay.metadata)?;
-        let (conf, index, removed) = (store.conf_state(), store.consistent_index(), store.is_removed(member_id));
-        force::new_cluster(&mut wal, &mut replay, &force::LocalState { member_id, cluster_id, peer_urls, conf, index, removed })?;
+        let (conf, index, removed) =
+            (store.conf_state(), store.consistent_index(), store.is_removed(member_id));
+        force::new_cluster(
+            &mut wal,
+            &mut replay,
+            &force::LocalState { member_id, cluster_id, peer_urls, conf, index, removed },
+        )?;
     }
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
 /// Returns whether a crash interrupted the installation of a database snapshot from the leader.
-fn is_install_pending(boot: &BootConfig, layout: &Layout, snapshot: &WalSnapshot, store: &Store) -> Result<bool, Fatal> {
+fn is_install_pending(
+    boot: &BootConfig,
+    layout: &Layout,
+    snapshot: &WalSnapshot,
+    store: &Store,
+) -> Result<bool, Fatal> {
     let db_snapshot = layout.snap.join(install::db_snapshot_name(snapshot.index));
-    let exists = boot.disk.exists(&db_snapshot).map_err(|e| Fatal::new(format!("{}: {e}", db_snapshot.display())))?;
+    let exists = boot
+        .disk
+        .exists(&db_snapshot)
+        .map_err(|e| Fatal::new(format!("{}: {e}", db_snapshot.display())))?;
     Ok(exists && store.consistent_index() < snapshot.index)
 }
 
 /// Replaces the backend with the leader's database snapshot and opens it.
 ///
-/// Sync the WAL first. A snapshot record that is readable but unsynced could vanish in the next crash, leaving the backend ahead of the WAL.
+/// Sync the WAL first. A snapshot record that is readable but unsynced could vanish in the next
+/// crash, leaving the backend ahead of the WAL.
 fn recover_snapshot_backend(
     boot: &BootConfig,
     layout: &Layout,
@@ -272,7 +331,9 @@ pub(super) fn check_indexes(
     let index = store.consistent_index();
     if index < snapshot.index {
         return Err(Fatal::new(format!(
-            "failed to find database snapshot file (snap: snapshot file doesn't exist): database file ({} index {index}) does not match with snapshot (index {}). Restore the database file that belongs to this WAL, or restore a backup",
+            "failed to find database snapshot file (snap: snapshot file doesn't exist): database \
+             file ({} index {index}) does not match with snapshot (index {}). Restore the \
+             database file that belongs to this WAL, or restore a backup",
             layout.db.display(),
             snapshot.index
         )));
@@ -280,7 +341,9 @@ pub(super) fn check_indexes(
     let last = replay.entries.last().map_or(snapshot.index, |e| e.index);
     if index > last {
         return Err(Fatal::new(format!(
-            "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: applied entries are missing from the WAL. Restore the matching WAL, or restore a snapshot",
+            "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: \
+             applied entries are missing from the WAL. Restore the matching WAL, or restore a \
+             snapshot",
             layout.db.display()
         )));
     }
@@ -292,24 +355,46 @@ const SYNCED_BEFORE_COMMITTED: Version = Version { major: 3, minor: 6, patch: 0 
 
 /// Fails if an unreadable WAL record is provably corruption and not a torn (never synced) write.
 ///
-/// If a sole voter's later record commits the unreadable entries, they were synced and acknowledged, and truncating the WAL would lose them. For other members, including learners, the commit index proves nothing because it can be in the same unsynced batch as its entries. That also holds for etcd 3.5, whose raft counts the leader's entries before they are synced.
-fn check_torn(boot: &BootConfig, store: &Store, opening: &Recovery, replay: &Replay) -> Result<(), Fatal> {
-    if store.cluster_version().and_then(Version::parse).is_some_and(|version| version < SYNCED_BEFORE_COMMITTED) {
+/// If a sole voter's later record commits the unreadable entries, they were synced and
+/// acknowledged, and truncating the WAL would lose them. For other members, including learners, the
+/// commit index proves nothing because it can be in the same unsynced batch as its entries. That
+/// also holds for etcd 3.5, whose raft counts the leader's entries before they are synced.
+fn check_torn(
+    boot: &BootConfig,
+    store: &Store,
+    opening: &Recovery,
+    replay: &Replay,
+) -> Result<(), Fatal> {
+    if store
+        .cluster_version()
+        .and_then(Version::parse)
+        .is_some_and(|version| version < SYNCED_BEFORE_COMMITTED)
+    {
         return Ok(());
     }
     let last = replay.entries.last().map_or(0, |e| e.index);
     let (local_id, _) = identity(&replay.metadata)?;
-    // Include conf changes from the WAL, because the backend may lack recent ones, or have no members at all right after the first start.
-    let changes = replay.entries.iter().filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
-    let changed = changes.map(|e| ConfChange::decode(e.data.clone()).map_or(0, |change| change.node_id));
+    // Include conf changes from the WAL, because the backend may lack recent ones, or have no
+    // members at all right after the first start.
+    let changes = replay
+        .entries
+        .iter()
+        .filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
+    let changed =
+        changes.map(|e| ConfChange::decode(e.data.clone()).map_or(0, |change| change.node_id));
     let mut member_ids = store.conf_state().voters.iter().copied().chain(changed).peekable();
     let is_sole_voter = match member_ids.peek() {
         Some(_) => member_ids.all(|id| id == local_id),
-        None => boot.initial.as_ref().is_ok_and(|initial| initial.members.iter().map(|f| f.id).eq([local_id])),
+        None => boot
+            .initial
+            .as_ref()
+            .is_ok_and(|initial| initial.members.iter().map(|f| f.id).eq([local_id])),
     };
     match opening.torn_record()? {
         Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::new(format!(
-            "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, because later records commit entries up to {} but the readable entries end at {last}. Restore a backup of the data directory, or restore a snapshot",
+            "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, \
+             because later records commit entries up to {} but the readable entries end at \
+             {last}. Restore a backup of the data directory, or restore a snapshot",
             tail.path.display(),
             tail.offset,
             tail.commit
@@ -318,7 +403,8 @@ fn check_torn(boot: &BootConfig, store: &Store, opening: &Recovery, replay: &Rep
     }
 }
 
-/// Defragments the backend at startup if that frees at least `threshold` bytes (etcd `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
+/// Defragments the backend at startup if that frees at least `threshold` bytes (etcd
+/// `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
 fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fatal> {
     let (size, in_use) = (store.size(), store.size_in_use());
     if size.abs_diff(in_use) < threshold {
@@ -349,7 +435,11 @@ fn defragment(store: &mut Store, path: &Path, threshold: u64) -> Result<(), Fata
     Ok(())
 }
 
-fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Member<T>, WalWriter), Fatal> {
+fn assemble<T>(
+    boot: BootConfig,
+    layout: &Layout,
+    opened: Opened,
+) -> Result<(Member<T>, WalWriter), Fatal> {
     let Opened { wal, replay, mut store, snapshot, snapshotter } = opened;
     let (member_id, cluster_id) = identity(&replay.metadata)?;
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
@@ -359,7 +449,11 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
     let (applied, _) = store.publish();
     tracing::info!(current_rev = applied.revision(), "kvstore restored");
     for alarm in applied.alarms() {
-        tracing::warn!(alarm = alarm.alarm().as_str_name(), from = hex(alarm.member_id), "alarm is still active");
+        tracing::warn!(
+            alarm = alarm.alarm().as_str_name(),
+            from = hex(alarm.member_id),
+            "alarm is still active"
+        );
     }
 
     let mut storage = MemoryStorage::new();
@@ -382,7 +476,8 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         election_tick: config.election_ticks as usize,
         heartbeat_tick: 1,
         applied: snapshot.index,
-        // The WAL's commit index can be stale because it is not synced on its own. Everything in the backend is known to be committed.
+        // The WAL's commit index can be stale because it is not synced on its own. Everything in
+        // the backend is known to be committed.
         committed: if failpoint::mutant!("commitNotRaised") {
             0
         } else {
@@ -394,12 +489,14 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
-    let raft = RawNode::new(raft_config, storage).map_err(|e| Fatal::new(format!("failed to start raft: {e}")))?;
+    let raft = RawNode::new(raft_config, storage)
+        .map_err(|e| Fatal::new(format!("failed to start raft: {e}")))?;
     let mut lessor = Lessor::new(config.lease_checkpoint_ms);
     for (id, lease) in applied.leases() {
         lessor.restore(id, lease.ttl(), lease.remaining_ttl());
     }
-    let mut wal_writer = WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
+    let mut wal_writer =
+        WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
     let mut member = Member {
         member_id,
         cluster_id,
@@ -460,14 +557,17 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
 
 /// Returns the index of the second-to-last conf change in the WAL, or 0.
 ///
-/// A leader proposes a conf change only after applying the previous one, so all but the last are committed. A member that campaigned without applying them could win with a quorum that is two changes out of date.
+/// A leader proposes a conf change only after applying the previous one, so all but the last are
+/// committed. A member that campaigned without applying them could win with a quorum that is two
+/// changes out of date.
 fn implied_commit_index(replay: &Replay) -> u64 {
     let mut changes = replay.entries.iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
     changes.nth(1).map_or(0, |entry| entry.index)
 }
 
 impl<T> Member<T> {
-    /// Replays committed entries. A sole voter then campaigns without waiting for an election timeout.
+    /// Replays committed entries. A sole voter then campaigns without waiting for an election
+    /// timeout.
     fn recover(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
         self.replay(wal_writer)?;
         let conf = self.applied.conf_state();

@@ -1,7 +1,8 @@
 //! Log lines for the events that operators search for and alert on.
 //!
-//! Messages, levels and field names are those of Go etcd, because log pipelines and etcd's own tests match on them. The
-//! logger turns the underscores of field names into hyphens. Nothing that the member decides depends on this module.
+//! Messages, levels and field names are those of Go etcd, because log pipelines and etcd's own
+//! tests match on them. The logger turns the underscores of field names into hyphens. Nothing that
+//! the member decides depends on this module.
 
 use super::{Member, Output, request_timeout_ms};
 use crate::Policy;
@@ -12,7 +13,8 @@ use std::time::Duration;
 use store::Store;
 use tracing::{error, info, warn};
 
-/// Start times and previous states that later log lines refer to. Times are milliseconds of the driver's clock.
+/// Start times and previous states that later log lines refer to. Times are milliseconds of the
+/// runtime's clock.
 #[derive(Debug, Default)]
 pub struct EventLog {
     auto_compaction_ms: u64,
@@ -67,8 +69,14 @@ pub(super) fn defragmenting(path: &Path, size: BackendSize) {
     );
 }
 
-/// Logs a finished defragmentation. `took_ms` is `None` during startup, when the member has no clock yet.
-pub(super) fn defragmented(path: &Path, before: BackendSize, size: BackendSize, took_ms: Option<u64>) {
+/// Logs a finished defragmentation. `took_ms` is `None` during startup, when the member has no
+/// clock yet.
+pub(super) fn defragmented(
+    path: &Path,
+    before: BackendSize,
+    size: BackendSize,
+    took_ms: Option<u64>,
+) {
     info!(
         path = %path.display(),
         current_db_size_bytes_diff = size.total - before.total,
@@ -126,7 +134,8 @@ impl<T> Member<T> {
         let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
         if !self.versions.published && self.now_ms >= due_ms {
             self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
-            let error = if self.raft.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+            let error =
+                if self.raft.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
             warn!(
                 local_member_id = hex(self.member_id),
                 local_member_attributes = self.attributes_text(),
@@ -139,7 +148,9 @@ impl<T> Member<T> {
         if std::mem::replace(&mut self.events.disk_full, disk_full) != disk_full {
             let (wal_dir, path) = (self.files.layout.wal.display(), self.files.layout.db.display());
             match disk_full {
-                true => warn!(%wal_dir, %path, "disk is full; rejecting writes that add data until space is freed"),
+                true => {
+                    warn!(%wal_dir, %path, "disk is full; rejecting writes that add data until space is freed")
+                }
                 false => info!(%wal_dir, %path, "disk has free space again; accepting writes"),
             }
         }
@@ -148,8 +159,8 @@ impl<T> Member<T> {
     /// Forwards the consensus module's own log lines at their level.
     pub(super) fn log_raft(&mut self) {
         for line in self.raft.take_logs() {
-            // Asynchronous storage writes acknowledge some entries twice. That is routine, and Go etcd, which writes
-            // synchronously, never logs it.
+            // Asynchronous storage writes acknowledge some entries twice. That is routine, and Go
+            // etcd, which writes synchronously, never logs it.
             if !(line.text.starts_with("entry at ") && line.text.ends_with("; ignoring")) {
                 self.out.push(Output::RaftLog(line));
             }
@@ -170,7 +181,8 @@ impl<T> Member<T> {
         );
     }
 
-    /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep retrying under the alarm.
+    /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
+    /// retrying under the alarm.
     pub(super) fn log_quota_exceeded(&self) {
         if !self.store.has_alarm(api::pb::etcdserverpb::AlarmType::Nospace) {
             warn!(
@@ -192,7 +204,12 @@ impl<T> Member<T> {
 
     pub(super) fn log_defragment_finished(&mut self) {
         if let Some((started_ms, before)) = self.events.defragment.take() {
-            defragmented(&self.files.layout.db, before, BackendSize::of(&self.store), Some(self.now_ms - started_ms));
+            defragmented(
+                &self.files.layout.db,
+                before,
+                BackendSize::of(&self.store),
+                Some(self.now_ms - started_ms),
+            );
         }
     }
 
@@ -207,7 +224,8 @@ impl<T> Member<T> {
         );
     }
 
-    /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces the applied state.
+    /// Logs a step in installing the leader's database snapshot. Call before the snapshot replaces
+    /// the applied state.
     pub(super) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
         info!(
             current_snapshot_index = self.flush.snapshot_index,
@@ -221,7 +239,10 @@ impl<T> Member<T> {
     pub(super) fn log_auto_compaction_started(&mut self, revision: i64) {
         self.events.auto_compaction_ms = self.now_ms;
         let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
-        info!(revision, compact_period, revision_compaction_retention, "starting auto {mode} compaction");
+        info!(
+            revision,
+            compact_period, revision_compaction_retention, "starting auto {mode} compaction"
+        );
     }
 
     pub(super) fn log_auto_compaction_ended(&self, revision: i64, failure: Option<&api::Error>) {
@@ -229,7 +250,13 @@ impl<T> Member<T> {
         let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
         match failure {
             None => {
-                info!(revision, compact_period, revision_compaction_retention, took, "completed auto {mode} compaction")
+                info!(
+                    revision,
+                    compact_period,
+                    revision_compaction_retention,
+                    took,
+                    "completed auto {mode} compaction"
+                )
             }
             Some(error) => {
                 warn!(revision, compact_period, revision_compaction_retention, %error, "failed auto {mode} compaction");
@@ -241,7 +268,9 @@ impl<T> Member<T> {
     fn auto_compaction_fields(&self) -> (&'static str, Option<String>, Option<i64>) {
         match self.config.auto_compaction {
             Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),
-            Some(Policy::Periodic { period_ms }) => ("periodic", Some(duration_text(period_ms)), None),
+            Some(Policy::Periodic { period_ms }) => {
+                ("periodic", Some(duration_text(period_ms)), None)
+            }
             None => ("periodic", None, None),
         }
     }
@@ -250,8 +279,16 @@ impl<T> Member<T> {
         let (cluster_id, local_member_id, cluster_version) =
             (hex(self.cluster_id), hex(self.member_id), minor_text(to));
         match from.map(minor_text) {
-            Some(from) => info!(cluster_id, local_member_id, from, to = cluster_version, "updated cluster version"),
-            None => info!(cluster_id, local_member_id, cluster_version, "set initial cluster version"),
+            Some(from) => info!(
+                cluster_id,
+                local_member_id,
+                from,
+                to = cluster_version,
+                "updated cluster version"
+            ),
+            None => {
+                info!(cluster_id, local_member_id, cluster_version, "set initial cluster version")
+            }
         }
         info!(cluster_version, "enabled capabilities for version");
     }
@@ -312,9 +349,15 @@ impl<T> Member<T> {
                 "rejecting member promote request; not enough healthy members"
             ),
             (MemberPromote(r), LearnerNotReady) => {
-                let matched = |id| self.raft.progress().find(|(peer, _)| *peer == id).map_or(0, |(_, p)| p.match_index);
+                let matched = |id| {
+                    self.raft
+                        .progress()
+                        .find(|(peer, _)| *peer == id)
+                        .map_or(0, |(_, p)| p.match_index)
+                };
                 error!(
-                    learner_ready_percent = matched(r.id) as f64 / matched(self.member_id).max(1) as f64,
+                    learner_ready_percent =
+                        matched(r.id) as f64 / matched(self.member_id).max(1) as f64,
                     ready_percent_threshold = super::membership::READY_PERCENT as f64 / 100.0,
                     "rejecting promote learner: learner is not ready"
                 );

@@ -1,22 +1,28 @@
 //! Backend flushes, which write applied changes to the backend file on a background thread.
 //!
-//! Each stage is durable before the next begins: backend at index i → `HardState.commit` ≥ i → `.snap` file → WAL snapshot record → release of older WAL segments. The commit index is synced when the job is created, since i is applied and therefore committed.
+//! Each stage is durable before the next begins: backend at index i → `HardState.commit` ≥ i →
+//! `.snap` file → WAL snapshot record → release of older WAL segments. The commit index is synced
+//! when the job is created, since i is applied and therefore committed.
 //!
-//! Client snapshots, defragmentation and compaction deletes all wait for a flush. Only one job runs at a time.
+//! Client snapshots, defragmentation and compaction deletes all wait for a flush. Only one job runs
+//! at a time.
 
 use super::install::{Install, Installed};
 use super::{Member, Output};
-use crate::{Fatal, WalTask, Response};
+use crate::{Fatal, Response, WalTask};
 use api::pb::etcdserverpb as pb;
 use api::raft::{Snapshot, SnapshotMetadata};
 use wal::WalSnapshot;
 use wal::snap::Snapshotter;
 
-/// Unflushed changes that are mostly deletions trigger a flush at this multiple of [`super::Config::flush_bytes`].
+/// Unflushed changes that are mostly deletions trigger a flush at this multiple of
+/// [`super::Config::flush_bytes`].
 const DELETION_FLUSH_FACTOR: usize = 4;
-/// Interval between purges of WAL segments and `.snap` files that exceed their retention limits (etcd `purgeFileInterval`).
+/// Interval between purges of WAL segments and `.snap` files that exceed their retention limits
+/// (etcd `purgeFileInterval`).
 pub const PURGE_INTERVAL_MS: u64 = 30_000;
-/// Disk space, in bytes, that a flush needs in addition to the changed records: branch pages, meta pages and a `.snap` file.
+/// Disk space, in bytes, that a flush needs in addition to the changed records: branch pages, meta
+/// pages and a `.snap` file.
 const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Delay before retrying a flush that failed because the disk is full.
@@ -26,11 +32,13 @@ const DISK_FULL_RETRY_MS: u64 = 1000;
 #[derive(Debug)]
 pub struct FlushState<T> {
     pub(super) running: bool,
-    /// A job that is held back until the WAL has synced the commit index that its `.snap` file requires.
+    /// A job that is held back until the WAL has synced the commit index that its `.snap` file
+    /// requires.
     waiting: Option<Box<FlushJob>>,
     /// Forces a flush and a `.snap` file, regardless of how many changes are unflushed.
     pub(super) force_snapshot: bool,
-    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are dropped from the raft log so that peers do not receive them.
+    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
+    /// dropped from the raft log so that peers do not receive them.
     pub(super) last_v2: u64,
     pub(super) snapshots: Vec<T>,
     pub(super) defragments: Vec<T>,
@@ -77,13 +85,18 @@ impl<T> FlushState<T> {
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        let queues =
-            [&mut self.snapshots, &mut self.defragments, &mut self.serving_snapshots, &mut self.serving_defragments];
+        let queues = [
+            &mut self.snapshots,
+            &mut self.defragments,
+            &mut self.serving_snapshots,
+            &mut self.serving_defragments,
+        ];
         queues.into_iter().flat_map(std::mem::take).collect()
     }
 }
 
-/// A job for the flush thread: a backend flush, a defragmentation or a database snapshot installation.
+/// A job for the flush thread: a backend flush, a defragmentation or a database snapshot
+/// installation.
 #[derive(Debug)]
 pub struct FlushJob {
     /// Index of the last entry in the backend once the job finishes.
@@ -97,7 +110,8 @@ pub struct FlushJob {
     low_priority: bool,
 }
 
-/// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the core thread must not block on the file system.
+/// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the
+/// core thread must not block on the file system.
 #[derive(Debug)]
 struct Purge {
     max: usize,
@@ -173,17 +187,21 @@ impl FlushJob {
         self.flush.is_some()
     }
 
-    /// Returns whether the job is a low-priority compaction pass. Such a job gets half as many records and may take twice as long for each.
+    /// Returns whether the job is a low-priority compaction pass. Such a job gets half as many
+    /// records and may take twice as long for each.
     pub fn is_low_priority(&self) -> bool {
         self.low_priority
     }
 
-    /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An install job installs the leader's database snapshot instead. `yield_hook` is called periodically so that the caller can throttle the work.
+    /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An
+    /// install job installs the leader's database snapshot instead. `yield_hook` is called
+    /// periodically so that the caller can throttle the work.
     ///
     /// # Errors
     /// The disk failed, or the database snapshot does not match its raft snapshot.
     pub fn run(self, yield_hook: store::YieldHook<'_>) -> Result<FlushDone, Fatal> {
-        let FlushJob { mut flush, snapshot, snapshotter, mut defragment, install, purge, .. } = self;
+        let FlushJob { mut flush, snapshot, snapshotter, mut defragment, install, purge, .. } =
+            self;
         let disk_full = match flush.as_mut().map_or(Ok(()), |flush| flush.run(yield_hook)) {
             Err(store::Error::Refused(e)) => Some(e),
             written => written.map(|()| None)?,
@@ -220,7 +238,8 @@ impl FlushJob {
     }
 }
 
-/// Writes a `.snap` file. Returns `false` if the disk is full, which only delays the release of WAL segments.
+/// Writes a `.snap` file. Returns `false` if the disk is full, which only delays the release of WAL
+/// segments.
 fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
     match snapshotter.save(snapshot) {
         Err(e) if e.is_disk_full() => {
@@ -234,17 +253,22 @@ fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
 impl<T> Member<T> {
     /// Starts a flush job if one is due and none is running.
     ///
-    /// A single-member cluster first waits for queued WAL tasks, so that the flush includes the entries about to be applied. With peers the WAL may never be idle.
+    /// A single-member cluster first waits for queued WAL tasks, so that the flush includes the
+    /// entries about to be applied. With peers the WAL may never be idle.
     pub(super) fn maybe_start_flush(&mut self) {
         let apply_imminent = self.is_single_member() && !self.wal_tasks.is_empty();
-        if self.flush.running || apply_imminent || !(self.is_flush_due() || self.take_idle_flush()) {
+        if self.flush.running || apply_imminent || !(self.is_flush_due() || self.take_idle_flush())
+        {
             return;
         }
         let c = &self.flush;
-        let (paused, has_space) =
-            (c.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms), self.has_space_for_flush());
+        let (paused, has_space) = (
+            c.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms),
+            self.has_space_for_flush(),
+        );
         self.backend_has_space = c.retry_at_ms.is_none() && has_space;
-        // Run a due compaction pass even when space is short, because it may delete the records that do not fit.
+        // Run a due compaction pass even when space is short, because it may delete the records
+        // that do not fit.
         if paused || !(has_space || self.is_sweep_due()) {
             // Purge old `.snap` files anyway, because that may free space.
             if std::mem::take(&mut self.flush.purge_due) {
@@ -252,11 +276,15 @@ impl<T> Member<T> {
                 self.start_job(|snapshotter| FlushJob { purge, ..FlushJob::empty(snapshotter) });
             }
             let path = self.files.layout.db.display();
-            let text = format!("not enough disk space to flush pending changes to database file {path}; free some space");
+            let text = format!(
+                "not enough disk space to flush pending changes to database file {path}; free \
+                 some space"
+            );
             return self.fail_flush_waiters(&api::Error::Other(text.into()));
         }
         let index = self.applied.index();
-        let snapshot_due = index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
+        let snapshot_due =
+            index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
         let low_priority = self.is_sweep_low_priority() && self.flush.defragments.is_empty();
         let sweep = self.begin_sweep(low_priority);
         let flush = self.store.freeze_and_sweep(sweep);
@@ -297,12 +325,15 @@ impl<T> Member<T> {
         Purge { max: self.config.max_snapshots, applied, recorded }
     }
 
-    /// Passes a job to the driver. A job that writes a `.snap` file first waits for a full WAL sync.
+    /// Passes a job to the runtime. A job that writes a `.snap` file first waits for a full WAL
+    /// sync.
     pub(super) fn start_job(&mut self, make: impl FnOnce(Snapshotter) -> FlushJob) {
         let c = &mut self.flush;
         assert!(!c.running, "jobs run one at a time");
         c.running = true;
-        let job = Box::new(make(c.snapshotter.take().expect("the snapshotter is available while no job is running")));
+        let job = Box::new(make(
+            c.snapshotter.take().expect("the snapshotter is available while no job is running"),
+        ));
         match job.snapshot {
             Some(_) => {
                 c.waiting = Some(job);
@@ -312,7 +343,8 @@ impl<T> Member<T> {
         }
     }
 
-    /// Handles a WAL sync: releases the flush job that waited for it, and notes a newly durable snapshot record.
+    /// Handles a WAL sync: releases the flush job that waited for it, and notes a newly durable
+    /// snapshot record.
     pub(super) fn advance_flush_after_sync(&mut self, all_synced: bool, recorded: Option<u64>) {
         let job = self.flush.waiting.take_if(|_| all_synced);
         self.out.extend(job.map(Output::Flush));
@@ -330,36 +362,47 @@ impl<T> Member<T> {
         let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
         let requested = c.force_snapshot || c.purge_due || clients || self.snapshots.has_requests();
         let max = self.config.flush_bytes;
-        let full =
-            self.store.new_bytes() >= max || self.store.overlay_bytes() >= max.saturating_mul(DELETION_FLUSH_FACTOR);
-        let interval_elapsed = self.store.is_dirty() && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
+        let full = self.store.new_bytes() >= max
+            || self.store.overlay_bytes() >= max.saturating_mul(DELETION_FLUSH_FACTOR);
+        let interval_elapsed =
+            self.store.is_dirty() && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
         let waiting = self.applied.index().saturating_sub(c.frozen_index);
-        let too_many_entries = self.store.is_dirty() && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
-        requested || full || interval_elapsed || too_many_entries || self.exceeds_snapshot_count() || self.is_sweep_due()
+        let too_many_entries =
+            self.store.is_dirty() && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
+        requested
+            || full
+            || interval_elapsed
+            || too_many_entries
+            || self.exceeds_snapshot_count()
+            || self.is_sweep_due()
     }
 
-    /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes. Returns whether it did.
+    /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes.
+    /// Returns whether it did.
     fn take_idle_flush(&mut self) -> bool {
         if !self.store.is_dirty() || self.applied.index() < self.raft.last_index() {
             return false;
         }
         let interval_ms = self.config.flush_interval_ms;
         let refilled_ms = self.flush.idle_refilled_ms.max(self.now_ms).saturating_add(interval_ms);
-        let allowed = refilled_ms - self.now_ms <= interval_ms.saturating_mul(self.config.tuning.idle_flushes);
+        let allowed = refilled_ms - self.now_ms
+            <= interval_ms.saturating_mul(self.config.tuning.idle_flushes);
         if allowed {
             self.flush.idle_refilled_ms = refilled_ms;
         }
         allowed
     }
 
-    /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd `shouldSnapshotToDisk`).
+    /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd
+    /// `shouldSnapshotToDisk`).
     fn exceeds_snapshot_count(&self) -> bool {
         self.applied.index().saturating_sub(self.flush.snapshot_index) > self.config.snapshot_count
     }
 
     /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.
     ///
-    /// A flush that cannot fit is not started. Its changes remain in the WAL and in memory, and requests that add data are rejected.
+    /// A flush that cannot fit is not started. Its changes remain in the WAL and in memory, and
+    /// requests that add data are rejected.
     pub(super) fn has_space_for_flush(&self) -> bool {
         let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
         let free_pages = self.store.size().abs_diff(self.store.size_in_use());
@@ -388,14 +431,16 @@ impl<T> Member<T> {
     pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
         self.finished_job = Some(Box::new(done));
-        // Defer the result while an entry is partially applied, because the store must not change underneath it.
+        // Defer the result while an entry is partially applied, because the store must not change
+        // underneath it.
         if self.store.has_partial_apply() { Ok(()) } else { self.complete_job() }
     }
 
     pub(super) fn complete_job(&mut self) -> Result<(), Fatal> {
         let Some(done) = self.finished_job.take() else { return Ok(()) };
         self.flush.force_snapshot |= done.force_snapshot;
-        let compacted = done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
+        let compacted =
+            done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
         match (done.flush, &done.disk_full) {
             (Some(flush), Some(e)) => self.abort_flush(flush, e),
             (Some(flush), None) => {
@@ -428,7 +473,10 @@ impl<T> Member<T> {
                 Ok(()) => tracing::info!("finished defragment"),
                 Err(error) => tracing::warn!(%error, "failed to defragment"),
             }
-            self.reply(responder, outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())));
+            self.reply(
+                responder,
+                outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())),
+            );
         }
         match done.installed {
             Some(installed) => self.finish_install(installed),
@@ -438,7 +486,8 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Rolls back a flush that failed because the disk is full, and fails the client requests that waited for it.
+    /// Rolls back a flush that failed because the disk is full, and fails the client requests that
+    /// waited for it.
     fn abort_flush(&mut self, flush: store::Flush, e: &api::Error) {
         tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
         self.store.abort_flush(flush);
@@ -473,7 +522,8 @@ impl<T> Member<T> {
         self.flush.running
     }
 
-    /// Flushes all remaining changes at shutdown. As with Go etcd, offline tools that read only the backend then see the complete state. No flush job may be running.
+    /// Flushes all remaining changes at shutdown. As with Go etcd, offline tools that read only the
+    /// backend then see the complete state. No flush job may be running.
     pub(super) fn final_flush(&mut self) -> Result<(), Fatal> {
         self.finish_partial_apply()?;
         if !self.has_space_for_flush() {

@@ -1,11 +1,17 @@
-//! Implements `--force-new-cluster`, which turns a member into a single-member cluster after its peers are permanently lost (etcd `bootstrapWALFromSnapshot`).
+//! Implements `--force-new-cluster`, which turns a member into a single-member cluster after its
+//! peers are permanently lost (etcd `bootstrapWALFromSnapshot`).
 //!
 //! ```text
 //! WAL  … │ committed │ tail │  →  … │ committed, including the tail │ make this member a voter │ remove all others
 //! ```
-//! Entries that remove all other members are appended and marked committed. The member and cluster IDs do not change. A learner is promoted first, because a configuration needs a voter.
+//! Entries that remove all other members are appended and marked committed. The member and cluster
+//! IDs do not change. A learner is promoted first, because a configuration needs a voter.
 //!
-//! Go etcd discards the tail: the entries beyond the WAL's commit index. But the commit index is only synced with later writes, so after a power failure the last acknowledged writes are in every member's tail. The tail is therefore kept. This is safe because the client of an uncommitted write got either no response or an indeterminate one. The tail is truncated only at an entry that removes this member.
+//! Go etcd discards the tail: the entries beyond the WAL's commit index. But the commit index is
+//! only synced with later writes, so after a power failure the last acknowledged writes are in
+//! every member's tail. The tail is therefore kept. This is safe because the client of an
+//! uncommitted write got either no response or an indeterminate one. The tail is truncated only at
+//! an entry that removes this member.
 
 use super::member_set::MemberSet;
 use crate::Fatal;
@@ -29,14 +35,21 @@ pub(super) struct LocalState<'a> {
 ///
 /// # Errors
 /// This member was removed, a conf change cannot be decoded, or the disk failed.
-pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, local: &LocalState<'_>) -> Result<(), Fatal> {
+pub(super) fn new_cluster(
+    wal: &mut Wal,
+    replay: &mut Replay,
+    local: &LocalState<'_>,
+) -> Result<(), Fatal> {
     let (state, added) = plan(replay, local)?;
     if added.is_empty() && state == replay.hard_state {
         return Ok(());
     }
     let first_added = added.first().map_or(u64::MAX, |entry| entry.index);
-    let kept =
-        replay.entries.iter().take_while(|entry| entry.index <= state.commit && entry.index < first_added).count();
+    let kept = replay
+        .entries
+        .iter()
+        .take_while(|entry| entry.index <= state.commit && entry.index < first_added)
+        .count();
     tracing::info!(
         "local-member-id" = format!("{:x}", local.member_id),
         cluster_id = format!("{:x}", local.cluster_id),
@@ -70,11 +83,13 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     }
     if local.removed || member_set.removed.contains(&local.member_id) {
         return Err(Fatal::new(format!(
-            "--force-new-cluster: member {:x} was removed from its cluster; use a member that was not removed, or restore a snapshot (etcdutl snapshot restore)",
+            "--force-new-cluster: member {:x} was removed from its cluster; use a member that was \
+             not removed, or restore a snapshot (etcdutl snapshot restore)",
             local.member_id
         )));
     }
-    let changes = voter_change(&member_set, local).into_iter().chain(removals(&member_set, local.member_id));
+    let changes =
+        voter_change(&member_set, local).into_iter().chain(removals(&member_set, local.member_id));
     let term = replay.hard_state.term;
     let entry = |(n, change): (u64, ConfChange)| Entry {
         term,
@@ -118,7 +133,11 @@ mod tests {
 
     fn replay(commit: u64, changes: &[Option<(ConfChangeKind, u64)>]) -> Replay {
         let entries = (1..).zip(changes).map(|(index, change)| entry(index, *change)).collect();
-        Replay { metadata: Bytes::new(), hard_state: HardState { term: 3, vote: 2, commit }, entries }
+        Replay {
+            metadata: Bytes::new(),
+            hard_state: HardState { term: 3, vote: 2, commit },
+            entries,
+        }
     }
 
     fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
@@ -127,7 +146,8 @@ mod tests {
 
     /// Returns the planned commit index, and each planned conf change formatted as `index kind id`.
     fn planned(replay: &Replay, conf: &ConfState, index: u64) -> (u64, Vec<String>) {
-        let local = LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf, index, removed: false };
+        let local =
+            LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf, index, removed: false };
         let (state, added) = plan(replay, &local).unwrap();
         assert_eq!((state.term, state.vote), (3, 2));
         let describe = |entry: &Entry| {
@@ -160,7 +180,8 @@ mod tests {
         assert_eq!(planned(&replay(0, &[]), &conf(&[2], &[1]), 0), (2, changes));
         // A promotion that is committed but not yet applied is not repeated.
         let mut log = replay(1, &[Some((ConfChangeKind::AddNode, 1))]);
-        log.entries[0].data = super::change(ConfChangeKind::AddNode, 1, store::promotion_json(1)).encode().into();
+        log.entries[0].data =
+            super::change(ConfChangeKind::AddNode, 1, store::promotion_json(1)).encode().into();
         assert_eq!(planned(&log, &conf(&[2], &[1]), 0), (2, vec!["2 RemoveNode 2".into()]));
     }
 
@@ -192,7 +213,14 @@ mod tests {
     fn removed_member_cannot_force_new_cluster() {
         let log = replay(1, &[Some((ConfChangeKind::RemoveNode, 1))]);
         let conf = conf(&[1, 2], &[]);
-        let local = LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf: &conf, index: 0, removed: false };
+        let local = LocalState {
+            member_id: 1,
+            cluster_id: 1,
+            peer_urls: &[],
+            conf: &conf,
+            index: 0,
+            removed: false,
+        };
         assert!(plan(&log, &local).unwrap_err().to_string().contains("was removed"));
         let log = replay(0, &[]);
         assert!(plan(&log, &LocalState { removed: true, ..local }).is_err());

@@ -1,8 +1,14 @@
-//! Holds proposals until there is a leader. They come from local clients, or from peers that still consider this member the leader.
+//! Holds proposals until there is a leader. They come from local clients, or from peers that still
+//! consider this member the leader.
 //!
-//! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader. A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds. Here the proposals go to the next leader instead. Each is forwarded once, so the effect is that of a slow network.
+//! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader.
+//! A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds.
+//! Here the proposals go to the next leader instead. Each is forwarded once, so the effect is that
+//! of a slow network.
 //!
-//! A leader's internal proposals (lease revocations, lease checkpoints, versions) are not held for its successor, because they are valid only in that leader's term. Internal proposals made while there is no leader are held like client proposals.
+//! A leader's internal proposals (lease revocations, lease checkpoints, versions) are not held for
+//! its successor, because they are valid only in that leader's term. Internal proposals made while
+//! there is no leader are held like client proposals.
 
 use super::Member;
 use api::raft::{ConfChange, Message, MessageType};
@@ -10,9 +16,11 @@ use bytes::Bytes;
 use raft::Role;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Maximum total size of peer proposals held while there is no leader, in bytes. Further ones are dropped, which raft tolerates. Local clients are limited separately by admission control.
+/// Maximum total size of peer proposals held while there is no leader, in bytes. Further ones are
+/// dropped, which raft tolerates. Local clients are limited separately by admission control.
 const PEERS_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of peer proposals held while there is no leader. Unlike the size limit, it also bounds empty messages.
+/// Maximum number of peer proposals held while there is no leader. Unlike the size limit, it also
+/// bounds empty messages.
 const PEERS_MESSAGES_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -54,7 +62,8 @@ fn size(message: &Message) -> usize {
 }
 
 impl<T> Member<T> {
-    /// Returns whether raft would drop proposals, because no leader is known or this leader is transferring leadership.
+    /// Returns whether raft would drop proposals, because no leader is known or this leader is
+    /// transferring leadership.
     pub(super) fn is_between_leaders(&self) -> bool {
         let status = self.raft.basic_status();
         status.leader == 0 || status.role == Role::Leader && status.transferee != 0
@@ -66,7 +75,8 @@ impl<T> Member<T> {
         self.held.proposals.push_back(Proposal::Local(id, data));
     }
 
-    /// Holds a membership change until there is a leader. Returns `false` if another one is already held.
+    /// Holds a membership change until there is a leader. Returns `false` if another one is already
+    /// held.
     pub(super) fn hold_change(&mut self, change: &ConfChange) -> bool {
         let is_first = !self.held.proposals.iter().any(|held| matches!(held, Proposal::Change(_)));
         if is_first {
@@ -75,9 +85,13 @@ impl<T> Member<T> {
         is_first
     }
 
-    /// Holds a peer's message if it is a proposal that raft would drop during a leader change. Otherwise returns the message.
+    /// Holds a peer's message if it is a proposal that raft would drop during a leader change.
+    /// Otherwise returns the message.
     pub(super) fn hold_peer_proposal(&mut self, message: Message) -> Option<Message> {
-        if message.kind != MessageType::MsgProp || !self.is_between_leaders() || self.is_leaderless() {
+        if message.kind != MessageType::MsgProp
+            || !self.is_between_leaders()
+            || self.is_leaderless()
+        {
             return Some(message);
         }
         self.held.push_peer(message);
@@ -91,13 +105,16 @@ impl<T> Member<T> {
         }
         for proposal in std::mem::take(&mut self.held).proposals {
             match proposal {
-                Proposal::Local(id, data) if self.pending.contains(id) => self.submit_to_raft(id, data),
+                Proposal::Local(id, data) if self.pending.contains(id) => {
+                    self.submit_to_raft(id, data)
+                }
                 // The request has already timed out.
                 Proposal::Local(..) => {}
                 Proposal::Change(change) => self.submit_change(*change),
                 Proposal::Peer(message) if !self.admit_entries(&message) => {}
                 Proposal::Peer(message) => {
-                    // Treat the proposal as newly received, so a follower forwards it to the leader.
+                    // Treat the proposal as newly received, so a follower forwards it to the
+                    // leader.
                     let _refused = self.raft.step(*message);
                 }
             }
@@ -106,31 +123,36 @@ impl<T> Member<T> {
 
     /// Fails the requests that wait for a leader and whose responder satisfies `is_canceled`.
     ///
-    /// As in Go etcd, a write or membership change that its client gave up on during an outage is then not proposed
-    /// when the outage ends. The driver calls this before each tick.
+    /// As in Go etcd, a write or membership change that its client gave up on during an outage is
+    /// then not proposed when the outage ends. The runtime calls this before each tick.
     pub fn drop_canceled(&mut self, is_canceled: impl Fn(&T) -> bool) {
         let proposals = std::mem::take(&mut self.held.proposals);
         for proposal in &proposals {
             match proposal {
                 Proposal::Local(id, _) if self.pending.responder(*id).is_some_and(&is_canceled) => {
-                    let waiter = self.pending.take(*id).expect("a proposal with a responder is pending");
+                    let waiter =
+                        self.pending.take(*id).expect("a proposal with a responder is pending");
                     self.fail_proposal(waiter, api::Error::Timeout);
                 }
-                Proposal::Change(change) if self.membership.responder(change.id).is_some_and(&is_canceled) => {
+                Proposal::Change(change)
+                    if self.membership.responder(change.id).is_some_and(&is_canceled) =>
+                {
                     self.reject_change(change.id, api::Error::Timeout);
                 }
                 _ => {}
             }
         }
         self.held.proposals = proposals;
-        let canceled: Vec<_> = self.reads_waiting.extract_if(.., |read| is_canceled(&read.responder)).collect();
+        let canceled: Vec<_> =
+            self.reads_waiting.extract_if(.., |read| is_canceled(&read.responder)).collect();
         for read in canceled {
             self.reply(read.responder, Err(api::Error::Timeout));
         }
     }
 
-    /// Frees the proposals that have timed out or were canceled. Proposals of peers are dropped after an election timeout
-    /// without a leader, because this member cannot see whether their clients still wait.
+    /// Frees the proposals that have timed out or were canceled. Proposals of peers are dropped
+    /// after an election timeout without a leader, because this member cannot see whether their
+    /// clients still wait.
     pub(super) fn prune_held(&mut self) {
         let overdue: BTreeSet<u64> = self.pending.overdue(self.now_ms).collect();
         for proposal in std::mem::take(&mut self.held).proposals {

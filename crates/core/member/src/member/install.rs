@@ -1,10 +1,18 @@
 //! Sends database snapshots to lagging followers, and installs those received from the leader.
 //!
-//! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of the backend right after a flush, plus a raft snapshot with its index, term and membership. The in-memory raft log is not compacted until the follower has caught up, because the follower needs the subsequent entries.
+//! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of
+//! the backend right after a flush, plus a raft snapshot with its index, term and membership. The
+//! in-memory raft log is not compacted until the follower has caught up, because the follower needs
+//! the subsequent entries.
 //!
-//! On the follower, the transport saves the database as `INDEX.snap.db` before raft sees the message. Once the WAL records the snapshot, a background job replaces the backend with that file and reads all its keys. After a crash in between, the next start finds the WAL snapshot record ahead of the backend and finishes the installation.
+//! On the follower, the transport saves the database as `INDEX.snap.db` before raft sees the
+//! message. Once the WAL records the snapshot, a background job replaces the backend with that file
+//! and reads all its keys. After a crash in between, the next start finds the WAL snapshot record
+//! ahead of the backend and finishes the installation.
 //!
-//! Votes and append acknowledgments can therefore go to peers during the installation, so a cluster that needs this member for quorum stays available. Only acknowledgments to the local raft node, and therefore apply, wait for the new backend. Reads use the old one until then.
+//! Votes and append acknowledgments can therefore go to peers during the installation, so a cluster
+//! that needs this member for quorum stays available. Only acknowledgments to the local raft node,
+//! and therefore apply, wait for the new backend. Reads use the old one until then.
 
 use super::flush::FlushJob;
 use super::{Member, Output};
@@ -17,14 +25,20 @@ use std::path::PathBuf;
 use store::Store;
 use store::lessor::Lessor;
 
-/// How long to retain the raft log for a follower that received a database snapshot but is unresponsive or has a new leader. Go etcd's `releaseDelayAfterSnapshot` applies to every follower.
+/// How long to retain the raft log for a follower that received a database snapshot but is
+/// unresponsive or has a new leader. Go etcd's `releaseDelayAfterSnapshot` applies to every
+/// follower.
 pub const RELEASE_DELAY_MS: u64 = 30_000;
 
-/// Number of applied entries between compactions of the in-memory raft log (etcd `memorySnapshotCount`).
+/// Number of applied entries between compactions of the in-memory raft log (etcd
+/// `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
-/// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
+/// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000
+/// entries of 1 MiB use 5 GiB.
 const MAX_LOG_BYTES: usize = 256 << 20;
-/// Memory limit for the raft log, in bytes, while it is retained for a follower that is receiving a database snapshot. Beyond it the follower needs another snapshot, which is better than the leader running out of memory.
+/// Memory limit for the raft log, in bytes, while it is retained for a follower that is receiving a
+/// database snapshot. Beyond it the follower needs another snapshot, which is better than the
+/// leader running out of memory.
 const MAX_RETAINED_LOG_BYTES: usize = 1 << 30;
 
 /// The disk, paths and options needed to open the member's files.
@@ -45,7 +59,8 @@ impl Files {
 /// Tracks the database snapshots that are being sent to peers.
 #[derive(Debug, Default)]
 pub struct OutgoingSnapshots {
-    /// Raft's `MsgSnap` for each peer that needs a database snapshot. Its raft snapshot is replaced when the flush starts.
+    /// Raft's `MsgSnap` for each peer that needs a database snapshot. Its raft snapshot is replaced
+    /// when the flush starts.
     requested: BTreeMap<u64, Message>,
     /// Snapshot messages to send when the running flush finishes.
     flushing: Vec<Message>,
@@ -66,11 +81,14 @@ impl OutgoingSnapshots {
         !self.requested.is_empty()
     }
 
-    /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft snapshot that describes the flushed state.
+    /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft
+    /// snapshot that describes the flushed state.
     pub fn on_flush_started(&mut self, envelope: Option<Snapshot>) {
         let Some(envelope) = envelope else { return };
         let requested = std::mem::take(&mut self.requested).into_values();
-        self.flushing.extend(requested.map(|message| Message { snapshot: Some(envelope.clone()), ..message }));
+        self.flushing.extend(
+            requested.map(|message| Message { snapshot: Some(envelope.clone()), ..message }),
+        );
     }
 
     /// Requeues the snapshot requests of a flush that failed.
@@ -81,7 +99,8 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Returns whether the raft log must be retained so that a follower can continue after its snapshot. This starts as soon as raft requests the snapshot.
+    /// Returns whether the raft log must be retained so that a follower can continue after its
+    /// snapshot. This starts as soon as raft requests the snapshot.
     fn must_retain_log(&self) -> bool {
         self.has_requests() || !self.flushing.is_empty() || !self.sent.is_empty()
     }
@@ -91,7 +110,8 @@ impl OutgoingSnapshots {
         self.requested.retain(|_, message| Some(message.term) == leader_term);
     }
 
-    /// Drops the snapshots for removed members, because the transport never reports the outcome of those transfers.
+    /// Drops the snapshots for removed members, because the transport never reports the outcome of
+    /// those transfers.
     fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
         self.requested.retain(|peer, _| is_member(*peer));
         self.flushing.retain(|message| is_member(message.to));
@@ -121,7 +141,8 @@ pub fn replace_backend(files: &Files, index: u64) -> Result<(), Fatal> {
     disk.sync_dir(&layout.snap).map_err(failed)
 }
 
-/// A job that replaces the backend with the leader's database snapshot. Opening the database reads all keys, so the job runs off the core thread, which must keep responding to heartbeats.
+/// A job that replaces the backend with the leader's database snapshot. Opening the database reads
+/// all keys, so the job runs off the core thread, which must keep responding to heartbeats.
 #[derive(Debug)]
 pub struct Install {
     files: Files,
@@ -152,7 +173,9 @@ impl Install {
         let index = store.consistent_index();
         if index != metadata.index {
             return Err(Fatal::new(format!(
-                "the leader's database snapshot has consistent index {index}, but its raft snapshot has index {}; remove this member, clear its data directory and add it again",
+                "the leader's database snapshot has consistent index {index}, but its raft \
+                 snapshot has index {}; remove this member, clear its data directory and add it \
+                 again",
                 metadata.index
             )));
         }
@@ -178,15 +201,21 @@ impl<T> Member<T> {
         }
     }
 
-    /// Returns whether the database snapshot file for `index` exists. Installing a missing one would be fatal.
+    /// Returns whether the database snapshot file for `index` exists. Installing a missing one
+    /// would be fatal.
     pub(super) fn has_db_snapshot(&self, index: u64) -> bool {
         self.files.disk.exists(&self.files.db_snapshot_path(index)).unwrap_or(true)
     }
 
-    /// Deletes a received database snapshot unless it is about to be installed. If a crash undoes the deletion, the next start repeats it. In production, the disk space is freed incrementally in the background.
+    /// Deletes a received database snapshot unless it is about to be installed. If a crash undoes
+    /// the deletion, the next start repeats it. In production, the disk space is freed
+    /// incrementally in the background.
     pub(super) fn remove_unused_db_snapshot(&self, index: u64) {
-        let is_wanted = self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
-        if !is_wanted && let Err(e) = self.files.disk.remove_file(&self.files.db_snapshot_path(index)) {
+        let is_wanted =
+            self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
+        if !is_wanted
+            && let Err(e) = self.files.disk.remove_file(&self.files.db_snapshot_path(index))
+        {
             tracing::warn!(path = %self.files.db_snapshot_path(index).display(), error = %e, "failed to remove orphaned .snap.db file");
         }
     }
@@ -205,7 +234,8 @@ impl<T> Member<T> {
         self.snapshots.retain(|peer| !store.is_removed(peer));
     }
 
-    /// Stops tracking snapshots whose followers have caught up. A follower that is active but still behind gets more time, because installing a snapshot reads all its keys.
+    /// Stops tracking snapshots whose followers have caught up. A follower that is active but still
+    /// behind gets more time, because installing a snapshot reads all its keys.
     fn prune_sent_snapshots(&mut self) {
         if self.snapshots.sent.is_empty() {
             return;
@@ -215,36 +245,50 @@ impl<T> Member<T> {
         // Only the leader knows the followers' progress.
         for (peer, progress) in self.raft.progress().filter(|_| self.leader_term.is_some()) {
             let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
-            // Passing the snapshot index is not enough: a follower that is still installing appends later entries only up to its memory limit.
-            if progress.match_index >= sent.index && progress.match_index + self.config.catchup_entries >= last {
+            // Passing the snapshot index is not enough: a follower that is still installing appends
+            // later entries only up to its memory limit.
+            if progress.match_index >= sent.index
+                && progress.match_index + self.config.catchup_entries >= last
+            {
                 sent.until_ms = Some(now_ms);
             } else if progress.recent_active {
                 sent.until_ms = sent.until_ms.map(|_| retain_until_ms);
             }
         }
-        self.snapshots.sent.retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
+        self.snapshots
+            .sent
+            .retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
     }
 
-    /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied entries are kept only for followers; one that needs compacted entries gets a database snapshot instead.
+    /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied
+    /// entries are kept only for followers; one that needs compacted entries gets a database
+    /// snapshot instead.
     pub(super) fn tick_log_compaction(&mut self) {
         self.prune_sent_snapshots();
-        let held = self.snapshots.must_retain_log() && self.raft.storage().bytes() <= MAX_RETAINED_LOG_BYTES;
+        let held = self.snapshots.must_retain_log()
+            && self.raft.storage().bytes() <= MAX_RETAINED_LOG_BYTES;
         let (index, storage) = (self.applied.index(), self.raft.storage());
-        // After a restart the backend can be ahead of raft's applied index. Do not compact entries that raft has yet to deliver.
+        // After a restart the backend can be ahead of raft's applied index. Do not compact entries
+        // that raft has yet to deliver.
         let replayed = self.raft.basic_status().applied >= index;
         let last_v2 = self.flush.last_v2;
-        let should_compact = index >= storage.snapshot().metadata.index + self.config.release_entries
+        let should_compact = index
+            >= storage.snapshot().metadata.index + self.config.release_entries
             || storage.bytes() > MAX_LOG_BYTES
             || (storage.first_index()..index).contains(&last_v2);
-        let Some(term) = storage.term(index).filter(|_| should_compact && replayed && !held) else { return };
-        let metadata = SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
+        let Some(term) = storage.term(index).filter(|_| should_compact && replayed && !held) else {
+            return;
+        };
+        let metadata =
+            SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
         let keep = self.config.catchup_entries.min(index.saturating_sub(last_v2));
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
         storage.compact(index, keep, MAX_LOG_BYTES);
     }
 
-    /// Starts the job that installs the leader's database snapshot. No other job may be running, because it could write to the old backend.
+    /// Starts the job that installs the leader's database snapshot. No other job may be running,
+    /// because it could write to the old backend.
     pub(super) fn start_install(&mut self, metadata: SnapshotMetadata) {
         self.log_incoming_snapshot(&metadata, "applying snapshot");
         let files = self.files.clone();
@@ -277,7 +321,8 @@ impl<T> Member<T> {
         for (id, lease) in self.applied.leases() {
             self.lessor.restore(id, lease.ttl(), lease.remaining_ttl());
         }
-        (self.flush.snapshot_index, self.flush.durable_snapshot_index) = (metadata.index, metadata.index);
+        (self.flush.snapshot_index, self.flush.durable_snapshot_index) =
+            (metadata.index, metadata.index);
         self.flush.last_flush_ms = self.now_ms;
         self.members_changed();
     }

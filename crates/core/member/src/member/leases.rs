@@ -1,7 +1,8 @@
-//! Lease timing: keepalives, expiry and lease checkpoints. The store holds the replicated lease state. The leader decides here, using its own clock, when a lease expires.
+//! Lease timing: keepalives, expiry and lease checkpoints. The store holds the replicated lease
+//! state. The leader decides here, using its own clock, when a lease expires.
 
 use super::{Internal, Member, Output, Waiter};
-use crate::{Request, Response, Principal, access};
+use crate::{Principal, Request, Response, access};
 use api::pb::etcdserverpb as pb;
 use api::raft::EntryKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,7 +14,8 @@ const EXPIRY_INTERVAL_MS: u64 = 500;
 const EXPIRY_BATCH: usize = 500;
 /// Maximum number of concurrent proposals that revoke expired leases.
 const REVOKES_IN_FLIGHT: usize = 16;
-/// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the user name, which must fit in a backend key.
+/// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the
+/// user name, which must fit in a backend key.
 const LEASE_ENTRY_MAX: usize = 64 << 10;
 /// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
@@ -46,48 +48,69 @@ impl<T> LeaseExpiry<T> {
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        std::mem::take(&mut self.waiting).into_values().flatten().map(|(responder, _)| responder).collect()
+        std::mem::take(&mut self.waiting)
+            .into_values()
+            .flatten()
+            .map(|(responder, _)| responder)
+            .collect()
     }
 }
 
 impl<T> Member<T> {
     /// Admits a LeaseKeepAlive or LeaseTimeToLive request. A follower forwards it to the leader.
     ///
-    /// The leader treats it as a linearizable read (etcd `ensureLeadership`, `waitAppliedIndex`). Otherwise a deposed leader could grant a TTL that its successor does not know about, or a lagging leader could miss a new lease.
-    pub(super) fn admit_lease_request(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), (T, api::Error)> {
+    /// The leader treats it as a linearizable read (etcd `ensureLeadership`, `waitAppliedIndex`).
+    /// Otherwise a deposed leader could grant a TTL that its successor does not know about, or a
+    /// lagging leader could miss a new lease.
+    pub(super) fn admit_lease_request(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), (T, api::Error)> {
         if self.leader_term.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
-                && let Err(e) = access::check_renewal(principal, r.id, &self.applied, &mut self.lease_access)
+                && let Err(e) =
+                    access::check_renewal(principal, r.id, &self.applied, &mut self.lease_access)
             {
                 return Err((responder, e));
             }
             self.out.push(Output::Forward { responder, principal: principal.clone(), request });
             return Ok(());
         }
-        if let (true, Request::LeaseKeepAlive(r)) = (failpoint::mutant!("renewalUnconfirmed"), &request) {
+        if let (true, Request::LeaseKeepAlive(r)) =
+            (failpoint::mutant!("renewalUnconfirmed"), &request)
+        {
             self.keep_alive(responder, principal, r.id);
             return Ok(());
         }
         self.read(responder, principal, request)
     }
 
-    /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that index to be applied.
+    /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that
+    /// index to be applied.
     pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: i64) {
-        if let Err(e) = access::check_renewal(principal, lease, &self.applied, &mut self.lease_access) {
+        if let Err(e) =
+            access::check_renewal(principal, lease, &self.applied, &mut self.lease_access)
+        {
             return self.reply(responder, Err(e));
         }
         match self.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };
-                self.propose_as(Waiter::Renew(responder, principal.clone(), lease), |q| q.lease_checkpoint = Some(request));
+                self.propose_as(Waiter::Renew(responder, principal.clone(), lease), |q| {
+                    q.lease_checkpoint = Some(request)
+                });
             }
             Renewal::Renewed { ttl, .. } => {
                 self.counters.leases_renewed += 1;
                 self.reply_keep_alive(responder, lease, ttl);
             }
             Renewal::Unknown => self.reply_keep_alive(responder, lease, 0),
-            Renewal::Expired => self.leases.waiting.entry(lease).or_default().push((responder, principal.clone())),
+            Renewal::Expired => {
+                self.leases.waiting.entry(lease).or_default().push((responder, principal.clone()))
+            }
             // This member has just lost leadership, so forward to the new leader.
             Renewal::NotPrimary => self.forward_keep_alive(responder, principal.clone(), lease),
         }
@@ -98,12 +121,15 @@ impl<T> Member<T> {
         self.out.push(Output::Forward { responder, principal, request });
     }
 
-    /// Demotes the lessor after losing leadership. Keepalives that waited for a revocation are forwarded, because the new leader may keep their lease alive (etcd `demotec`).
+    /// Demotes the lessor after losing leadership. Keepalives that waited for a revocation are
+    /// forwarded, because the new leader may keep their lease alive (etcd `demotec`).
     pub(super) fn demote_lessor(&mut self) {
         self.lessor.demote();
         self.leases.expired.clear();
         for (lease, waiting) in std::mem::take(&mut self.leases.waiting) {
-            waiting.into_iter().for_each(|(responder, principal)| self.forward_keep_alive(responder, principal, lease));
+            waiting.into_iter().for_each(|(responder, principal)| {
+                self.forward_keep_alive(responder, principal, lease)
+            });
         }
     }
 
@@ -112,14 +138,26 @@ impl<T> Member<T> {
         self.reply(responder, Ok(Response::LeaseKeepAlive(response)));
     }
 
-    /// Serves a LeaseTimeToLive request. As for [`Member::keep_alive`], leadership must have been confirmed with ReadIndex.
-    pub(super) fn time_to_live(&mut self, responder: T, principal: &Principal, request: &pb::LeaseTimeToLiveRequest) {
+    /// Serves a LeaseTimeToLive request. As for [`Member::keep_alive`], leadership must have been
+    /// confirmed with ReadIndex.
+    pub(super) fn time_to_live(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: &pb::LeaseTimeToLiveRequest,
+    ) {
         let ttl_request = Request::LeaseTimeToLive(*request);
         if self.leader_term.is_none() {
-            return self.out.push(Output::Forward { responder, principal: principal.clone(), request: ttl_request });
+            return self.out.push(Output::Forward {
+                responder,
+                principal: principal.clone(),
+                request: ttl_request,
+            });
         }
         // Authorize again, because permissions may have changed since the request was admitted.
-        if let Err(e) = access::check_admission(principal, &ttl_request, &self.applied, &mut self.lease_access) {
+        if let Err(e) =
+            access::check_admission(principal, &ttl_request, &self.applied, &mut self.lease_access)
+        {
             return self.reply(responder, Err(e));
         }
         failpoint::point!("beforeLookupWhenLeaseTimeToLive");
@@ -130,7 +168,13 @@ impl<T> Member<T> {
                 let keys = if request.keys { lease.keys() } else { Vec::new() };
                 pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
             }
-            _ => pb::LeaseTimeToLiveResponse { header, id, ttl: -1, granted_ttl: 0, keys: Vec::new() },
+            _ => pb::LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: -1,
+                granted_ttl: 0,
+                keys: Vec::new(),
+            },
         };
         self.reply(responder, Ok(Response::LeaseTimeToLive(response)));
     }
@@ -149,7 +193,8 @@ impl<T> Member<T> {
         }
     }
 
-    /// Queues expired leases for revocation and proposes due lease checkpoints. Does nothing on a follower.
+    /// Queues expired leases for revocation and proposes due lease checkpoints. Does nothing on a
+    /// follower.
     pub(super) fn tick_leases(&mut self) {
         if self.leader_term.is_none() {
             return;
@@ -164,25 +209,30 @@ impl<T> Member<T> {
         }
     }
 
-    /// Proposes revocations for a limited number of expired leases. Only the leader does so, directly into its own log, so a revocation is never forwarded to a later leader.
+    /// Proposes revocations for a limited number of expired leases. Only the leader does so,
+    /// directly into its own log, so a revocation is never forwarded to a later leader.
     pub(super) fn propose_revocations(&mut self) {
         let mut regranted = None;
         while self.leader_term.is_some()
             && self.leases.can_revoke()
             && let Some(id) = self.leases.expired.pop_front()
         {
-            // While the lease was queued, a client may have revoked it and granted a new one with the same ID.
+            // While the lease was queued, a client may have revoked it and granted a new one with
+            // the same ID.
             if !self.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
-            // If unapplied entries revoke and regrant this ID, a later revocation would hit the new lease. If those entries fail, the lessor reports the old lease as expired again.
+            // If unapplied entries revoke and regrant this ID, a later revocation would hit the new
+            // lease. If those entries fail, the lessor reports the old lease as expired again.
             if regranted.get_or_insert_with(|| self.regranted()).contains(&id) {
                 continue;
             }
             self.leases.revoking += 1;
             let request = pb::LeaseRevokeRequest { id };
             let root = self.applied.auth().root_claim();
-            self.propose_with_identity(root, Waiter::Internal(Internal::Revoke(id)), |q| q.lease_revoke = Some(request));
+            self.propose_with_identity(root, Waiter::Internal(Internal::Revoke(id)), |q| {
+                q.lease_revoke = Some(request)
+            });
         }
     }
 
@@ -190,11 +240,14 @@ impl<T> Member<T> {
     fn regranted(&self) -> BTreeSet<i64> {
         let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
-        let requests = entries.filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
+        let requests = entries
+            .filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
         // Skip entries that cannot be decoded; apply handles them.
         for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
             revoked.extend(request.lease_revoke.map(|revoke| revoke.id));
-            regranted.extend(request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)));
+            regranted.extend(
+                request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)),
+            );
         }
         regranted
     }
@@ -202,10 +255,14 @@ impl<T> Member<T> {
     fn propose_checkpoints(&mut self) {
         let due = self.lessor.checkpoints_due(self.now_ms);
         for batch in due.chunks(CHECKPOINT_BATCH) {
-            let checkpoints =
-                batch.iter().map(|&(id, remaining_ttl)| pb::LeaseCheckpoint { id, remaining_ttl }).collect();
+            let checkpoints = batch
+                .iter()
+                .map(|&(id, remaining_ttl)| pb::LeaseCheckpoint { id, remaining_ttl })
+                .collect();
             let request = pb::LeaseCheckpointRequest { checkpoints };
-            self.propose_internal(Internal::LeaseCheckpoint, |q| q.lease_checkpoint = Some(request));
+            self.propose_internal(Internal::LeaseCheckpoint, |q| {
+                q.lease_checkpoint = Some(request)
+            });
         }
     }
 }

@@ -1,6 +1,11 @@
-//! Reconstructs the cluster membership from the newest WAL snapshot record and the conf changes after it.
+//! Reconstructs the cluster membership from the newest WAL snapshot record and the conf changes
+//! after it.
 //!
-//! Before etcd 3.7 this was the authoritative membership; 3.7 uses the backend's `members` bucket. In older data the bucket can be wrong: Go etcd 3.5.1 to 3.5.19 did not persist promotions there (etcd #19557), and before 3.5.26 removed members could reappear (etcd #20967). Database snapshots spread these errors to followers. A member that trusted the bucket could mistake voters for learners, elect itself without them, and lose acknowledged writes.
+//! Before etcd 3.7 this was the authoritative membership; 3.7 uses the backend's `members` bucket.
+//! In older data the bucket can be wrong: Go etcd 3.5.1 to 3.5.19 did not persist promotions there
+//! (etcd #19557), and before 3.5.26 removed members could reappear (etcd #20967). Database
+//! snapshots spread these errors to followers. A member that trusted the bucket could mistake
+//! voters for learners, elect itself without them, and lose acknowledged writes.
 
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind};
@@ -9,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use store::{ChangeContext, Store};
 use wal::{Replay, WalSnapshot};
 
-/// The membership obtained by replaying conf changes. `members` maps each ID to whether it is a learner.
+/// The membership obtained by replaying conf changes. `members` maps each ID to whether it is a
+/// learner.
 #[derive(Clone)]
 pub(super) struct MemberSet {
     pub members: BTreeMap<u64, bool>,
@@ -27,10 +33,12 @@ impl MemberSet {
         if entry.kind != EntryKind::ConfChange {
             return Ok(());
         }
-        let change = ConfChange::decode(entry.data.clone())
-            .map_err(|e| Fatal::new(format!("WAL entry {} contains an invalid conf change: {e}", entry.index)))?;
+        let change = ConfChange::decode(entry.data.clone()).map_err(|e| {
+            Fatal::new(format!("WAL entry {} contains an invalid conf change: {e}", entry.index))
+        })?;
         let id = change.node_id;
-        let promotes = serde_json::from_slice::<ChangeContext>(&change.context).is_ok_and(|context| context.is_promote);
+        let promotes = serde_json::from_slice::<ChangeContext>(&change.context)
+            .is_ok_and(|context| context.is_promote);
         // Ignore the conf changes that members reject at apply time.
         match (change.kind, self.members.get(&id)) {
             (ConfChangeKind::RemoveNode, Some(false)) if self.voters() == 1 => {}
@@ -54,16 +62,27 @@ impl MemberSet {
     }
 
     fn conf_state(&self) -> ConfState {
-        let ids = |learner| self.members.iter().filter(|(_, is_learner)| **is_learner == learner).map(|(id, _)| *id).collect();
+        let ids = |learner| {
+            self.members
+                .iter()
+                .filter(|(_, is_learner)| **is_learner == learner)
+                .map(|(id, _)| *id)
+                .collect()
+        };
         ConfState { voters: ids(false), learners: ids(true), ..ConfState::default() }
     }
 }
 
-/// Corrects the backend's membership to match the WAL. Does nothing from storage version 3.7 on, where the backend is authoritative.
+/// Corrects the backend's membership to match the WAL. Does nothing from storage version 3.7 on,
+/// where the backend is authoritative.
 ///
 /// # Errors
 /// A voter is missing from the backend, so its peer URLs are unknown.
-pub(super) fn reconcile_members(store: &mut Store, snapshot: &WalSnapshot, replay: &Replay) -> Result<(), Fatal> {
+pub(super) fn reconcile_members(
+    store: &mut Store,
+    snapshot: &WalSnapshot,
+    replay: &Replay,
+) -> Result<(), Fatal> {
     let version = store.storage_version().and_then(Version::parse);
     if version.is_some_and(|v| (v.major, v.minor) >= (3, 7)) {
         return Ok(());
@@ -76,12 +95,21 @@ pub(super) fn reconcile_members(store: &mut Store, snapshot: &WalSnapshot, repla
     };
     let mut member_set = MemberSet::new(&conf);
     let applied = store.consistent_index();
-    replay.entries.iter().take_while(|entry| entry.index <= applied).try_for_each(|entry| member_set.apply(entry))?;
-    // Only the snapshot's voters must be in the backend, because later additions may have been rejected at apply time.
-    let missing = conf.voters.iter().find(|id| member_set.members.get(id) == Some(&false) && !store.is_member(**id));
+    replay
+        .entries
+        .iter()
+        .take_while(|entry| entry.index <= applied)
+        .try_for_each(|entry| member_set.apply(entry))?;
+    // Only the snapshot's voters must be in the backend, because later additions may have been
+    // rejected at apply time.
+    let missing = conf
+        .voters
+        .iter()
+        .find(|id| member_set.members.get(id) == Some(&false) && !store.is_member(**id));
     if let Some(id) = missing {
         return Err(Fatal::new(format!(
-            "the WAL and the database do not match: voting member {id:x} is missing from the database. Restore a backup of the data directory, or restore a snapshot"
+            "the WAL and the database do not match: voting member {id:x} is missing from the \
+             database. Restore a backup of the data directory, or restore a snapshot"
         )));
     }
     store.reconcile_members(&member_set.conf_state());
@@ -106,7 +134,12 @@ mod tests {
             (ConfChangeKind::RemoveNode, 1, String::new(), vec![2], vec![]),
         ] {
             let change = ConfChange { id: 0, kind, node_id, context: context.into() };
-            let entry = Entry { term: 1, index: 1, kind: EntryKind::ConfChange, data: change.encode().into() };
+            let entry = Entry {
+                term: 1,
+                index: 1,
+                kind: EntryKind::ConfChange,
+                data: change.encode().into(),
+            };
             member_set.apply(&entry).unwrap();
             let found = member_set.conf_state();
             assert_eq!((found.voters, found.learners), (voters, learners), "{kind:?} {node_id}");

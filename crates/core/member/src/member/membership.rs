@@ -1,10 +1,12 @@
 //! Membership changes (add, remove, update and promote) and leadership transfer requests.
 //!
-//! The checks here run before a change is proposed and protect the quorum (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when it is applied.
+//! The checks here run before a change is proposed and protect the quorum
+//! (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when
+//! it is applied.
 
 use super::events::{duration_text, hex};
 use super::{Member, Output, request_timeout_ms};
-use crate::{Request, Response, Principal};
+use crate::{Principal, Request, Response};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
@@ -13,9 +15,11 @@ use std::collections::BTreeMap;
 
 /// How long a peer must have been connected to count as healthy (etcd `HealthInterval`).
 const HEALTHY_MS: u64 = 5000;
-/// Percentage of the leader's log that a learner must have before it can be promoted (etcd `readyPercentThreshold`).
+/// Percentage of the leader's log that a learner must have before it can be promoted (etcd
+/// `readyPercentThreshold`).
 pub(super) const READY_PERCENT: u64 = 90;
-/// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would wait forever for a change that raft dropped.
+/// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would
+/// wait forever for a change that raft dropped.
 const CHANGE_TIMEOUT_MS: u64 = 60_000;
 
 /// A client request that waits for its membership change to be applied.
@@ -40,7 +44,7 @@ enum ChangeKind {
 #[derive(Debug)]
 pub struct Membership<T> {
     waiting: BTreeMap<u64, PendingChange<T>>,
-    /// Time at which each connected peer became active, in milliseconds of the driver's clock.
+    /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
     active_since: BTreeMap<u64, u64>,
     /// MoveLeader requests that wait for their target to become the leader.
     transfers: Vec<PendingTransfer<T>>,
@@ -89,7 +93,8 @@ impl<T> Membership<T> {
         self.waiting.get(&id).map(|pending| &pending.responder)
     }
 
-    /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs from what clients see.
+    /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs
+    /// from what clients see.
     fn count_promote_failure(&mut self, error: &api::Error) {
         let text = match error {
             api::Error::MemberNotFound => "membership: ID not found",
@@ -100,11 +105,15 @@ impl<T> Membership<T> {
     }
 
     pub fn drain(&mut self) -> Vec<T> {
-        let pending = std::mem::take(&mut self.waiting).into_values().map(|pending| pending.responder);
-        let promotion = std::mem::take(&mut self.promotions).into_iter().map(|promotion| promotion.responder);
+        let pending =
+            std::mem::take(&mut self.waiting).into_values().map(|pending| pending.responder);
+        let promotion =
+            std::mem::take(&mut self.promotions).into_iter().map(|promotion| promotion.responder);
         pending
             .chain(promotion)
-            .chain(std::mem::take(&mut self.transfers).into_iter().map(|transfer| transfer.responder))
+            .chain(
+                std::mem::take(&mut self.transfers).into_iter().map(|transfer| transfer.responder),
+            )
             .collect()
     }
 }
@@ -117,22 +126,40 @@ fn quorum(voters: usize) -> usize {
 type Rejected<T> = (T, api::Error);
 
 impl<T> Member<T> {
-    /// Sets the time at which each connected peer became active, in milliseconds of the driver's clock. Disconnected peers are omitted. The driver calls this on every tick.
+    /// Sets the time at which each connected peer became active, in milliseconds of the runtime's
+    /// clock. Disconnected peers are omitted. The runtime calls this on every tick.
     pub fn set_active(&mut self, since_ms: BTreeMap<u64, u64>) {
         self.membership.active_since = since_ms;
     }
 
     /// Admits a membership change request. Its URLs must already be validated and sorted.
-    pub(super) fn change_membership(&mut self, responder: T, principal: &Principal, request: Request) -> Result<(), Rejected<T>> {
+    pub(super) fn change_membership(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: Request,
+    ) -> Result<(), Rejected<T>> {
         let outcome = match &request {
             Request::MemberAdd(r) => self.plan_add(r),
             Request::MemberRemove(r) => self.plan_remove(r.id),
             Request::MemberUpdate(r) => self.plan_update(r),
             Request::MemberPromote(r) => {
                 let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
-                return self.promote(PendingPromotion { responder, principal: principal.clone(), id: r.id, deadline_ms });
+                return self.promote(PendingPromotion {
+                    responder,
+                    principal: principal.clone(),
+                    id: r.id,
+                    deadline_ms,
+                });
             }
-            other => return Err((responder, api::Error::Other(format!("internal error: not a membership change: {other:?}").into()))),
+            other => {
+                return Err((
+                    responder,
+                    api::Error::Other(
+                        format!("internal error: not a membership change: {other:?}").into(),
+                    ),
+                ));
+            }
         };
         match outcome {
             Ok((kind, change)) => self.propose_change(responder, kind, change),
@@ -145,56 +172,76 @@ impl<T> Member<T> {
 
     /// Proposes a promotion, forwards it to the leader, or keeps it until its deadline.
     ///
-    /// A learner reports that it is ready once it has applied the log, which can be before its acknowledgement reaches the
-    /// leader. In a short log a single entry decides [`READY_PERCENT`], so a learner that has started gets an election
-    /// timeout to catch up before the request is refused.
+    /// A learner reports that it is ready once it has applied the log, which can be before its
+    /// acknowledgement reaches the leader. In a short log a single entry decides [`READY_PERCENT`],
+    /// so a learner that has started gets an election timeout to catch up before the request is
+    /// refused.
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
             let request = Request::MemberPromote(pb::MemberPromoteRequest { id });
-            self.out.push(Output::Forward { responder: promotion.responder, principal: promotion.principal, request });
+            self.out.push(Output::Forward {
+                responder: promotion.responder,
+                principal: promotion.principal,
+                request,
+            });
             return Ok(());
         }
         let has_started = self.raft.progress().any(|(peer, p)| peer == id && p.match_index > 0)
             || self.applied.members().iter().any(|m| m.id == id && !m.name.is_empty());
         match self.plan_promote(id) {
             Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
-            Err(api::Error::LearnerNotReady) if has_started && self.now_ms < promotion.deadline_ms => {
+            Err(api::Error::LearnerNotReady)
+                if has_started && self.now_ms < promotion.deadline_ms =>
+            {
                 self.membership.promotions.push(promotion);
                 Ok(())
             }
             Err(error) => {
-                self.log_rejected_change(&Request::MemberPromote(pb::MemberPromoteRequest { id }), &error);
+                self.log_rejected_change(
+                    &Request::MemberPromote(pb::MemberPromoteRequest { id }),
+                    &error,
+                );
                 self.membership.count_promote_failure(&error);
                 Err((promotion.responder, error))
             }
         }
     }
 
-    fn propose_change(&mut self, responder: T, kind: ChangeKind, mut change: ConfChange) -> Result<(), Rejected<T>> {
+    fn propose_change(
+        &mut self,
+        responder: T,
+        kind: ChangeKind,
+        mut change: ConfChange,
+    ) -> Result<(), Rejected<T>> {
         change.id = self.ids.next_id();
         let deadline_ms = self.now_ms + CHANGE_TIMEOUT_MS;
-        self.membership
-            .waiting
-            .insert(change.id, PendingChange { responder, kind, subject: (change.kind, change.node_id), deadline_ms });
+        self.membership.waiting.insert(
+            change.id,
+            PendingChange { responder, kind, subject: (change.kind, change.node_id), deadline_ms },
+        );
         self.submit_change(change);
         Ok(())
     }
 
-    /// Returns whether the leader accepts conf changes. A new leader silently drops them until it has applied all entries from earlier terms, which is certain once an entry of its own term is applied.
+    /// Returns whether the leader accepts conf changes. A new leader silently drops them until it
+    /// has applied all entries from earlier terms, which is certain once an entry of its own term
+    /// is applied.
     fn accepts_conf_changes(&self) -> bool {
         let status = self.raft.basic_status();
         !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
     }
 
-    /// Proposes a conf change if its client is still waiting. During a leader change, holds it for the new leader.
+    /// Proposes a conf change if its client is still waiting. During a leader change, holds it for
+    /// the new leader.
     pub(super) fn submit_change(&mut self, change: ConfChange) {
         if !self.membership.waiting.contains_key(&change.id) {
             return;
         }
         let accepted = match self.accepts_conf_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
-            // Hold at most one change. The leader would accept only the first, and each passed the quorum checks without the others.
+            // Hold at most one change. The leader would accept only the first, and each passed the
+            // quorum checks without the others.
             false => self.hold_change(&change),
         };
         if !accepted {
@@ -209,24 +256,32 @@ impl<T> Member<T> {
         }
     }
 
-    fn plan_add(&mut self, r: &pb::MemberAddRequest) -> Result<(ChangeKind, ConfChange), api::Error> {
+    fn plan_add(
+        &mut self,
+        r: &pb::MemberAddRequest,
+    ) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_add(r.is_learner)?;
         let id = member_id(&r.peer_ur_ls, "", Some(self.wall_ms() / 1000));
-        let kind = if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
+        let kind =
+            if r.is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
         let context = store::Member { id, is_learner: r.is_learner, ..with_urls(&r.peer_ur_ls) };
         Ok((ChangeKind::Add(id), change(kind, id, context.json())))
     }
 
     fn plan_remove(&self, id: u64) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_remove(id)?;
-        // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster could not continue.
+        // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
+        // could not continue.
         if self.voters().iter().map(|m| m.id).eq([id]) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
         Ok((ChangeKind::Remove, change(ConfChangeKind::RemoveNode, id, String::new())))
     }
 
-    fn plan_update(&self, r: &pb::MemberUpdateRequest) -> Result<(ChangeKind, ConfChange), api::Error> {
+    fn plan_update(
+        &self,
+        r: &pb::MemberUpdateRequest,
+    ) -> Result<(ChangeKind, ConfChange), api::Error> {
         let context = store::Member { id: r.id, ..with_urls(&r.peer_ur_ls) };
         Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, r.id, context.json())))
     }
@@ -253,7 +308,10 @@ impl<T> Member<T> {
 
     /// Counts the members that have been connected since `since_ms`, including this member.
     pub(super) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
-        members.iter().filter(|m| m.id == self.member_id || self.is_connected(m.id, since_ms)).count()
+        members
+            .iter()
+            .filter(|m| m.id == self.member_id || self.is_connected(m.id, since_ms))
+            .count()
     }
 
     /// Returns whether `peer` has been connected continuously since `since_ms`.
@@ -297,9 +355,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Checks that the learner has caught up enough to be promoted. Only the leader has this information.
+    /// Checks that the learner has caught up enough to be promoted. Only the leader has this
+    /// information.
     fn check_learner_ready(&self, id: u64) -> Result<(), api::Error> {
-        let matched = |peer: u64| self.raft.progress().find(|(id, _)| *id == peer).map(|(_, p)| p.match_index);
+        let matched = |peer: u64| {
+            self.raft.progress().find(|(id, _)| *id == peer).map(|(_, p)| p.match_index)
+        };
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
         let leader = matched(self.member_id).unwrap_or(0);
         match learner * 100 < leader * READY_PERCENT {
@@ -310,7 +371,11 @@ impl<T> Member<T> {
 
     /// Responds to the client whose conf change was applied, or was rejected at apply time.
     pub(super) fn complete_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
-        let Some(PendingChange { responder, kind, subject, .. }) = self.membership.waiting.remove(&id) else { return };
+        let Some(PendingChange { responder, kind, subject, .. }) =
+            self.membership.waiting.remove(&id)
+        else {
+            return;
+        };
         if outcome.is_ok() {
             tracing::info!(
                 local_member_id = hex(self.member_id),
@@ -337,9 +402,15 @@ impl<T> Member<T> {
                 let member = members.iter().find(|m| m.id == id).cloned();
                 Response::MemberAdd(pb::MemberAddResponse { header, member, members })
             }
-            ChangeKind::Remove => Response::MemberRemove(pb::MemberRemoveResponse { header, members }),
-            ChangeKind::Update => Response::MemberUpdate(pb::MemberUpdateResponse { header, members }),
-            ChangeKind::Promote => Response::MemberPromote(pb::MemberPromoteResponse { header, members }),
+            ChangeKind::Remove => {
+                Response::MemberRemove(pb::MemberRemoveResponse { header, members })
+            }
+            ChangeKind::Update => {
+                Response::MemberUpdate(pb::MemberUpdateResponse { header, members })
+            }
+            ChangeKind::Promote => {
+                Response::MemberPromote(pb::MemberPromoteResponse { header, members })
+            }
         }
     }
 
@@ -350,7 +421,11 @@ impl<T> Member<T> {
             }
         }
         let now_ms = self.now_ms;
-        let expired: Vec<_> = self.membership.waiting.extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms).collect();
+        let expired: Vec<_> = self
+            .membership
+            .waiting
+            .extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms)
+            .collect();
         for (_, pending) in expired {
             if matches!(pending.kind, ChangeKind::Promote) {
                 self.membership.count_promote_failure(&api::Error::Timeout);
@@ -359,7 +434,8 @@ impl<T> Member<T> {
         }
     }
 
-    /// Starts a leadership transfer to the voter `target`. The response is sent once it is the leader.
+    /// Starts a leadership transfer to the voter `target`. The response is sent once it is the
+    /// leader.
     pub(super) fn move_leader(&mut self, responder: T, target: u64) -> Result<(), Rejected<T>> {
         if self.raft.leader() != self.member_id {
             return Err((responder, api::Error::NotLeader));
@@ -385,12 +461,16 @@ impl<T> Member<T> {
     /// Responds to the MoveLeader requests that have succeeded or timed out.
     pub(super) fn complete_transfers(&mut self) {
         let (leader, now_ms) = (self.raft.leader(), self.now_ms);
-        let is_done = |transfer: &mut PendingTransfer<T>| transfer.target == leader || transfer.deadline_ms <= now_ms;
+        let is_done = |transfer: &mut PendingTransfer<T>| {
+            transfer.target == leader || transfer.deadline_ms <= now_ms
+        };
         let done: Vec<_> = self.membership.transfers.extract_if(.., is_done).collect();
         for PendingTransfer { responder, target, deadline_ms } in done {
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
-                false => Err(api::Error::Other("etcdserver: request timed out, leader transfer took too long".into())),
+                false => Err(api::Error::Other(
+                    "etcdserver: request timed out, leader transfer took too long".into(),
+                )),
             };
             let local_member_id = hex(self.member_id);
             match &result {

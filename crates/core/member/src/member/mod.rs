@@ -1,41 +1,49 @@
-//! The member state machine. It owns raft, pending client requests, lease timers and all other decisions that must be serialized.
+//! The member state machine. It owns raft, pending client requests, lease timers and all other
+//! decisions that must be serialized.
 //!
-//! [`Member::call`] admits a request and [`Member::tick`] advances the clock. [`Member::step`] moves queued work through append, commit and apply, and puts the results in the outbox. Invariants:
+//! [`Member::call`] admits a request and [`Member::tick`] advances the clock. [`Member::step`]
+//! moves queued work through append, commit and apply, and puts the results in the outbox.
+//! Invariants:
 //!
-//! * Entries are applied only when committed **and** locally durable, so consistent index ≤ last WAL index.
+//! * Entries are applied only when committed **and** locally durable, so consistent index ≤ last
+//!   WAL index.
 //! * No reply or watch event is sent before its entry is durable.
-//! * At most one backend flush runs at a time. The flush precedes the `.snap` file, which precedes the release of WAL segments.
-//! * Only the leader proposes to revoke an expired lease, and only into its own log. Apply does not check the expiry again.
+//! * At most one backend flush runs at a time. The flush precedes the `.snap` file, which precedes
+//!   the release of WAL segments.
+//! * Only the leader proposes to revoke an expired lease, and only into its own log. Apply does not
+//!   check the expiry again.
 
 mod admit;
 mod boot;
-mod flush;
 mod compaction;
 mod events;
-mod stats;
+mod flush;
 mod force;
 mod held;
 mod install;
 mod leases;
+mod member_set;
 mod membership;
 mod peers;
 mod pending;
 mod replies;
-mod member_set;
+mod stats;
 mod step;
 mod verify;
 mod versions;
 
 pub use admit::APPLY_GAP_MAX;
-pub use boot::{InitialCluster, BootConfig, InitialMember};
+pub use boot::{BootConfig, InitialCluster, InitialMember};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
-pub use stats::{MemberStats, Counters};
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
 pub use pending::Outcome;
+pub use stats::{Counters, MemberStats};
 pub use verify::Verify;
 
 use crate::autocompact::{AutoCompactor, Policy};
-use crate::{Fatal, IdGenerator, WalTask, WalWriter, WalSynced, Request, TokenChange, Principal, access};
+use crate::{
+    Fatal, IdGenerator, Principal, Request, TokenChange, WalSynced, WalTask, WalWriter, access,
+};
 use api::raft::Message;
 use flush::FlushState;
 use pending::{Internal, Pending, Waiter};
@@ -59,11 +67,14 @@ pub struct Config {
     pub seed: u64,
     /// Number of applied entries that triggers a new `.snap` file.
     pub snapshot_count: u64,
-    /// Number of raft entries kept in memory after a raft snapshot, so that slow followers can catch up.
+    /// Number of raft entries kept in memory after a raft snapshot, so that slow followers can
+    /// catch up.
     pub catchup_entries: u64,
-    /// Number of applied entries between compactions of the in-memory raft log; at least 1. See [`RELEASE_ENTRIES`].
+    /// Number of applied entries between compactions of the in-memory raft log; at least 1. See
+    /// [`RELEASE_ENTRIES`].
     pub release_entries: u64,
-    /// How long to postpone raft log compaction after sending a database snapshot to a follower. See [`RELEASE_DELAY_MS`].
+    /// How long to postpone raft log compaction after sending a database snapshot to a follower.
+    /// See [`RELEASE_DELAY_MS`].
     pub release_delay_ms: u64,
     pub max_snapshots: usize,
     pub max_wals: usize,
@@ -80,32 +91,45 @@ pub struct Config {
     /// Interval between lease checkpoints (feature gate `LeaseCheckpoint`); `None` disables them.
     pub lease_checkpoint_ms: Option<u64>,
     pub tuning: Tuning,
-    /// Size of unflushed new records, in bytes, that triggers a backend flush. New records are appended, so frequent small flushes cost the same as a few large ones. Deletions and overwritten changes trigger a flush only when all unflushed changes use four times this much memory.
+    /// Size of unflushed new records, in bytes, that triggers a backend flush. New records are
+    /// appended, so frequent small flushes cost the same as a few large ones. Deletions and
+    /// overwritten changes trigger a flush only when all unflushed changes use four times this much
+    /// memory.
     pub flush_bytes: usize,
     /// Maximum time that a change waits before a backend flush starts.
     pub flush_interval_ms: u64,
-    /// Memory limit in bytes, applied separately to unflushed changes and to uncommitted proposals. New proposals are rejected while either exceeds it.
+    /// Memory limit in bytes, applied separately to unflushed changes and to uncommitted proposals.
+    /// New proposals are rejected while either exceeds it.
     pub max_unwritten_bytes: usize,
 }
 
-/// Feature gates and rarely changed settings. The defaults match Go etcd, except for `fast_lease_keep_alive`.
+/// Feature gates and rarely changed settings. The defaults match Go etcd, except for
+/// `fast_lease_keep_alive`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply backlog at which other proposals are rejected.
+    /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply
+    /// backlog at which other proposals are rejected.
     pub priority_request: bool,
-    /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply committed entries. A keepalive can then succeed after another client has seen the lease revoked (etcd issue 20615).
+    /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply
+    /// committed entries. A keepalive can then succeed after another client has seen the lease
+    /// revoked (etcd issue 20615).
     pub fast_lease_keep_alive: bool,
     /// Interval at which the leader checks whether a downgrade has finished; 0 disables the check.
     pub downgrade_check_ms: u64,
     /// Number of unflushed entries that triggers a backend flush.
     pub flush_entries: Option<u64>,
-    /// Maximum burst of extra backend flushes that start as soon as the member has applied its whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`]. Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms commits, while sustained writes are still batched.
+    /// Maximum burst of extra backend flushes that start as soon as the member has applied its
+    /// whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`].
+    /// Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms
+    /// commits, while sustained writes are still batched.
     pub idle_flushes: u64,
     /// Defragments the backend at startup if that frees at least this many bytes.
     pub defrag_threshold_bytes: Option<u64>,
-    /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that has any.
+    /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that
+    /// has any.
     pub drop_v2_data: bool,
-    /// Maximum number of keys that a request deletes before the member yields to peers and clients. It has no flag; simulations lower it.
+    /// Maximum number of keys that a request deletes before the member yields to peers and clients.
+    /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
 }
 
@@ -125,24 +149,29 @@ impl Default for Tuning {
     }
 }
 
-/// An action that the driver must carry out for the member. Outputs must be handled in order.
+/// An action that the runtime must carry out for the member. Outputs must be handled in order.
 #[derive(Debug)]
 pub enum Output<T> {
     /// Send this result to the caller of a request.
     Reply { responder: T, result: Outcome },
-    /// Run this read on the latest published [`Applied`], which is recent enough for it, after authorizing it with [`crate::access::check_read`].
+    /// Run this read on the latest published [`Applied`], which is recent enough for it, after
+    /// authorizing it with [`crate::access::check_read`].
     Read { responder: T, principal: Principal, request: Request },
-    /// A batch of entries was applied. The new state must reach readers before the replies that follow are sent, and the watch hub before the next batch.
+    /// A batch of entries was applied. The new state must reach readers before the replies that
+    /// follow are sent, and the watch hub before the next batch.
     Published { applied: Arc<Applied>, changes: Vec<Change> },
     /// Run the job on a background thread and pass the result to [`Member::on_flush_done`].
     Flush(Box<FlushJob>),
-    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied` to the caller.
+    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
+    /// to the caller.
     Snapshot { responder: T },
     /// The member has published its name and client URLs and is ready to serve clients.
     Serving,
-    /// Send `message` to the peer with a database snapshot of `applied`, then call `Member::report_snapshot`.
+    /// Send `message` to the peer with a database snapshot of `applied`, then call
+    /// `Member::report_snapshot`.
     SendSnapshot { message: Message, applied: Arc<Applied> },
-    /// A database snapshot from the leader replaced the local backend. Watchers have missed the events in between.
+    /// A database snapshot from the leader replaced the local backend. Watchers have missed the
+    /// events in between.
     Replaced { applied: Arc<Applied> },
     /// Fetch the versions of all peers and pass them to [`Member::peer_versions`].
     FetchVersions,
@@ -152,7 +181,8 @@ pub enum Output<T> {
     Tokens(TokenChange),
     /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
     MembersChanged,
-    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its peers learn of the removal.
+    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its
+    /// peers learn of the removal.
     Removed,
     /// A message to log for the operator.
     Note(String),
@@ -180,14 +210,15 @@ struct ReadBatch<T> {
     reads: Vec<PendingRead<T>>,
 }
 
-/// One member of a cluster. `T` is the responder: an opaque handle that the driver uses to deliver a response to its caller.
+/// One member of a cluster. `T` is the responder: an opaque handle that the runtime uses to deliver
+/// a response to its caller.
 pub struct Member<T> {
     config: Config,
     member_id: u64,
     cluster_id: u64,
     raft: RawNode,
     membership: membership::Membership<T>,
-    /// Offset that converts the driver's monotonic clock to milliseconds since the Unix epoch.
+    /// Offset that converts the runtime's monotonic clock to milliseconds since the Unix epoch.
     wall_offset_ms: u64,
     /// Outgoing raft messages for peers.
     messages: Vec<Message>,
@@ -206,9 +237,11 @@ pub struct Member<T> {
     wal_has_next_segment: bool,
     /// Bytes guaranteed to fit in the WAL, as of the last sync.
     wal_free_bytes: u64,
-    /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until more than this is free.
+    /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until
+    /// more than this is free.
     wal_free_at_reject: u64,
-    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal could then not be applied here, so its client would get no response.
+    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal
+    /// could then not be applied here, so its client would get no response.
     wal_dropped_entries: bool,
     /// Bytes of entries queued for the WAL writer and not yet synced.
     wal_inflight_bytes: u64,
@@ -221,7 +254,8 @@ pub struct Member<T> {
     committed: VecDeque<Message>,
     /// Number of entries already applied from the first batch in `committed`.
     apply_offset: usize,
-    /// The result of a flush job that finished while an entry was partially applied. It is processed once the entry is complete.
+    /// The result of a flush job that finished while an entry was partially applied. It is
+    /// processed once the entry is complete.
     finished_job: Option<Box<FlushDone>>,
     applied: Arc<Applied>,
     lease_access: access::LeaseAccessCache,
@@ -239,10 +273,12 @@ pub struct Member<T> {
     compaction: compaction::CompactionState<T>,
     flush: FlushState<T>,
     versions: versions::Versions,
-    /// The term in which this member is the leader, as of the last `update_leadership` call; `None` if it is not the leader.
+    /// The term in which this member is the leader, as of the last `update_leadership` call; `None`
+    /// if it is not the leader.
     leader_term: Option<u64>,
     stopping: bool,
-    /// A commit index from the leader that is beyond the local log, which means that acknowledged entries were lost.
+    /// A commit index from the leader that is beyond the local log, which means that acknowledged
+    /// entries were lost.
     lost_commit: Option<u64>,
     /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
     next_invalid_entry_warning_ms: u64,
@@ -252,7 +288,8 @@ pub struct Member<T> {
 }
 
 impl<T> Member<T> {
-    /// Returns when [`Member::tick`] should be called next, in milliseconds of the driver's monotonic clock.
+    /// Returns when [`Member::tick`] should be called next, in milliseconds of the runtime's
+    /// monotonic clock.
     pub fn next_tick_ms(&self) -> u64 {
         if self.has_backlog() {
             return self.now_ms;
@@ -260,9 +297,12 @@ impl<T> Member<T> {
         self.next_tick_ms.min(self.compaction_due_ms()).max(self.now_ms)
     }
 
-    /// Returns whether work remains for another `step`: expired leases, a raft `Ready` or committed entries.
+    /// Returns whether work remains for another `step`: expired leases, a raft `Ready` or committed
+    /// entries.
     pub fn has_backlog(&self) -> bool {
-        self.leader_term.is_some() && self.leases.can_revoke() || self.raft.has_ready() || !self.committed.is_empty()
+        self.leader_term.is_some() && self.leases.can_revoke()
+            || self.raft.has_ready()
+            || !self.committed.is_empty()
     }
 
     /// Advances the clock to `now_ms` and runs the timers that are due.
@@ -272,7 +312,8 @@ impl<T> Member<T> {
         while self.next_tick_ms <= self.now_ms {
             self.next_tick_ms += self.config.tick_ms;
             ticks += 1;
-            // After a process pause, give raft less than an election timeout of ticks. A follower that has just heard from the leader must not campaign only because it was paused.
+            // After a process pause, give raft less than an election timeout of ticks. A follower
+            // that has just heard from the leader must not campaign only because it was paused.
             if ticks < self.config.election_ticks {
                 self.raft.tick();
             }
@@ -301,7 +342,8 @@ impl<T> Member<T> {
         self.tick_compaction();
     }
 
-    /// Returns whether an entry is partially applied. None of its changes are visible in the published state.
+    /// Returns whether an entry is partially applied. None of its changes are visible in the
+    /// published state.
     pub fn is_mid_apply(&self) -> bool {
         self.store.has_partial_apply()
     }
@@ -321,7 +363,8 @@ impl<T> Member<T> {
         self.raft.leader()
     }
 
-    /// Returns milliseconds since the Unix epoch, computed from the wall clock at startup plus elapsed monotonic time.
+    /// Returns milliseconds since the Unix epoch, computed from the wall clock at startup plus
+    /// elapsed monotonic time.
     fn wall_ms(&self) -> u64 {
         self.now_ms + self.wall_offset_ms
     }
@@ -336,7 +379,8 @@ impl<T> Member<T> {
         self.pending.len() + self.reads_waiting.len()
     }
 
-    /// Sets whether watch events include previous values. Enable it while any watcher requests them.
+    /// Sets whether watch events include previous values. Enable it while any watcher requests
+    /// them.
     pub fn set_capture_prev(&mut self, on: bool) {
         self.store.set_capture_prev(on);
     }
@@ -349,7 +393,8 @@ impl<T> Member<T> {
 
     /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
     ///
-    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next start replays the missing changes from the WAL.
+    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next
+    /// start replays the missing changes from the WAL.
     ///
     /// # Errors
     /// The disk failed.
@@ -365,8 +410,11 @@ impl<T> Member<T> {
         for responder in waiters.into_iter().filter_map(Waiter::into_responder) {
             self.reply(responder, Err(api::Error::Stopped));
         }
-        let inflight = std::mem::take(&mut self.reads_inflight).into_iter().flat_map(|inflight| inflight.reads);
-        let confirmed = std::mem::take(&mut self.reads_confirmed).into_iter().flat_map(|(_, reads)| reads);
+        let inflight = std::mem::take(&mut self.reads_inflight)
+            .into_iter()
+            .flat_map(|inflight| inflight.reads);
+        let confirmed =
+            std::mem::take(&mut self.reads_confirmed).into_iter().flat_map(|(_, reads)| reads);
         let queued = std::mem::take(&mut self.reads_waiting);
         for read in inflight.chain(confirmed).chain(queued) {
             self.reply(read.responder, Err(api::Error::Stopped));
@@ -401,7 +449,8 @@ impl<T> Member<T> {
         if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
             self.log_auto_compaction_ended(revision, Some(&e));
         }
-        // The client still gets `NoSpace` if the alarm proposal failed. Its write may have been applied. The next request that exceeds the quota raises the alarm.
+        // The client still gets `NoSpace` if the alarm proposal failed. Its write may have been
+        // applied. The next request that exceeds the quota raises the alarm.
         let e = if let Waiter::NoSpace(_) = waiter { api::Error::NoSpace } else { e };
         if let Some(responder) = waiter.into_responder() {
             self.counters.proposals_failed += 1;
@@ -412,7 +461,8 @@ impl<T> Member<T> {
     fn expire_waiters(&mut self) {
         let expired = self.pending.expire(self.now_ms);
         if !expired.is_empty() {
-            let e = self.timeout_error(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
+            let e =
+                self.timeout_error(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
             expired.into_iter().for_each(|waiter| self.fail_proposal(waiter, e.clone()));
         }
         let now = self.now_ms;

@@ -1,6 +1,9 @@
-//! Raft message exchange with peers, leader tracking, and leadership transfer when the disk stalls or is full.
+//! Raft message exchange with peers, leader tracking, and leadership transfer when the disk stalls
+//! or is full.
 //!
-//! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's appends that are not yet synced locally. Messages that require durability (votes and acknowledgments) appear there only after the WAL writer has synced.
+//! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's
+//! appends that are not yet synced locally. Messages that require durability (votes and
+//! acknowledgments) appear there only after the WAL writer has synced.
 
 use super::{Member, Output};
 use crate::wal_writer;
@@ -11,7 +14,7 @@ use store::validate;
 /// Tracks leader changes and periods without a leader.
 #[derive(Debug, Default)]
 pub struct Leadership {
-    /// Time since which no leader has been known, in milliseconds of the driver's clock.
+    /// Time since which no leader has been known, in milliseconds of the runtime's clock.
     lost_ms: Option<u64>,
     /// ID of the leader in the last leader change log message; 0 for none.
     last_logged: u64,
@@ -23,7 +26,8 @@ pub struct Leadership {
 /// State for detecting and reacting to a stalled or full disk.
 #[derive(Debug, Default)]
 pub struct DiskMonitor {
-    /// Index of the last locally durable entry. It has not advanced since `since_ms`, when entries up to `awaited` were pending.
+    /// Index of the last locally durable entry. It has not advanced since `since_ms`, when entries
+    /// up to `awaited` were pending.
     durable: u64,
     awaited: u64,
     since_ms: u64,
@@ -35,10 +39,12 @@ pub struct DiskMonitor {
     target: u64,
 }
 
-/// Size limit, in bytes, for an entry that publishes a member's name and client URLs to use the reserved WAL space.
+/// Size limit, in bytes, for an entry that publishes a member's name and client URLs to use the
+/// reserved WAL space.
 const ATTRIBUTES_MAX: usize = 64 << 10;
 
-/// Number of election timeouts between leadership transfers caused by a full disk. It keeps leadership from rotating on every tick when all disks are full.
+/// Number of election timeouts between leadership transfers caused by a full disk. It keeps
+/// leadership from rotating on every tick when all disks are full.
 const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
 
 /// Minimum time between two warnings about invalid entries from peers, in milliseconds.
@@ -46,7 +52,8 @@ const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
 
 fn sets_attributes(entry: &Entry) -> bool {
     let request = wire::decode_entry(&entry.data);
-    entry.data.len() < ATTRIBUTES_MAX && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
+    entry.data.len() < ATTRIBUTES_MAX
+        && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
 }
 
 /// Returns whether an entry adds no data, and is therefore allowed on a full disk.
@@ -56,7 +63,8 @@ fn adds_no_data(entry: &Entry) -> bool {
 }
 
 impl<T> Member<T> {
-    /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that a later one supersedes.
+    /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that
+    /// a later one supersedes.
     pub fn take_messages(&mut self) -> Vec<Message> {
         if !self.messages.is_empty() && self.leader_term.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
@@ -66,7 +74,8 @@ impl<T> Member<T> {
 
     /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
     ///
-    /// Messages to removed members are dropped. A member still learns that its removal is committed, because that message is queued before the removal is applied.
+    /// Messages to removed members are dropped. A member still learns that its removal is
+    /// committed, because that message is queued before the removal is applied.
     pub(super) fn send(&mut self, message: Message) {
         if message.to == self.member_id {
             // Errors such as stale storage responses and dropped proposals are normal in raft.
@@ -79,15 +88,23 @@ impl<T> Member<T> {
         }
     }
 
-    /// Handles a raft message from a peer. Messages with the wrong recipient or an invalid sender are dropped.
+    /// Handles a raft message from a peer. Messages with the wrong recipient or an invalid sender
+    /// are dropped.
     ///
-    /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message, for example because of a stale term, the file is deleted to leave space for the next one.
+    /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
+    /// for example because of a stale term, the file is deleted to leave space for the next one.
     pub fn receive(&mut self, message: Message) {
         let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
-        let Some(index) = snapshot_index.filter(|_| message.kind == MessageType::MsgSnap) else { return self.step_message(message) };
+        let Some(index) = snapshot_index.filter(|_| message.kind == MessageType::MsgSnap) else {
+            return self.step_message(message);
+        };
         if self.has_db_snapshot(index) {
             let drop_v2_data = self.config.tuning.drop_v2_data;
-            if message.snapshot.as_ref().is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data)) {
+            if message
+                .snapshot
+                .as_ref()
+                .is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data))
+            {
                 self.step_message(message);
             }
             self.remove_unused_db_snapshot(index);
@@ -95,28 +112,41 @@ impl<T> Member<T> {
     }
 
     fn step_message(&mut self, message: Message) {
-        // A request that this member sent to the old leader is forwarded back if this member has since become the leader.
+        // A request that this member sent to the old leader is forwarded back if this member has
+        // since become the leader.
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let from_self = message.from == self.member_id && !forwarded;
         let misaddressed = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
         let invalid = misaddressed || from_self || message.from == 0;
-        if invalid || self.stopping || self.applied.is_removed(message.from) || !self.has_valid_entries(&message) {
+        if invalid
+            || self.stopping
+            || self.applied.is_removed(message.from)
+            || !self.has_valid_entries(&message)
+        {
             return;
         }
-        let Some(message) = self.hold_peer_proposal(message).filter(|message| self.admit_entries(message)) else { return };
-        // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond the local log means that entries were lost.
-        let heartbeat =
-            message.kind == MessageType::MsgHeartbeat && message.term >= self.raft.basic_status().hard_state.term;
-        self.lost_commit =
-            Some(message.commit).filter(|commit| heartbeat && *commit > self.raft.last_index()).or(self.lost_commit);
-        // Ignore errors such as stale terms or proposals without a leader, because raft tolerates message loss.
+        let Some(message) =
+            self.hold_peer_proposal(message).filter(|message| self.admit_entries(message))
+        else {
+            return;
+        };
+        // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond
+        // the local log means that entries were lost.
+        let heartbeat = message.kind == MessageType::MsgHeartbeat
+            && message.term >= self.raft.basic_status().hard_state.term;
+        self.lost_commit = Some(message.commit)
+            .filter(|commit| heartbeat && *commit > self.raft.last_index())
+            .or(self.lost_commit);
+        // Ignore errors such as stale terms or proposals without a leader, because raft tolerates
+        // message loss.
         let _refused = self.raft.step(message);
     }
 
     /// Returns whether this member could apply every entry that the message would add to a log.
     ///
-    /// Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append is sent again, which
-    /// repairs corruption in transit; if the leader's own copy is invalid, this member does not help to commit it.
+    /// Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append is
+    /// sent again, which repairs corruption in transit; if the leader's own copy is invalid, this
+    /// member does not help to commit it.
     fn has_valid_entries(&mut self, message: &Message) -> bool {
         if !matches!(message.kind, MessageType::MsgProp | MessageType::MsgApp) {
             return true;
@@ -135,51 +165,64 @@ impl<T> Member<T> {
         false
     }
 
-    /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot installation, in memory. A dropped append is resent; a dropped proposal times out.
+    /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot
+    /// installation, in memory. A dropped append is resent; a dropped proposal times out.
     pub(super) fn admit_entries(&mut self, message: &Message) -> bool {
-        let appends =
-            message.kind == MessageType::MsgApp || message.kind == MessageType::MsgProp && self.leader_term.is_some();
+        let appends = message.kind == MessageType::MsgApp
+            || message.kind == MessageType::MsgProp && self.leader_term.is_some();
         if !appends || message.entries.is_empty() {
             return true;
         }
         // Forwarded proposals are subject to the same disk and memory limits as local ones.
         let over_memory_limit = || self.uncommitted_bytes() > self.config.max_unwritten_bytes;
         if message.kind == MessageType::MsgProp
-            && (!self.has_space() && !message.entries.iter().all(adds_no_data) || over_memory_limit())
+            && (!self.has_space() && !message.entries.iter().all(adds_no_data)
+                || over_memory_limit())
         {
             return false;
         }
-        // A starting member cannot serve until its attributes are published, so that entry may use the reserved WAL space.
-        let is_attributes = || message.kind == MessageType::MsgProp && message.entries.iter().all(sets_attributes);
+        // A starting member cannot serve until its attributes are published, so that entry may use
+        // the reserved WAL space.
+        let is_attributes =
+            || message.kind == MessageType::MsgProp && message.entries.iter().all(sets_attributes);
         let fits = self.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
         if message.kind == MessageType::MsgApp {
-            // An append that follows dropped entries leaves a gap, so the member is still behind even if it fits.
+            // An append that follows dropped entries leaves a gap, so the member is still behind
+            // even if it fits.
             let contiguous = message.index <= self.raft.last_index();
             self.wal_dropped_entries = !fits || self.wal_dropped_entries && !contiguous;
         }
         if !fits && !is_attributes() {
-            // With a full WAL this member cannot catch up soon, so start serving from the state that it has.
+            // With a full WAL this member cannot catch up soon, so start serving from the state
+            // that it has.
             if !self.versions.published {
                 self.out.push(Output::Serving);
             }
             return false;
         }
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        let accepted = self.deferred_syncs.is_empty() || self.deferred_bytes + bytes <= self.config.max_unwritten_bytes;
+        let accepted = self.deferred_syncs.is_empty()
+            || self.deferred_bytes + bytes <= self.config.max_unwritten_bytes;
         if accepted && !self.deferred_syncs.is_empty() {
             self.deferred_bytes += bytes;
         }
         accepted
     }
 
-    /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment on a full disk would be fatal.
+    /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment
+    /// on a full disk would be fatal.
     ///
-    /// After a failure, puts are rejected until the free space grows. The remaining space is kept for requests such as deletes and compactions.
+    /// After a failure, puts are rejected until the free space grows. The remaining space is kept
+    /// for requests such as deletes and compactions.
     pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
-        let accepted = self.wal_inflight_bytes + self.wal_reserved_bytes + bytes <= self.wal_free_bytes;
+        let accepted =
+            self.wal_inflight_bytes + self.wal_reserved_bytes + bytes <= self.wal_free_bytes;
         match accepted {
             true => self.wal_reserved_bytes += bytes,
-            false => (self.wal_has_space, self.wal_free_at_reject) = (false, self.wal_free_bytes.max(self.wal_free_at_reject)),
+            false => {
+                (self.wal_has_space, self.wal_free_at_reject) =
+                    (false, self.wal_free_bytes.max(self.wal_free_at_reject))
+            }
         }
         accepted
     }
@@ -195,7 +238,9 @@ impl<T> Member<T> {
         self.raft.report_snapshot(peer, arrived);
     }
 
-    /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten the first election after startup once peers are connected. Does nothing if a leader is known.
+    /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten
+    /// the first election after startup once peers are connected. Does nothing if a leader is
+    /// known.
     pub fn advance_election_ticks(&mut self) {
         if self.raft.leader() != 0 {
             return;
@@ -216,27 +261,34 @@ impl<T> Member<T> {
         self.applied.conf_state().learners.contains(&self.member_id)
     }
 
-    /// Returns whether the published state can serve linearizable reads without ReadIndex: this member is the only member, is the leader and has applied its whole log. The result is valid until the member's next input.
+    /// Returns whether the published state can serve linearizable reads without ReadIndex: this
+    /// member is the only member, is the leader and has applied its whole log. The result is valid
+    /// until the member's next input.
     pub fn can_skip_read_index(&self) -> bool {
         let is_alone = self.is_single_member() || failpoint::mutant!("readAtRestWithPeers");
-        is_alone && self.leader_term.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
+        is_alone
+            && self.leader_term.is_some()
+            && !self.stopping
+            && self.applied.index() == self.raft.last_index()
     }
 
-    /// Returns whether this member is the only member of its cluster, as of the newest applied entry.
+    /// Returns whether this member is the only member of its cluster, as of the newest applied
+    /// entry.
     ///
-    /// A leader that has removed itself from a two-member cluster also sees a single voter, but that voter is the other
-    /// member, which can elect itself and accept writes.
+    /// A leader that has removed itself from a two-member cluster also sees a single voter, but
+    /// that voter is the other member, which can elect itself and accept writes.
     pub(super) fn is_single_member(&self) -> bool {
         let conf = self.applied.conf_state();
-        let is_sole_voter =
-            conf.voters == [self.member_id] || failpoint::mutant!("soleVoterIsAnother") && conf.voters.len() == 1;
+        let is_sole_voter = conf.voters == [self.member_id]
+            || failpoint::mutant!("soleVoterIsAnother") && conf.voters.len() == 1;
         is_sole_voter && conf.learners.is_empty()
     }
 
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
         let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-        self.raft.leader() == 0 && self.leadership.lost_ms.is_some_and(|lost_ms| self.now_ms - lost_ms >= timeout_ms)
+        self.raft.leader() == 0
+            && self.leadership.lost_ms.is_some_and(|lost_ms| self.now_ms - lost_ms >= timeout_ms)
     }
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
@@ -266,10 +318,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd `parseProposeCtxErr`).
+    /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd
+    /// `parseProposeCtxErr`).
     pub(super) fn timeout_error(&self, since_ms: u64) -> api::Error {
         let (elected_ms, leader) = (self.leadership.elected_ms, self.raft.leader());
-        let lost_ms = elected_ms.saturating_sub(2 * self.config.tick_ms * self.config.election_ticks);
+        let lost_ms =
+            elected_ms.saturating_sub(2 * self.config.tick_ms * self.config.election_ticks);
         if since_ms > lost_ms && since_ms < elected_ms {
             return api::Error::TimeoutDueToLeaderFail;
         }
@@ -284,19 +338,23 @@ impl<T> Member<T> {
         if connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
     }
 
-    /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can still commit, but the leader cannot apply entries or respond to clients.
+    /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can
+    /// still commit, but the leader cannot apply entries or respond to clients.
     pub(super) fn tick_stall(&mut self) {
         self.tick_disk_space();
         if self.leader_term.is_none() {
             self.stall.target = 0;
         }
         let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
-        // Entries appended since the previous tick do not count as stalled, because the clock jumps after a process pause.
+        // Entries appended since the previous tick do not count as stalled, because the clock jumps
+        // after a process pause.
         if durable >= self.stall.awaited || durable != self.stall.durable {
-            (self.stall.durable, self.stall.awaited, self.stall.since_ms) = (durable, last, self.now_ms);
+            (self.stall.durable, self.stall.awaited, self.stall.since_ms) =
+                (durable, last, self.now_ms);
             return;
         }
-        if self.leader_term.is_some() && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
+        if self.leader_term.is_some()
+            && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
         {
             // If the transfer fails, retry after another election timeout.
             self.stall.since_ms = self.now_ms;
@@ -306,7 +364,9 @@ impl<T> Member<T> {
 
     /// Reacts to low disk space.
     ///
-    /// If the WAL is running out of space, forces a `.snap` file while the required flush still fits, so that old segments can be deleted. A leader that must reject puts transfers leadership, because other members may still have space.
+    /// If the WAL is running out of space, forces a `.snap` file while the required flush still
+    /// fits, so that old segments can be deleted. A leader that must reject puts transfers
+    /// leadership, because other members may still have space.
     fn tick_disk_space(&mut self) {
         if self.wal_has_space && self.wal_has_next_segment {
             self.stall.snapshot_forced = false;
@@ -314,11 +374,15 @@ impl<T> Member<T> {
             self.stall.snapshot_forced = true;
             self.flush.force_snapshot = true;
         }
-        // Poll the free space here, because no flush would check it while there is nothing to write.
+        // Poll the free space here, because no flush would check it while there is nothing to
+        // write.
         if !self.backend_has_space && self.flush.retry_at_ms.is_none() {
             self.backend_has_space = self.has_space_for_flush();
         }
-        if self.leader_term.is_some() && !self.has_space() && self.now_ms >= self.stall.next_transfer_ms {
+        if self.leader_term.is_some()
+            && !self.has_space()
+            && self.now_ms >= self.stall.next_transfer_ms
+        {
             let timeout_ms = self.config.tick_ms * self.config.election_ticks;
             self.stall.next_transfer_ms = self.now_ms + DISK_FULL_BACKOFF_TIMEOUTS * timeout_ms;
             self.transfer_leadership("the disk is full");
@@ -326,15 +390,23 @@ impl<T> Member<T> {
     }
 
     fn transfer_leadership(&mut self, reason: &str) {
-        let voters = self.raft.progress().filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
+        let voters = self
+            .raft
+            .progress()
+            .filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
         let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
-        // Prefer a different target after a failed attempt. A follower that is installing a snapshot looks up to date but cannot lead yet.
+        // Prefer a different target after a failed attempt. A follower that is installing a
+        // snapshot looks up to date but cannot lead yet.
         let before = self.stall.target;
-        let Some((target, _)) = reachable.max_by_key(|(id, progress)| (*id != before, progress.match_index)) else {
+        let Some((target, _)) =
+            reachable.max_by_key(|(id, progress)| (*id != before, progress.match_index))
+        else {
             return;
         };
         self.stall.target = target;
-        self.out.push(Output::Note(format!("{reason}; transferring leadership to {target:x}; check this member's disk")));
+        self.out.push(Output::Note(format!(
+            "{reason}; transferring leadership to {target:x}; check this member's disk"
+        )));
         self.raft.transfer_leader(target);
     }
 
@@ -344,7 +416,8 @@ impl<T> Member<T> {
         self.leadership.lost_ms = (self.raft.leader() == 0).then_some(lost_ms);
     }
 
-    /// Notifies the driver of a membership change, so that it updates the transport or stops this member if it was removed.
+    /// Notifies the runtime of a membership change, so that it updates the transport or stops this
+    /// member if it was removed.
     pub(super) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
         self.out.push(match self.store.is_removed(self.member_id) {

@@ -1,6 +1,6 @@
 //! Tracks the proposals that have been submitted but not yet applied.
 
-use crate::{Response, Principal};
+use crate::{Principal, Response};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The party that waits for a proposal, which determines what happens when it is applied.
@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub enum Waiter<T> {
     /// A client that waits for the result of applying the entry.
     Client(T),
-    /// A physical Compact request. It also waits for the deletions to finish, even if the revision is already compacted.
+    /// A physical Compact request. It also waits for the deletions to finish, even if the revision
+    /// is already compacted.
     Physical(T),
     /// A client whose write exceeded the quota. It gets the error once the NOSPACE alarm is active.
     NoSpace(T),
@@ -29,7 +30,8 @@ pub enum Internal {
     Alarm,
 }
 
-/// Pending proposals by request ID. All have the same timeout, so their deadlines are ordered by insertion.
+/// Pending proposals by request ID. All have the same timeout, so their deadlines are ordered by
+/// insertion.
 #[derive(Debug)]
 pub struct Pending<T> {
     by_id: BTreeMap<u64, Waiter<T>>,
@@ -54,15 +56,19 @@ impl<T> Pending<T> {
 
     /// Returns the IDs of the proposals whose deadline has passed.
     pub fn overdue(&self, now_ms: u64) -> impl Iterator<Item = u64> {
-        self.deadlines.iter().take_while(move |(deadline, _)| *deadline <= now_ms).map(|(_, id)| *id)
+        self.deadlines
+            .iter()
+            .take_while(move |(deadline, _)| *deadline <= now_ms)
+            .map(|(_, id)| *id)
     }
 
     /// Returns the responder of proposal `id`, if a client waits for it.
     pub fn responder(&self, id: u64) -> Option<&T> {
         match self.by_id.get(&id)? {
-            Waiter::Client(responder) | Waiter::Physical(responder) | Waiter::NoSpace(responder) | Waiter::Renew(responder, ..) => {
-                Some(responder)
-            }
+            Waiter::Client(responder)
+            | Waiter::Physical(responder)
+            | Waiter::NoSpace(responder)
+            | Waiter::Renew(responder, ..) => Some(responder),
             Waiter::Internal(_) => None,
         }
     }
@@ -102,9 +108,10 @@ impl<T> Waiter<T> {
     /// Returns the client's responder, or `None` for an internal proposal.
     pub fn into_responder(self) -> Option<T> {
         match self {
-            Waiter::Client(responder) | Waiter::Physical(responder) | Waiter::NoSpace(responder) | Waiter::Renew(responder, ..) => {
-                Some(responder)
-            }
+            Waiter::Client(responder)
+            | Waiter::Physical(responder)
+            | Waiter::NoSpace(responder)
+            | Waiter::Renew(responder, ..) => Some(responder),
             Waiter::Internal(_) => None,
         }
     }
@@ -125,7 +132,8 @@ mod tests {
         pending.insert(3, Waiter::Client('c'), 30);
         assert_eq!(pending.take(2).and_then(Waiter::into_responder), Some('b'));
         assert!(pending.expire(9).is_empty());
-        let expired: Vec<_> = pending.expire(30).into_iter().filter_map(Waiter::into_responder).collect();
+        let expired: Vec<_> =
+            pending.expire(30).into_iter().filter_map(Waiter::into_responder).collect();
         assert_eq!(expired, ['a', 'c']);
         assert_eq!(pending.len(), 0);
     }

@@ -1,4 +1,5 @@
-//! Handles the results of applied entries: client responses, and side effects on leases, tokens and versions.
+//! Handles the results of applied entries: client responses, and side effects on leases, tokens and
+//! versions.
 
 use super::{Internal, Member, Output, Waiter, events};
 use crate::{Fatal, Response, TokenChange};
@@ -19,7 +20,8 @@ impl<T> Member<T> {
             Some(Waiter::Physical(responder)) => self.respond_physical(responder, reply),
             Some(Waiter::NoSpace(responder)) => self.reply(responder, Err(api::Error::NoSpace)),
             Some(Waiter::Renew(responder, principal, lease)) => match reply {
-                // Renew again, because leadership may have changed or the lease may have expired in the meantime.
+                // Renew again, because leadership may have changed or the lease may have expired in
+                // the meantime.
                 Ok(_) => self.keep_alive(responder, &principal, lease),
                 Err(e) => self.reply(responder, Err(e)),
             },
@@ -27,7 +29,9 @@ impl<T> Member<T> {
         }
     }
 
-    /// Raises the NOSPACE alarm for an entry that exceeded the quota at apply time, then fails its request. Entries replayed at startup raise no alarm, because any resulting alarm is already in the log.
+    /// Raises the NOSPACE alarm for an entry that exceeded the quota at apply time, then fails its
+    /// request. Entries replayed at startup raise no alarm, because any resulting alarm is already
+    /// in the log.
     fn raise_nospace(&mut self, responder: Option<T>) {
         match responder {
             Some(responder) => self.reject_over_quota(responder),
@@ -40,7 +44,8 @@ impl<T> Member<T> {
         }
     }
 
-    /// Responds to a physical Compact request once the deletions are durable, even if the result is `Compacted`.
+    /// Responds to a physical Compact request once the deletions are durable, even if the result is
+    /// `Compacted`.
     fn respond_physical(&mut self, responder: T, reply: Result<Reply, api::Error>) {
         match reply {
             Ok(Reply::Compact { response, .. }) => self.await_compaction(responder, Ok(response)),
@@ -81,10 +86,13 @@ impl<T> Member<T> {
                 Ok(Response::TokenAssigned { response, auth_revision })
             }
             Ok(Reply::Downgrade) => Ok(Response::Downgrade(self.downgrade_response())),
-            // The entry was covered by a database snapshot from the leader, so its result is unknown.
+            // The entry was covered by a database snapshot from the leader, so its result is
+            // unknown.
             Ok(Reply::Empty) => Err(api::Error::Timeout),
             Ok(Reply::LeaseCheckpoint | Reply::MemberAttr | Reply::ClusterVersion) => {
-                Err(api::Error::Other("etcdserver: unexpected internal response to a client request".into()))
+                Err(api::Error::Other(
+                    "etcdserver: unexpected internal response to a client request".into(),
+                ))
             }
             Err(e) => Err(e),
         };
@@ -111,7 +119,10 @@ impl<T> Member<T> {
                 if let (Ok(Reply::ClusterVersion), Some(version)) =
                     (reply, self.store.cluster_version().and_then(Version::parse))
                 {
-                    tracing::info!(cluster_version = events::minor_text(version), "cluster version is updated");
+                    tracing::info!(
+                        cluster_version = events::minor_text(version),
+                        "cluster version is updated"
+                    );
                 }
             }
             Internal::LeaseCheckpoint | Internal::Alarm => {}
@@ -123,14 +134,20 @@ impl<T> Member<T> {
             match effect {
                 Effect::LeaseGranted { id, ttl } => self.lessor.grant(id, ttl, self.now_ms),
                 Effect::LeaseRevoked { id } => self.lease_revoked(id),
-                Effect::LeaseCheckpointed { id, remaining } => self.lessor.checkpointed(id, remaining),
+                Effect::LeaseCheckpointed { id, remaining } => {
+                    self.lessor.checkpointed(id, remaining)
+                }
                 Effect::AlarmsChanged => {}
                 Effect::TokenAssigned { user, token, auth_revision } => {
                     self.emit_token_change(TokenChange::Assigned { user, token, auth_revision });
                 }
-                Effect::UserTokensInvalidated { user } => self.emit_token_change(TokenChange::UserInvalidated { user }),
+                Effect::UserTokensInvalidated { user } => {
+                    self.emit_token_change(TokenChange::UserInvalidated { user })
+                }
                 Effect::AllTokensInvalidated => self.emit_token_change(TokenChange::AllInvalidated),
-                Effect::ClusterVersionChanged { from, to } => self.cluster_version_changed(from.as_deref(), &to),
+                Effect::ClusterVersionChanged { from, to } => {
+                    self.cluster_version_changed(from.as_deref(), &to)
+                }
                 Effect::EmptyEntry { term } => self.on_empty_entry(term),
             }
         }
@@ -141,9 +158,11 @@ impl<T> Member<T> {
         self.out.push(Output::Tokens(change));
     }
 
-    /// Promotes the lessor, which restarts all lease timers, when the leader's first no-op entry is applied.
+    /// Promotes the lessor, which restarts all lease timers, when the leader's first no-op entry is
+    /// applied.
     ///
-    /// Later empty entries of the same term must not restart them. A client could otherwise renew a lease whose revocation is already proposed, and lose it immediately.
+    /// Later empty entries of the same term must not restart them. A client could otherwise renew a
+    /// lease whose revocation is already proposed, and lose it immediately.
     fn on_empty_entry(&mut self, term: u64) {
         self.update_leadership();
         if self.leader_term == Some(term) && !self.lessor.is_primary() {

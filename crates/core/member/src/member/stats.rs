@@ -1,4 +1,4 @@
-//! Counters and gauges for metrics and for the driver. They do not affect the member's behavior.
+//! Counters and gauges for metrics and for the runtime. They do not affect the member's behavior.
 
 use super::Member;
 use std::collections::BTreeMap;

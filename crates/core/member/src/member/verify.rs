@@ -1,4 +1,6 @@
-//! Expensive invariant checks, enabled by `ETCD_VERIFY` (etcd `server/verify`, `client/pkg/verify`). They run when a member starts and stops, and after etcdutl creates or modifies a data directory.
+//! Expensive invariant checks, enabled by `ETCD_VERIFY` (etcd `server/verify`,
+//! `client/pkg/verify`). They run when a member starts and stops, and after etcdutl creates or
+//! modifies a data directory.
 
 use super::{Member, Output, boot};
 use crate::{Fatal, Layout, WalWriter};
@@ -9,9 +11,11 @@ use wal::Wal;
 /// Selects which `ETCD_VERIFY` checks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verify {
-    /// Checks the backend's pages, that its consistent index is between the newest raft snapshot and the end of the WAL, and that a restart yields the same state.
+    /// Checks the backend's pages, that its consistent index is between the newest raft snapshot
+    /// and the end of the WAL, and that a restart yields the same state.
     pub files: bool,
-    /// Checks that the key index matches the records, leases match their keys, and members match the raft configuration.
+    /// Checks that the key index matches the records, leases match their keys, and members match
+    /// the raft configuration.
     pub state: bool,
 }
 
@@ -19,7 +23,8 @@ impl Verify {
     /// The environment variable that enables verification.
     pub const ENV_VAR: &str = "ETCD_VERIFY";
 
-    /// Parses a value of `ETCD_VERIFY`, ignoring case as Go etcd does. Returns `None` for an unknown value.
+    /// Parses a value of `ETCD_VERIFY`, ignoring case as Go etcd does. Returns `None` for an
+    /// unknown value.
     pub fn parse(value: &str) -> Option<Verify> {
         match value.to_lowercase().as_str() {
             "all" => Some(Verify { files: true, state: true }),
@@ -44,12 +49,20 @@ impl Verify {
         Ok(())
     }
 
-    /// Verifies a data directory that is not in use. As in Go etcd, a missing backend or WAL is skipped.
+    /// Verifies a data directory that is not in use. As in Go etcd, a missing backend or WAL is
+    /// skipped.
     ///
     /// # Errors
     /// An invariant is violated, or a file cannot be read.
-    pub fn directory(self, disk: &SharedDisk, layout: &Layout, options: store::Options) -> Result<(), Fatal> {
-        let exists = |path| disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())));
+    pub fn directory(
+        self,
+        disk: &SharedDisk,
+        layout: &Layout,
+        options: store::Options,
+    ) -> Result<(), Fatal> {
+        let exists = |path| {
+            disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))
+        };
         if !self.any() || !exists(&layout.db)? {
             return Ok(());
         }
@@ -57,7 +70,8 @@ impl Verify {
         self.store(&store)?;
         if self.files && wal::exists(disk, &layout.wal)? {
             let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
-            let newest = snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
+            let newest =
+                snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
             let replay = Wal::read_only(disk, &layout.wal, &newest)?;
             boot::check_indexes(layout, &newest, &store, &replay).map_err(|e| failed(&e))?;
         }
@@ -68,13 +82,16 @@ impl Verify {
 /// Wraps a verification failure in an error with recovery instructions.
 fn failed(reason: impl std::fmt::Display) -> Fatal {
     Fatal::new(format!(
-        "verification failed (enabled by {}): {reason}. The files were not modified. Keep a copy for a bug report, then re-add this member with an empty data directory, or restore a backup",
+        "verification failed (enabled by {}): {reason}. The files were not modified. Keep a copy \
+         for a bug report, then re-add this member with an empty data directory, or restore a \
+         backup",
         Verify::ENV_VAR
     ))
 }
 
 impl<T> Member<T> {
-    /// Verifies the member's invariants. Call it after startup, or between steps while no flush is running.
+    /// Verifies the member's invariants. Call it after startup, or between steps while no flush is
+    /// running.
     ///
     /// # Errors
     /// Returns the first violation found.
@@ -87,17 +104,24 @@ impl<T> Member<T> {
             (self.flush.snapshot_index, self.store.consistent_index(), self.raft.last_index());
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
-                "invariant violated: consistent index {index} is not between snapshot index {snapshot} and last log index {last}"
+                "invariant violated: consistent index {index} is not between snapshot index \
+                 {snapshot} and last log index {last}"
             )));
         }
         Ok(())
     }
 
-    /// Stops the member like [`Member::stop`], and verifies the state that the next start will read.
+    /// Stops the member like [`Member::stop`], and verifies the state that the next start will
+    /// read.
     ///
     /// # Errors
     /// The disk failed, or an invariant is violated.
-    pub fn stop_and_verify(mut self, wal: WalWriter, verify: Verify, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+    pub fn stop_and_verify(
+        mut self,
+        wal: WalWriter,
+        verify: Verify,
+        into: &mut Vec<Output<T>>,
+    ) -> Result<(), Fatal> {
         self.halt(into)?;
         if !self.is_flushing() {
             self.verify(verify)?;

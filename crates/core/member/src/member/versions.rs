@@ -1,8 +1,9 @@
-//! Publishes the member's attributes, and manages the cluster version, the storage version and downgrades.
+//! Publishes the member's attributes, and manages the cluster version, the storage version and
+//! downgrades.
 
 use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
-use crate::{Request, Response, Principal};
+use crate::{Principal, Request, Response};
 use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use api::pb::{etcdserverpb as pb, membershippb};
 use api::version::{self, Version};
@@ -47,10 +48,15 @@ impl<T> Member<T> {
         self.monitor_storage_version();
     }
 
-    /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`). A single-member cluster skips this, because its downgrade finishes only when the older binary takes over.
+    /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`).
+    /// A single-member cluster skips this, because its downgrade finishes only when the older
+    /// binary takes over.
     fn monitor_downgrade(&mut self) {
         let interval_ms = self.config.tuning.downgrade_check_ms;
-        let enabled = interval_ms > 0 && self.leader_term.is_some() && self.has_peers() && self.downgrade_target().is_some();
+        let enabled = interval_ms > 0
+            && self.leader_term.is_some()
+            && self.has_peers()
+            && self.downgrade_target().is_some();
         if enabled && self.now_ms >= self.versions.next_downgrade_check_ms {
             self.versions.next_downgrade_check_ms = self.now_ms + interval_ms;
             self.versions.downgrade_check_pending = true;
@@ -60,8 +66,10 @@ impl<T> Member<T> {
 
     fn publish_attributes(&mut self) {
         failpoint::point!("beforePublishing");
-        let attributes =
-            membershippb::Attributes { name: self.config.name.clone(), client_urls: self.config.client_urls.clone() };
+        let attributes = membershippb::Attributes {
+            name: self.config.name.clone(),
+            client_urls: self.config.client_urls.clone(),
+        };
         let request = membershippb::ClusterMemberAttrSetRequest {
             member_id: self.member_id,
             member_attributes: Some(attributes),
@@ -77,10 +85,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did not respond maps to `None`.
+    /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
+    /// not respond maps to `None`.
     pub fn peer_versions(&mut self, versions: &BTreeMap<u64, Option<String>>) {
         let others = self.applied.members().into_iter().filter(|m| m.id != self.member_id);
-        let known = |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch);
+        let known =
+            |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch);
         let all: Option<Vec<Version>> = others.map(|m| known(m.id)).collect();
         let all = all.map(|others| others.into_iter().chain([own_version()]).collect::<Vec<_>>());
         if self.leader_term.is_none() {
@@ -97,8 +107,11 @@ impl<T> Member<T> {
         let Some(target) = self.downgrade_target() else { return };
         if !versions.is_empty() && versions.iter().all(|version| *version == target) {
             tracing::info!(cluster_version = %target, "the cluster has been downgraded");
-            let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-            self.propose_internal(Internal::ClusterVersion, |q| q.downgrade_info_set = Some(request));
+            let request =
+                membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
+            self.propose_internal(Internal::ClusterVersion, |q| {
+                q.downgrade_info_set = Some(request)
+            });
         }
     }
 
@@ -108,38 +121,54 @@ impl<T> Member<T> {
         Version::parse(&downgrade.target_version).filter(|_| downgrade.enabled).map(without_patch)
     }
 
-    /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the lowest member version, or `None` if any is unknown.
+    /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the
+    /// lowest member version, or `None` if any is unknown.
     ///
-    /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the version changes only when all member versions are known, and decreases only during a downgrade.
+    /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the
+    /// version changes only when all member versions are known, and decreases only during a
+    /// downgrade.
     fn decide_cluster_version(&mut self, lowest: Option<Version>) {
         let current = self.applied.cluster_version().and_then(Version::parse);
         let target = match (current, lowest, self.downgrade_target()) {
             (None, lowest, _) => lowest.or_else(|| Version::parse(version::MIN_CLUSTER)),
             (Some(current), Some(lowest), Some(downgrade_target)) => {
-                Some(downgrade_target).filter(|downgrade_target| is_valid_downgrade(*downgrade_target, current) && is_valid_downgrade(*downgrade_target, lowest))
+                Some(downgrade_target).filter(|downgrade_target| {
+                    is_valid_downgrade(*downgrade_target, current)
+                        && is_valid_downgrade(*downgrade_target, lowest)
+                })
             }
             (Some(current), Some(lowest), None) => Some(lowest).filter(|lowest| *lowest > current),
             (Some(_), None, _) => None,
         };
         if let Some(target) = target {
             match current.map(minor_text) {
-                Some(from) => tracing::info!(from, to = minor_text(target), "updating cluster version using v3 API"),
+                Some(from) => tracing::info!(
+                    from,
+                    to = minor_text(target),
+                    "updating cluster version using v3 API"
+                ),
                 None => tracing::info!(
                     cluster_version = minor_text(target),
                     "setting up initial cluster version using v3 API"
                 ),
             }
             let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
-            self.propose_internal(Internal::ClusterVersion, |q| q.cluster_version_set = Some(request));
+            self.propose_internal(Internal::ClusterVersion, |q| {
+                q.cluster_version_set = Some(request)
+            });
         }
     }
 
-    /// Updates the storage version to match the cluster version, and publishes the change. It is never lowered to a version that cannot read the WAL entries after the last raft snapshot.
+    /// Updates the storage version to match the cluster version, and publishes the change. It is
+    /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
     fn monitor_storage_version(&mut self) {
         let lowest = Version::parse(version::MIN_CLUSTER);
         let cluster = self.applied.cluster_version().and_then(Version::parse);
-        // The minimum version means that the cluster version is not decided yet. The next tick checks again.
-        let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.has_partial_apply()) else {
+        // The minimum version means that the cluster version is not decided yet. The next tick
+        // checks again.
+        let Some(cluster) =
+            cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.has_partial_apply())
+        else {
             return;
         };
         if self.update_storage_version(cluster) {
@@ -147,14 +176,17 @@ impl<T> Member<T> {
         }
     }
 
-    /// Sets the storage version for cluster version `cluster`, if the WAL allows it. Returns whether it changed.
+    /// Sets the storage version for cluster version `cluster`, if the WAL allows it. Returns
+    /// whether it changed.
     fn update_storage_version(&mut self, cluster: Version) -> bool {
         let target = storage_version(cluster);
         let current = self.store.storage_version().map(str::to_owned);
         if current == target {
             return false;
         }
-        let is_downgrade = current.and_then(|current| Version::parse(&current)).is_some_and(|current| cluster < current);
+        let is_downgrade = current
+            .and_then(|current| Version::parse(&current))
+            .is_some_and(|current| cluster < current);
         let needed = if is_downgrade { self.min_wal_version() } else { cluster };
         if needed > cluster {
             self.log_downgrade_blocked(cluster, needed);
@@ -169,13 +201,16 @@ impl<T> Member<T> {
         if self.now_ms >= self.versions.next_warning_ms {
             self.versions.next_warning_ms = self.now_ms + VERSION_INTERVAL_MS;
             let error = format!(
-                "cannot downgrade storage, WAL contains newer entries (version {needed}); retrying after the next snapshot"
+                "cannot downgrade storage, WAL contains newer entries (version {needed}); \
+                 retrying after the next snapshot"
             );
             tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
         }
     }
 
-    /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot. If some are no longer in memory, conservatively returns the current version until the next snapshot covers them.
+    /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot.
+    /// If some are no longer in memory, conservatively returns the current version until the next
+    /// snapshot covers them.
     fn min_wal_version(&self) -> Version {
         let (storage, from) = (self.raft.storage(), self.flush.snapshot_index + 1);
         if storage.first_index() > from {
@@ -183,7 +218,10 @@ impl<T> Member<T> {
         }
         let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
         let oldest = Version { major: 3, minor: 5, patch: 0 };
-        entries.iter().map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version)).fold(oldest, Version::max)
+        entries
+            .iter()
+            .map(|entry| store::min_etcd_version(entry).unwrap_or_else(own_version))
+            .fold(oldest, Version::max)
     }
 
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
@@ -191,16 +229,21 @@ impl<T> Member<T> {
             self.log_cluster_version(from.and_then(Version::parse), cluster);
             self.update_storage_version(cluster);
         }
-        let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else { return };
+        let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else {
+            return;
+        };
         if to < from {
-            // The older binary starts from the newest `.snap` file, so that file must contain the downgraded version.
+            // The older binary starts from the newest `.snap` file, so that file must contain the
+            // downgraded version.
             self.flush.force_snapshot = true;
             tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
         self.snapshot_v2_entries(to);
     }
 
-    /// Forces a raft snapshot that covers any v2-format entries, once the cluster version is 3.6 or later. They are then neither replayed nor sent to peers. Members running 3.5 write such entries, and Go etcd 3.7 panics on them.
+    /// Forces a raft snapshot that covers any v2-format entries, once the cluster version is 3.6 or
+    /// later. They are then neither replayed nor sent to peers. Members running 3.5 write such
+    /// entries, and Go etcd 3.7 panics on them.
     pub(super) fn snapshot_v2_entries(&mut self, cluster: Version) {
         if cluster < FIRST_WITHOUT_V2 {
             return;
@@ -210,7 +253,10 @@ impl<T> Member<T> {
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
             self.flush.force_snapshot = true;
             self.flush.last_v2 = last.index;
-            self.out.push(Output::Note(format!("raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot", last.index)));
+            self.out.push(Output::Note(format!(
+                "raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot",
+                last.index
+            )));
         }
     }
 
@@ -222,12 +268,15 @@ impl<T> Member<T> {
     ) -> Result<(), (T, api::Error)> {
         match DowngradeAction::try_from(request.action) {
             Err(_) => Err((responder, api::Error::Other("etcdserver: unknown method".into()))),
-            Ok(DowngradeAction::Cancel) => self.set_downgrade(responder, principal, false, String::new()),
+            Ok(DowngradeAction::Cancel) => {
+                self.set_downgrade(responder, principal, false, String::new())
+            }
             Ok(_) if failpoint::mutant!("downgradeJudgedAtOnce") => {
                 self.process_downgrade(responder, principal, &request);
                 Ok(())
             }
-            // Use a linearizable read, so that a downgrade enabled through another member is visible (etcd `LinearizableReadNotify`).
+            // Use a linearizable read, so that a downgrade enabled through another member is
+            // visible (etcd `LinearizableReadNotify`).
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 self.read(responder, principal, Request::Downgrade(request))
             }
@@ -235,7 +284,12 @@ impl<T> Member<T> {
     }
 
     /// Validates or enables a downgrade. The caller must have completed a linearizable read.
-    pub(super) fn process_downgrade(&mut self, responder: T, principal: &Principal, request: &pb::DowngradeRequest) {
+    pub(super) fn process_downgrade(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        request: &pb::DowngradeRequest,
+    ) {
         let outcome = match self.check_downgrade(&request.version) {
             Err(e) => {
                 if request.action() == DowngradeAction::Enable {
@@ -257,7 +311,13 @@ impl<T> Member<T> {
         }
     }
 
-    fn set_downgrade(&mut self, responder: T, principal: &Principal, enabled: bool, ver: String) -> Result<(), (T, api::Error)> {
+    fn set_downgrade(
+        &mut self,
+        responder: T,
+        principal: &Principal,
+        enabled: bool,
+        ver: String,
+    ) -> Result<(), (T, api::Error)> {
         let request = membershippb::DowngradeInfoSetRequest { enabled, ver };
         self.propose(responder, principal, |q| q.downgrade_info_set = Some(request))
     }
@@ -298,7 +358,8 @@ fn without_patch(version: Version) -> Version {
     Version { patch: 0, ..version }
 }
 
-/// Returns the storage version for a cluster version, or `None` for 3.5 and older, which do not store one.
+/// Returns the storage version for a cluster version, or `None` for 3.5 and older, which do not
+/// store one.
 fn storage_version(cluster: Version) -> Option<String> {
     let own = Version::parse(version::STORAGE).expect("the storage version constant is valid");
     let minimum = Version { major: 3, minor: 6, patch: 0 };

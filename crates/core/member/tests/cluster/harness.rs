@@ -4,16 +4,18 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{SimDisk, SimOptions};
 use member::member::{
-    InitialCluster, BootConfig, FlushJob, Tuning, Config, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
+    Tuning,
 };
-use member::{WalTask, WalWriter, Member, Output, Request, Response, Principal};
+use member::{Member, Output, Principal, Request, Response, WalTask, WalWriter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub type RequestId = u32;
 pub type Outcome = Result<Response, api::Error>;
 pub const TICK_MS: u64 = 100;
 pub const ELECTION_TICKS: u64 = 10;
 
-/// Simulated disk capacity. It is small enough that the WAL writer checks the free space after every sync.
+/// Simulated disk capacity. It is small enough that the WAL writer checks the free space after
+/// every sync.
 pub const DISK_BYTES: u64 = 1 << 30;
 
 pub struct Node {
@@ -111,14 +113,20 @@ pub fn boot_with(
     member: Config,
 ) -> Result<(Member<RequestId>, WalWriter), member::Fatal> {
     let id = member.seed;
-    let initial_members: Vec<_> =
-        initial_members.iter().map(|id| InitialMember { id: *id, name: format!("m{id}"), peer_urls: url(*id) }).collect();
+    let initial_members: Vec<_> = initial_members
+        .iter()
+        .map(|id| InitialMember { id: *id, name: format!("m{id}"), peer_urls: url(*id) })
+        .collect();
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
         wal_dir: None,
         wal: wal::WalOptions { segment_bytes: 64 << 10, ..wal::WalOptions::default() },
-        store: store::Options { max_learners: 1, quota_bytes: member.quota_bytes, ..store::Options::default() },
+        store: store::Options {
+            max_learners: 1,
+            quota_bytes: member.quota_bytes,
+            ..store::Options::default()
+        },
         member,
         initial: Ok(InitialCluster { cluster_id: 7, id, members: initial_members }),
         force_new_cluster: None,
@@ -167,9 +175,23 @@ impl Cluster {
     pub fn add(&mut self, id: u64, initial_members: &[u64]) {
         let disk = SimDisk::new(SimOptions { seed: id, capacity: DISK_BYTES });
         let config = config(id, self.catchup_entries, self.tuning.clone());
-        let config = Config { max_unwritten_bytes: self.max_unwritten_bytes, quota_bytes: self.quota_bytes, ..config };
+        let config = Config {
+            max_unwritten_bytes: self.max_unwritten_bytes,
+            quota_bytes: self.quota_bytes,
+            ..config
+        };
         let (member, wal) = boot_with(&disk, initial_members, self.now_ms, config).unwrap();
-        self.nodes.insert(id, Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false });
+        self.nodes.insert(
+            id,
+            Node {
+                disk,
+                member,
+                wal,
+                jobs: VecDeque::new(),
+                wal_backlog: Vec::new(),
+                removed: false,
+            },
+        );
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
@@ -215,16 +237,24 @@ impl Cluster {
         member.take_outputs(&mut outputs);
         for output in outputs {
             match output {
-                Output::Reply { responder: request_id, result } => drop(self.responses.insert(request_id, result)),
-                Output::Read { responder: request_id, .. } => drop(self.reads.insert(request_id, member.applied().revision())),
-                Output::Forward { responder: request_id, .. } => drop(self.forwarded.insert(request_id)),
+                Output::Reply { responder: request_id, result } => {
+                    drop(self.responses.insert(request_id, result))
+                }
+                Output::Read { responder: request_id, .. } => {
+                    drop(self.reads.insert(request_id, member.applied().revision()))
+                }
+                Output::Forward { responder: request_id, .. } => {
+                    drop(self.forwarded.insert(request_id))
+                }
                 Output::Flush(job) => jobs.push_back(*job),
                 Output::Removed => *removed = true,
                 Output::Tokens(member::TokenChange::AllInvalidated) => {
                     self.tokens_dropped.insert(member.identity().0);
                 }
                 Output::FetchVersions => self.version_fetches += 1,
-                Output::SendSnapshot { message, applied } => self.inflight_snapshots.push((message, applied)),
+                Output::SendSnapshot { message, applied } => {
+                    self.inflight_snapshots.push((message, applied))
+                }
                 _ => {}
             }
         }
@@ -265,7 +295,9 @@ impl Cluster {
         for _ in 0..100 {
             self.advance(TICK_MS);
             let isolated = self.isolated.clone();
-            let as_leader = |(id, node): (&u64, &Node)| (node.member.leader() == *id && !isolated.contains(id)).then_some(*id);
+            let as_leader = |(id, node): (&u64, &Node)| {
+                (node.member.leader() == *id && !isolated.contains(id)).then_some(*id)
+            };
             if let Some(leader) = self.nodes.iter().find_map(as_leader) {
                 return leader;
             }
@@ -287,7 +319,9 @@ impl Cluster {
 
     pub fn call(&mut self, id: u64, request: Request) -> Outcome {
         let request_id = self.submit(id, request);
-        self.responses.remove(&request_id).unwrap_or_else(|| panic!("no response to request {request_id}"))
+        self.responses
+            .remove(&request_id)
+            .unwrap_or_else(|| panic!("no response to request {request_id}"))
     }
 
     /// Completes all queued flush jobs and delivers the in-flight database snapshots.
@@ -323,7 +357,17 @@ impl Cluster {
         disk.crash_now();
         disk.reboot(disk::Crash::Lose);
         let (member, wal) = boot(&disk, id, &[], now_ms, self.catchup_entries).unwrap();
-        self.nodes.insert(id, Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false });
+        self.nodes.insert(
+            id,
+            Node {
+                disk,
+                member,
+                wal,
+                jobs: VecDeque::new(),
+                wal_backlog: Vec::new(),
+                removed: false,
+            },
+        );
         self.stabilize();
     }
 
@@ -335,16 +379,27 @@ impl Cluster {
     }
 
     pub fn hashes(&mut self) -> BTreeSet<u32> {
-        self.nodes.values().map(|node| node.member.applied().hash_kv(0, &|_| ()).unwrap().hash).collect()
+        self.nodes
+            .values()
+            .map(|node| node.member.applied().hash_kv(0, &|_| ()).unwrap().hash)
+            .collect()
     }
 }
 
 pub fn put(key: &str) -> Request {
-    Request::Put(pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() })
+    Request::Put(pb::PutRequest {
+        key: key.to_owned().into(),
+        value: "v".into(),
+        ..Default::default()
+    })
 }
 
 pub fn range(key: &str, serializable: bool) -> Request {
-    Request::Range(pb::RangeRequest { key: key.to_owned().into(), serializable, ..Default::default() })
+    Request::Range(pb::RangeRequest {
+        key: key.to_owned().into(),
+        serializable,
+        ..Default::default()
+    })
 }
 
 /// Saves a database snapshot on the recipient's disk, as the transport does.
@@ -354,7 +409,9 @@ pub fn save_db_snapshot(disk: &SimDisk, message: &Message, applied: &store::Appl
     let mut bytes = vec![0; usize::try_from(snapshot.len()).unwrap()];
     snapshot.read_at(&mut bytes, 0).unwrap();
     let (disk, dir) = (disk.shared(), std::path::Path::new("/data/member/snap"));
-    let file = disk.open(&dir.join(member::member::db_snapshot_name(index)), disk::OpenOptions::create()).unwrap();
+    let file = disk
+        .open(&dir.join(member::member::db_snapshot_name(index)), disk::OpenOptions::create())
+        .unwrap();
     file.write_at(&bytes, 0).unwrap();
     file.sync_all().unwrap();
     disk.sync_dir(dir).unwrap();

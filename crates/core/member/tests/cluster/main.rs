@@ -1,19 +1,20 @@
-//! Cluster tests of the member core without the runtime, using simulated disks and explicit message delivery.
+//! Cluster tests of the member core without the runtime, using simulated disks and explicit message
+//! delivery.
 
-mod snapshots;
 mod disks;
+mod harness;
 mod leases;
 mod revocation;
-mod harness;
+mod snapshots;
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, Message, MessageType};
 use disk::{SimDisk, SimOptions};
-use prost::Message as _;
+use harness::*;
 use member::member::Tuning;
 use member::{Request, Response};
+use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use harness::*;
 
 #[test]
 fn initial_members_elect_leader_and_converge() {
@@ -32,7 +33,10 @@ fn initial_members_elect_leader_and_converge() {
             members.iter().map(|m| (m.id, m.name.as_str())).collect::<Vec<_>>(),
             [(1, "m1"), (2, "m2"), (3, "m3")]
         );
-        assert!(members.iter().all(|m| m.client_ur_ls.len() == 1), "all members should have published their client URLs: {members:?}");
+        assert!(
+            members.iter().all(|m| m.client_ur_ls.len() == 1),
+            "all members should have published their client URLs: {members:?}"
+        );
     }
 }
 
@@ -43,7 +47,11 @@ fn follower_reads_see_acknowledged_writes() {
     let follower = if leader == 1 { 2 } else { 1 };
     let revision = cluster.put(leader, "k");
     let request_id = cluster.submit(follower, range("k", false));
-    assert!(cluster.reads.remove(&request_id).is_some_and(|seen| seen >= revision), "{:?}", cluster.responses);
+    assert!(
+        cluster.reads.remove(&request_id).is_some_and(|seen| seen >= revision),
+        "{:?}",
+        cluster.responses
+    );
     // A partitioned follower serves only serializable reads.
     cluster.isolated.insert(follower);
     let newer = cluster.put(leader, "k");
@@ -55,10 +63,15 @@ fn follower_reads_see_acknowledged_writes() {
     cluster.isolated.clear();
     // The ReadIndex request was lost; wait for its retry.
     cluster.advance(700);
-    assert!(cluster.reads.remove(&request_id).is_some_and(|seen| seen >= newer), "{:?}", cluster.responses.get(&request_id));
+    assert!(
+        cluster.reads.remove(&request_id).is_some_and(|seen| seen >= newer),
+        "{:?}",
+        cluster.responses.get(&request_id)
+    );
 }
 
-/// On a slow link, each ReadIndex response arrives after the request has been retried. The late response must still count, or no read would ever complete.
+/// On a slow link, each ReadIndex response arrives after the request has been retried. The late
+/// response must still count, or no read would ever complete.
 #[test]
 fn reads_complete_when_read_index_is_slower_than_retry() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -72,10 +85,18 @@ fn reads_complete_when_read_index_is_slower_than_retry() {
     let newer = cluster.put(leader, "k");
     let second = cluster.submit(follower, range("k", false));
     cluster.advance(600);
-    assert!(cluster.reads.remove(&first).is_some_and(|seen| seen >= revision), "{:?}", cluster.responses);
+    assert!(
+        cluster.reads.remove(&first).is_some_and(|seen| seen >= revision),
+        "{:?}",
+        cluster.responses
+    );
     assert!(!cluster.reads.contains_key(&second));
     cluster.advance(1000);
-    assert!(cluster.reads.remove(&second).is_some_and(|seen| seen >= newer), "{:?}", cluster.responses);
+    assert!(
+        cluster.reads.remove(&second).is_some_and(|seen| seen >= newer),
+        "{:?}",
+        cluster.responses
+    );
 }
 
 #[test]
@@ -104,7 +125,10 @@ fn leader_does_not_acknowledge_writes_without_quorum() {
     let leader = cluster.leader();
     cluster.isolated = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let request_id = cluster.submit(leader, put("k"));
-    assert!(!cluster.responses.contains_key(&request_id), "the write must not complete without a quorum");
+    assert!(
+        !cluster.responses.contains_key(&request_id),
+        "the write must not complete without a quorum"
+    );
     cluster.isolated.clear();
     cluster.advance(300);
     assert!(cluster.responses[&request_id].is_ok());
@@ -118,18 +142,30 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let early = cluster.submit(leader, put("early"));
     cluster.advance(4 * TICK_MS * ELECTION_TICKS);
     assert!(cluster.node(leader).member.is_leaderless());
-    let [write, read] = [put("k"), range("k", false)].map(|request| cluster.submit(leader, request));
+    let [write, read] =
+        [put("k"), range("k", false)].map(|request| cluster.submit(leader, request));
     let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: leader, peer_ur_ls: url(9) });
-    let canceled = [put("canceled"), range("k", false), update].map(|request| cluster.submit(leader, request));
+    let canceled =
+        [put("canceled"), range("k", false), update].map(|request| cluster.submit(leader, request));
     cluster.node(leader).member.drop_canceled(|request_id| canceled.contains(request_id));
     cluster.advance(TICK_MS);
     assert!(canceled.iter().all(|request_id| cluster.responses[request_id].is_err()));
-    assert!(!cluster.responses.contains_key(&early), "the earlier write should stay pending because it may still commit");
+    assert!(
+        !cluster.responses.contains_key(&early),
+        "the earlier write should stay pending because it may still commit"
+    );
     cluster.isolated.clear();
     cluster.leader();
     cluster.advance(8000);
-    assert!(cluster.responses[&write].is_ok() && cluster.reads.contains_key(&read), "{:?}", cluster.responses);
-    let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: "canceled".into(), ..Default::default() });
+    assert!(
+        cluster.responses[&write].is_ok() && cluster.reads.contains_key(&read),
+        "{:?}",
+        cluster.responses
+    );
+    let delete = Request::DeleteRange(pb::DeleteRangeRequest {
+        key: "canceled".into(),
+        ..Default::default()
+    });
     assert!(matches!(cluster.call(leader, delete), Ok(Response::DeleteRange(r)) if r.deleted == 0));
     assert!(cluster.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
     // The earlier write either committed, or was overwritten by a new leader and timed out.
@@ -146,7 +182,9 @@ fn members_are_added_promoted_and_removed() {
     let leader = cluster.leader();
     cluster.advance(6000);
     cluster.connect_all();
-    let add = |is_learner: bool, n: u64| Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(n), is_learner });
+    let add = |is_learner: bool, n: u64| {
+        Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(n), is_learner })
+    };
     let follower = if leader == 1 { 2 } else { 1 };
     let learner = match cluster.call(follower, add(true, 4)) {
         Ok(Response::MemberAdd(r)) => {
@@ -163,8 +201,12 @@ fn members_are_added_promoted_and_removed() {
     let promote = Request::MemberPromote(pb::MemberPromoteRequest { id: learner.id });
     assert_eq!(cluster.call(leader, promote.clone()).unwrap_err(), api::Error::LearnerNotReady);
     let disk = SimDisk::new(SimOptions { seed: 4, capacity: DISK_BYTES });
-    let (member, wal) = boot(&disk, learner.id, &[], cluster.now_ms, cluster.catchup_entries).unwrap();
-    cluster.nodes.insert(learner.id, Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false });
+    let (member, wal) =
+        boot(&disk, learner.id, &[], cluster.now_ms, cluster.catchup_entries).unwrap();
+    cluster.nodes.insert(
+        learner.id,
+        Node { disk, member, wal, jobs: VecDeque::new(), wal_backlog: Vec::new(), removed: false },
+    );
     cluster.advance(1000);
     assert_eq!(cluster.hashes().len(), 1);
     match cluster.call(leader, promote) {
@@ -174,7 +216,9 @@ fn members_are_added_promoted_and_removed() {
     cluster.advance(500);
     cluster.connect_all();
     let remove = Request::MemberRemove(pb::MemberRemoveRequest { id: follower });
-    assert!(matches!(cluster.call(leader, remove.clone()), Ok(Response::MemberRemove(r)) if r.members.len() == 3));
+    assert!(
+        matches!(cluster.call(leader, remove.clone()), Ok(Response::MemberRemove(r)) if r.members.len() == 3)
+    );
     cluster.advance(500);
     assert_eq!(cluster.call(leader, remove).unwrap_err(), api::Error::MemberNotFound);
     assert!(cluster.node(follower).removed, "the follower should learn of its removal");
@@ -220,14 +264,19 @@ fn proposals_during_transfer_reach_new_leader() {
     };
     let now = cluster.now_ms;
     let to_next = Request::MoveLeader(pb::MoveLeaderRequest { target_id: next });
-    // Submit everything before any message is delivered, so that two proposals are sent to the outgoing leader.
+    // Submit everything before any message is delivered, so that two proposals are sent to the
+    // outgoing leader.
     cluster.node(leader).member.call(now, 101, to_next);
     for (request_id, id) in [(102, leader), (103, next), (104, third)] {
         cluster.node(id).member.call(now, request_id, put(&format!("through{id}")));
     }
     cluster.stabilize();
     cluster.advance(300);
-    assert!((101..=104).all(|request_id| matches!(cluster.responses.get(&request_id), Some(Ok(_)))), "{:?}", cluster.responses);
+    assert!(
+        (101..=104).all(|request_id| matches!(cluster.responses.get(&request_id), Some(Ok(_)))),
+        "{:?}",
+        cluster.responses
+    );
     assert!(cluster.nodes.values().all(|node| node.member.leader() == next));
 }
 
@@ -238,11 +287,20 @@ fn proposals_during_failed_transfer_commit_on_old_leader() {
     let [next, third] = if leader == 1 { [2, 3] } else { [1, if leader == 2 { 3 } else { 2 }] };
     // Keep the transfer target unreachable until the transfer times out.
     cluster.isolated.insert(next);
-    let waiting = cluster.submit(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id: next }));
+    let waiting =
+        cluster.submit(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id: next }));
     let puts = [cluster.submit(leader, put("own")), cluster.submit(third, put("third's"))];
-    assert!(puts.iter().all(|request_id| !cluster.responses.contains_key(request_id)), "{:?}", cluster.responses);
+    assert!(
+        puts.iter().all(|request_id| !cluster.responses.contains_key(request_id)),
+        "{:?}",
+        cluster.responses
+    );
     cluster.advance(2 * TICK_MS * ELECTION_TICKS);
-    assert!(puts.iter().all(|request_id| matches!(cluster.responses.get(request_id), Some(Ok(_)))), "{:?}", cluster.responses);
+    assert!(
+        puts.iter().all(|request_id| matches!(cluster.responses.get(request_id), Some(Ok(_)))),
+        "{:?}",
+        cluster.responses
+    );
     assert_eq!(cluster.node(leader).member.leader(), leader);
     assert!(!matches!(cluster.responses.get(&waiting), Some(Ok(_))));
 }
@@ -250,7 +308,8 @@ fn proposals_during_failed_transfer_commit_on_old_leader() {
 #[test]
 fn downgrade_check_runs_at_configured_interval() {
     let fetches_in_20_seconds = |downgrade_check_ms| {
-        let mut cluster = Cluster::with_tuning(Tuning { downgrade_check_ms, ..Tuning::default() }, 1000, &[1, 2]);
+        let mut cluster =
+            Cluster::with_tuning(Tuning { downgrade_check_ms, ..Tuning::default() }, 1000, &[1, 2]);
         let leader = cluster.leader();
         let versions = BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]);
         cluster.node(leader).member.peer_versions(&versions);
@@ -259,7 +318,10 @@ fn downgrade_check_runs_at_configured_interval() {
             action: pb::downgrade_request::DowngradeAction::Enable as i32,
             version: "3.6".into(),
         };
-        assert!(matches!(cluster.call(leader, Request::Downgrade(enable)), Ok(Response::Downgrade(_))));
+        assert!(matches!(
+            cluster.call(leader, Request::Downgrade(enable)),
+            Ok(Response::Downgrade(_))
+        ));
         cluster.version_fetches = 0;
         cluster.advance(20_000);
         cluster.version_fetches
@@ -273,18 +335,25 @@ fn downgrade_check_runs_at_configured_interval() {
 
 #[test]
 fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
-    for (entry_version, before_snapshot) in [("3.6.0", "3.6.0"), ("3.7.0", "3.7.0"), ("soon", "3.7.0")] {
+    for (entry_version, before_snapshot) in
+        [("3.6.0", "3.6.0"), ("3.7.0", "3.7.0"), ("soon", "3.7.0")]
+    {
         let mut cluster = Cluster::with_catchup_entries(1000, &[1, 2]);
         let leader = cluster.leader();
         let stored = |cluster: &mut Cluster| {
-            cluster.node(leader).member.peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]));
+            cluster
+                .node(leader)
+                .member
+                .peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]));
             cluster.stabilize();
             cluster.node(leader).member.applied().storage_version().map(str::to_owned)
         };
         assert_eq!(stored(&mut cluster).as_deref(), Some("3.7.0"));
         let request = pb::InternalRaftRequest {
             header: Some(pb::RequestHeader { id: 77, ..Default::default() }),
-            downgrade_version_test: Some(pb::DowngradeVersionTestRequest { ver: entry_version.into() }),
+            downgrade_version_test: Some(pb::DowngradeVersionTestRequest {
+                ver: entry_version.into(),
+            }),
             ..Default::default()
         };
         let entries = vec![Entry { data: request.encode_to_vec().into(), ..Default::default() }];
@@ -296,7 +365,12 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
             ..Default::default()
         });
         let action = pb::downgrade_request::DowngradeAction::Enable as i32;
-        cluster.call(leader, Request::Downgrade(pb::DowngradeRequest { action, version: "3.6".into() })).unwrap();
+        cluster
+            .call(
+                leader,
+                Request::Downgrade(pb::DowngradeRequest { action, version: "3.6".into() }),
+            )
+            .unwrap();
         assert_eq!(stored(&mut cluster).as_deref(), Some(before_snapshot), "{entry_version}");
         cluster.run_jobs();
         cluster.advance(5000);
@@ -304,13 +378,15 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
     }
 }
 
-/// As in Go etcd, downgrade validation needs a linearizable read, because a lagging member may not know of a downgrade in progress. Found by downgrade simulation seed 7.
+/// As in Go etcd, downgrade validation needs a linearizable read, because a lagging member may not
+/// know of a downgrade in progress. Found by downgrade simulation seed 7.
 #[test]
 fn lagging_member_does_not_validate_downgrade_from_stale_state() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
-    let versions = [1, 2, 3].into_iter().filter(|id| *id != leader).map(|id| (id, Some("3.7.5".to_owned())));
+    let versions =
+        [1, 2, 3].into_iter().filter(|id| *id != leader).map(|id| (id, Some("3.7.5".to_owned())));
     cluster.node(leader).member.peer_versions(&versions.collect());
     cluster.advance(200);
     let downgrade = |action: pb::downgrade_request::DowngradeAction| {
@@ -319,9 +395,15 @@ fn lagging_member_does_not_validate_downgrade_from_stale_state() {
     let validate = || downgrade(pb::downgrade_request::DowngradeAction::Validate);
     assert!(cluster.call(follower, validate()).is_ok());
     cluster.isolated.insert(follower);
-    assert!(cluster.call(leader, downgrade(pb::downgrade_request::DowngradeAction::Enable)).is_ok());
+    assert!(
+        cluster.call(leader, downgrade(pb::downgrade_request::DowngradeAction::Enable)).is_ok()
+    );
     let request_id = cluster.submit(follower, validate());
-    assert!(!cluster.responses.contains_key(&request_id), "unexpected response from a partitioned follower: {:?}", cluster.responses[&request_id]);
+    assert!(
+        !cluster.responses.contains_key(&request_id),
+        "unexpected response from a partitioned follower: {:?}",
+        cluster.responses[&request_id]
+    );
     cluster.isolated.clear();
     cluster.advance(1000);
     assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::DowngradeInProcess)));
@@ -338,7 +420,8 @@ fn failed_leader_can_be_removed_during_election() {
     cluster.advance(6000);
     // Give one follower an uncommitted entry.
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    (cluster.stalled, cluster.isolated) = (BTreeSet::from([others[0]]), BTreeSet::from([others[1]]));
+    (cluster.stalled, cluster.isolated) =
+        (BTreeSet::from([others[0]]), BTreeSet::from([others[1]]));
     cluster.submit(leader, put("tail"));
     (cluster.stalled, cluster.isolated) = (BTreeSet::new(), BTreeSet::from([leader]));
     // Tick the followers until the election starts, without delivering messages.
@@ -350,12 +433,20 @@ fn failed_leader_can_be_removed_during_election() {
             break;
         }
     }
-    assert!(cluster.node(others[0]).member.leader() == 0 && !cluster.node(others[0]).member.is_leaderless());
-    let request_id = cluster.submit(others[0], Request::MemberRemove(pb::MemberRemoveRequest { id: leader }));
+    assert!(
+        cluster.node(others[0]).member.leader() == 0
+            && !cluster.node(others[0]).member.is_leaderless()
+    );
+    let request_id =
+        cluster.submit(others[0], Request::MemberRemove(pb::MemberRemoveRequest { id: leader }));
     cluster.advance(500);
     let response = cluster.responses.remove(&request_id);
-    assert!(matches!(&response, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2), "{response:?}");
-    // Without a quorum, a change times out. The next change is then queued too, instead of being refused.
+    assert!(
+        matches!(&response, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2),
+        "{response:?}"
+    );
+    // Without a quorum, a change times out. The next change is then queued too, instead of being
+    // refused.
     let last = cluster.leader();
     cluster.isolated.extend([1, 2, 3].into_iter().filter(|id| *id != last));
     for _ in 0..4 * ELECTION_TICKS {
@@ -364,7 +455,10 @@ fn failed_leader_can_be_removed_during_election() {
         }
     }
     for _ in 0..2 {
-        let request_id = cluster.submit(last, Request::MemberUpdate(pb::MemberUpdateRequest { id: last, peer_ur_ls: url(9) }));
+        let request_id = cluster.submit(
+            last,
+            Request::MemberUpdate(pb::MemberUpdateRequest { id: last, peer_ur_ls: url(9) }),
+        );
         let write = cluster.submit(last, put("k"));
         cluster.advance(61_000);
         assert_eq!(cluster.responses.remove(&request_id), Some(Err(api::Error::NOT_PROPOSED)));
@@ -372,7 +466,8 @@ fn failed_leader_can_be_removed_during_election() {
     }
 }
 
-/// Followers with stalled disks still acknowledge heartbeats, so the leader stays while clients retry. Its uncommitted entries must remain bounded.
+/// Followers with stalled disks still acknowledge heartbeats, so the leader stays while clients
+/// retry. Its uncommitted entries must remain bounded.
 #[test]
 fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     let mut cluster = Cluster::new(&[]);
@@ -382,12 +477,22 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     cluster.stalled.extend(&others);
     let last = |cluster: &mut Cluster| cluster.node(leader).member.raft().last_index();
-    let big = || Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; 20_000].into(), ..Default::default() });
+    let big = || {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 20_000].into(),
+            ..Default::default()
+        })
+    };
     let before = last(&mut cluster);
     for n in 0..50 {
         cluster.submit(others[n % 2], big());
     }
-    assert!((5..=7).contains(&(last(&mut cluster) - before)), "{} proposals were accepted", last(&mut cluster) - before);
+    assert!(
+        (5..=7).contains(&(last(&mut cluster) - before)),
+        "{} proposals were accepted",
+        last(&mut cluster) - before
+    );
     cluster.stalled.clear();
     // Flush the backends to release the memory.
     cluster.advance(6000);
@@ -396,7 +501,8 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
     assert_eq!(cluster.hashes().len(), 1);
 }
 
-/// The NOSPACE alarm cannot be proposed during a leadership transfer. The client must still get `NoSpace`, not an error that implies its request was dropped. Found by simulation seed 6034.
+/// The NOSPACE alarm cannot be proposed during a leadership transfer. The client must still get
+/// `NoSpace`, not an error that implies its request was dropped. Found by simulation seed 6034.
 #[test]
 fn quota_error_is_returned_during_leadership_transfer() {
     let mut cluster = Cluster::new(&[]);
@@ -407,7 +513,8 @@ fn quota_error_is_returned_during_leadership_transfer() {
     cluster.connect_all();
     cluster.isolated.insert(target_id);
     cluster.submit(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id }));
-    let big = pb::PutRequest { key: "k".into(), value: vec![7; 300_000].into(), ..Default::default() };
+    let big =
+        pb::PutRequest { key: "k".into(), value: vec![7; 300_000].into(), ..Default::default() };
     let request_id = cluster.submit(leader, Request::Put(big));
     assert!(!cluster.responses.contains_key(&request_id), "{:?}", cluster.responses[&request_id]);
     cluster.isolated.clear();
@@ -430,7 +537,10 @@ fn only_caught_up_single_member_skips_read_index() {
     let now_ms = one.now_ms;
     one.node(1).member.call(now_ms, 0, put("b"));
     one.node(1).member.step().unwrap();
-    assert!(!one.node(1).member.can_skip_read_index(), "an entry is still waiting for the WAL sync");
+    assert!(
+        !one.node(1).member.can_skip_read_index(),
+        "an entry is still waiting for the WAL sync"
+    );
     one.stabilize();
     assert!(one.node(1).member.can_skip_read_index());
 }
@@ -465,13 +575,20 @@ fn invalid_entries() -> Vec<Entry> {
     let header = Some(pb::RequestHeader { id: 1, ..Default::default() });
     vec![
         normal(b"garbage".to_vec()),
-        normal(pb::InternalRaftRequest { put: Some(Default::default()), ..Default::default() }.encode_to_vec()),
+        normal(
+            pb::InternalRaftRequest { put: Some(Default::default()), ..Default::default() }
+                .encode_to_vec(),
+        ),
         normal(pb::InternalRaftRequest { header, ..Default::default() }.encode_to_vec()),
         change(ConfChangeKind::AddNode, 9, "garbage".into()),
         change(ConfChangeKind::AddNode, 9, store::member_json(8, &url(8), "")),
         change(ConfChangeKind::AddNode, 0, store::member_json(0, &url(8), "")),
         change(ConfChangeKind::AddLearnerNode, 2, store::promotion_json(2)),
-        Entry { kind: EntryKind::ConfChangeV2, data: b"\x12\x02\x10\x09"[..].into(), ..Entry::default() },
+        Entry {
+            kind: EntryKind::ConfChangeV2,
+            data: b"\x12\x02\x10\x09"[..].into(),
+            ..Entry::default()
+        },
     ]
 }
 
@@ -484,13 +601,27 @@ fn invalid_entries_from_peers_never_reach_the_log() {
         cluster.put(leader, "k");
         let raft = cluster.node(leader).member.raft();
         let (term, index) = (raft.basic_status().hard_state.term, raft.last_index());
-        let proposal = Message { kind: MessageType::MsgProp, entries: vec![entry.clone()], ..Message::default() };
+        let proposal = Message {
+            kind: MessageType::MsgProp,
+            entries: vec![entry.clone()],
+            ..Message::default()
+        };
         cluster.deliver(Message { from: follower, to: leader, ..proposal });
         let entries = vec![Entry { term, index: index + 1, ..entry.clone() }];
-        let append = Message { kind: MessageType::MsgApp, term, index, log_term: term, entries, ..Message::default() };
+        let append = Message {
+            kind: MessageType::MsgApp,
+            term,
+            index,
+            log_term: term,
+            entries,
+            ..Message::default()
+        };
         cluster.deliver(Message { from: leader, to: follower, commit: index + 1, ..append });
         cluster.stabilize();
-        assert!(cluster.nodes.values().all(|node| node.member.raft().last_index() == index), "{entry:?}");
+        assert!(
+            cluster.nodes.values().all(|node| node.member.raft().last_index() == index),
+            "{entry:?}"
+        );
     }
 }
 
@@ -499,7 +630,9 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
     let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(2), is_learner: true });
-    let Ok(Response::MemberAdd(added)) = cluster.call(leader, add) else { panic!("the learner was not added") };
+    let Ok(Response::MemberAdd(added)) = cluster.call(leader, add) else {
+        panic!("the learner was not added")
+    };
     let id = added.member.unwrap().id;
     cluster.add(id, &[]);
     // The learner publishes its name, but has acknowledged nothing.
@@ -511,7 +644,10 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     let promote = Request::MemberPromote(pb::MemberPromoteRequest { id });
     let refused = cluster.submit(leader, promote.clone());
     cluster.advance(ELECTION_TICKS * TICK_MS);
-    assert_eq!(cluster.responses.remove(&refused).unwrap().unwrap_err(), api::Error::LearnerNotReady);
+    assert_eq!(
+        cluster.responses.remove(&refused).unwrap().unwrap_err(),
+        api::Error::LearnerNotReady
+    );
 
     let accepted = cluster.submit(leader, promote);
     cluster.stalled.clear();

@@ -1,11 +1,12 @@
-//! Tests that revoking access takes effect, whether a member learns of it from the raft log or from a database snapshot.
+//! Tests that revoking access takes effect, whether a member learns of it from the raft log or from
+//! a database snapshot.
 
 use crate::harness::*;
 use api::Error;
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
 use member::access::{Client, User};
-use member::{Request, WatchAccess, Principal};
+use member::{Principal, Request, WatchAccess};
 use std::sync::Arc;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
 
@@ -14,7 +15,11 @@ const HASH: &str = "eA==";
 const NEW_HASH: &str = "eQ==";
 
 fn add_user(name: &str, hash: &str) -> Request {
-    Request::UserAdd(pb::AuthUserAddRequest { name: name.into(), hashed_password: hash.into(), ..Default::default() })
+    Request::UserAdd(pb::AuthUserAddRequest {
+        name: name.into(),
+        hashed_password: hash.into(),
+        ..Default::default()
+    })
 }
 
 fn delete_user(name: &str) -> Request {
@@ -23,7 +28,11 @@ fn delete_user(name: &str) -> Request {
 
 fn change_password(name: &str) -> Request {
     let (name, hashed_password) = (name.into(), NEW_HASH.into());
-    Request::UserChangePassword(pb::AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() })
+    Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+        name,
+        hashed_password,
+        ..Default::default()
+    })
 }
 
 fn add_role(name: &str) -> Request {
@@ -43,12 +52,17 @@ fn revoke_role(name: &str, role: &str) -> Request {
 }
 
 fn grant_key(role: &str, key: &'static str) -> Request {
-    let perm = Some(Permission { perm_type: Type::Read as i32, key: key.into(), ..Default::default() });
+    let perm =
+        Some(Permission { perm_type: Type::Read as i32, key: key.into(), ..Default::default() });
     Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm })
 }
 
 fn revoke_key(role: &str, key: &'static str) -> Request {
-    let request = pb::AuthRoleRevokePermissionRequest { role: role.into(), key: key.into(), ..Default::default() };
+    let request = pb::AuthRoleRevokePermissionRequest {
+        role: role.into(),
+        key: key.into(),
+        ..Default::default()
+    };
     Request::RoleRevokePermission(request)
 }
 
@@ -70,12 +84,16 @@ fn set_up(cluster: &mut Cluster, leader: u64) {
 }
 
 fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Principal {
-    Principal::Client(Arc::new(Client { user: Ok(User { name: name.into(), revision, login_revision }), token: None }))
+    Principal::Client(Arc::new(Client {
+        user: Ok(User { name: name.into(), revision, login_revision }),
+        token: None,
+    }))
 }
 
 #[test]
 fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
-    let unrelated = vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
+    let unrelated =
+        vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
     // The skipped entries, and whether the simple tokens of alice and root remain valid.
     let cases = [
         (vec![], [true, true]),
@@ -85,7 +103,10 @@ fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
         (vec![change_password("alice")], [false, true]),
         (vec![delete_user("alice")], [false, true]),
         (vec![delete_user("alice"), add_user("alice", NEW_HASH)], [false, true]),
-        (vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")], [false, false]),
+        (
+            vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")],
+            [false, false],
+        ),
         (vec![DISABLE, ENABLE], [false, false]),
         ([unrelated, vec![DISABLE, ENABLE]].concat(), [false, false]),
     ];
@@ -110,7 +131,8 @@ fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
         assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
         let dropped = cluster.tokens_dropped.contains(&lagging);
         let auth = cluster.node(lagging).member.applied().auth();
-        let valid = ["alice", "root"].map(|name| !dropped && client(name, None, Some(login)).claim(auth).is_ok());
+        let valid = ["alice", "root"]
+            .map(|name| !dropped && client(name, None, Some(login)).claim(auth).is_ok());
         assert_eq!(valid, expected, "{skipped:?}");
     }
 }
@@ -134,8 +156,13 @@ fn jwt_admin_access_ends_on_password_change_but_survives_unrelated_changes() {
     assert_eq!(call(&mut cluster, "root", add_role("two")), Err(Error::AuthOldRevision));
 }
 
-/// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies `changes`, and returns the canceled watchers or the error that ended the stream.
-fn watch_through(principal: impl Fn(u64) -> Principal, before: &[Request], changes: &[Request]) -> Result<Vec<i64>, Error> {
+/// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies
+/// `changes`, and returns the canceled watchers or the error that ended the stream.
+fn watch_through(
+    principal: impl Fn(u64) -> Principal,
+    before: &[Request],
+    changes: &[Request],
+) -> Result<Vec<i64>, Error> {
     let mut cluster = Cluster::new(&[1]);
     let leader = cluster.leader();
     set_up(&mut cluster, leader);
@@ -156,18 +183,24 @@ fn watch_through(principal: impl Fn(u64) -> Principal, before: &[Request], chang
     access.permitted(stream, &principal(auth.revision()));
     for key in ["a", "b"] {
         let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
-        let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) };
+        let request = pb::WatchRequest {
+            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+        };
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
     out.clear();
     apply(&mut cluster, leader, changes.to_vec());
-    if let Some((_, reason)) = access.review(cluster.node(leader).member.applied().auth(), &mut hub, &mut out).pop() {
+    if let Some((_, reason)) =
+        access.review(cluster.node(leader).member.applied().auth(), &mut hub, &mut out).pop()
+    {
         assert_eq!(hub.counts().watchers, 0);
         return Err(reason);
     }
     assert_eq!(hub.counts().watchers + out.len(), 2);
     let canceled = out.into_iter().map(|effect| match effect {
-        Effect::Send { response, .. } if response.canceled && response.cancel_reason.ends_with("permission denied") => {
+        Effect::Send { response, .. }
+            if response.canceled && response.cancel_reason.ends_with("permission denied") =>
+        {
             response.watch_id
         }
         other => panic!("{other:?}"),
@@ -181,7 +214,11 @@ fn watches_end_exactly_when_their_access_is_revoked() {
     let (none, both, ended) = (Ok(vec![]), Ok(vec![0, 1]), Err(Error::InvalidAuthToken));
     // The changes, and the outcomes for a token and for a client certificate.
     let cases = [
-        (vec![add_role("s"), add_user("bob", HASH), change_password("root")], none.clone(), none.clone()),
+        (
+            vec![add_role("s"), add_user("bob", HASH), change_password("root")],
+            none.clone(),
+            none.clone(),
+        ),
         (vec![DISABLE, ENABLE], none.clone(), none.clone()),
         (vec![DISABLE, delete_user("alice")], none.clone(), none.clone()),
         (vec![revoke_key("r", "b")], Ok(vec![1]), Ok(vec![1])),
@@ -192,9 +229,24 @@ fn watches_end_exactly_when_their_access_is_revoked() {
         (recreate, ended, none),
     ];
     for (changes, token, certificate) in cases {
-        assert_eq!(watch_through(|now| client("alice", None, Some(now)), &[], &changes), token, "{changes:?}");
-        assert_eq!(watch_through(|now| client("alice", Some(now), Some(now)), &[], &changes), token, "{changes:?}");
-        assert_eq!(watch_through(|_| client("alice", None, None), &[], &changes), certificate, "{changes:?}");
+        assert_eq!(
+            watch_through(|now| client("alice", None, Some(now)), &[], &changes),
+            token,
+            "{changes:?}"
+        );
+        assert_eq!(
+            watch_through(|now| client("alice", Some(now), Some(now)), &[], &changes),
+            token,
+            "{changes:?}"
+        );
+        assert_eq!(
+            watch_through(|_| client("alice", None, None), &[], &changes),
+            certificate,
+            "{changes:?}"
+        );
     }
-    assert_eq!(watch_through(|_| Principal::Anonymous, &[DISABLE], &[ENABLE]), Err(Error::UserEmpty));
+    assert_eq!(
+        watch_through(|_| Principal::Anonymous, &[DISABLE], &[ENABLE]),
+        Err(Error::UserEmpty)
+    );
 }

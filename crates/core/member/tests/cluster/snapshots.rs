@@ -25,11 +25,17 @@ fn lagging_follower_receives_db_snapshot() {
         cluster.run_jobs();
         cluster.advance(500);
         assert!(cluster.snapshots > 0, "no database snapshot was sent");
-        assert!(!cluster.node(lagging).jobs.is_empty(), "the snapshot should be installed by a background job");
+        assert!(
+            !cluster.node(lagging).jobs.is_empty(),
+            "the snapshot should be installed by a background job"
+        );
         if killed != Some("before install") {
             let puts = cluster.node(lagging).member.stats().counts.puts;
             cluster.run_jobs();
-            assert!(puts > 0 && cluster.node(lagging).member.stats().counts.puts >= puts, "counters must not decrease");
+            assert!(
+                puts > 0 && cluster.node(lagging).member.stats().counts.puts >= puts,
+                "counters must not decrease"
+            );
         }
         if killed.is_some() {
             cluster.restart(lagging);
@@ -44,7 +50,8 @@ fn lagging_follower_receives_db_snapshot() {
     }
 }
 
-/// Installing a multi-gigabyte database snapshot takes minutes. As in Go etcd, the member keeps appending entries and voting meanwhile.
+/// Installing a multi-gigabyte database snapshot takes minutes. As in Go etcd, the member keeps
+/// appending entries and voting meanwhile.
 #[test]
 fn member_counts_toward_quorum_during_snapshot_install() {
     for leader_dies in [false, true] {
@@ -58,7 +65,10 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.advance(2000);
         cluster.run_jobs();
         cluster.advance(500);
-        assert!(cluster.snapshots > 0 && !cluster.node(lagging).jobs.is_empty(), "the snapshot should be received but not yet installed");
+        assert!(
+            cluster.snapshots > 0 && !cluster.node(lagging).jobs.is_empty(),
+            "the snapshot should be received but not yet installed"
+        );
         cluster.isolated.insert(if leader_dies { leader } else { other });
         cluster.advance(if leader_dies { 10_000 } else { 0 });
         let new_leader = if leader_dies { other } else { leader };
@@ -67,11 +77,15 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.isolated.clear();
         cluster.run_jobs();
         cluster.advance(3000);
-        assert_eq!((cluster.hashes().len(), cluster.node(lagging).member.applied().revision()), (1, revision));
+        assert_eq!(
+            (cluster.hashes().len(), cluster.node(lagging).member.applied().revision()),
+            (1, revision)
+        );
     }
 }
 
-/// Partitions member 3 until it needs a database snapshot, then reconnects it. Returns the leader's ID.
+/// Partitions member 3 until it needs a database snapshot, then reconnects it. Returns the leader's
+/// ID.
 fn make_member_3_lag(cluster: &mut Cluster) -> u64 {
     cluster.isolated.insert(3);
     let leader = cluster.leader();
@@ -82,11 +96,16 @@ fn make_member_3_lag(cluster: &mut Cluster) -> u64 {
     cluster.run_jobs();
     cluster.isolated.clear();
     cluster.advance(2000);
-    assert!(!cluster.node(leader).jobs.is_empty(), "the leader should flush for the lagging follower's snapshot");
+    assert!(
+        !cluster.node(leader).jobs.is_empty(),
+        "the leader should flush for the lagging follower's snapshot"
+    );
     leader
 }
 
-/// A database snapshot reflects the state when its flush began. Later entries must stay in the raft log until the follower has installed it. Otherwise the follower would need one snapshot after another under sustained writes.
+/// A database snapshot reflects the state when its flush began. Later entries must stay in the raft
+/// log until the follower has installed it. Otherwise the follower would need one snapshot after
+/// another under sustained writes.
 #[test]
 fn follower_catches_up_from_log_after_slow_snapshot() {
     let mut cluster = Cluster::with_catchup_entries(100, &[1, 2, 3]);
@@ -105,7 +124,10 @@ fn follower_catches_up_from_log_after_slow_snapshot() {
     cluster.advance(1000);
     assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
     let storage = cluster.node(leader).member.raft().storage();
-    assert!(storage.last_index() - storage.first_index() < 250, "the log should be compacted once the follower has caught up");
+    assert!(
+        storage.last_index() - storage.first_index() < 250,
+        "the log should be compacted once the follower has caught up"
+    );
 }
 
 /// The transport aborts a snapshot transfer to a removed member without reporting a result.
@@ -128,10 +150,14 @@ fn removing_snapshot_recipient_resumes_log_compaction() {
     }
     cluster.advance(300);
     let storage = cluster.node(leader).member.raft().storage();
-    assert!(storage.last_index() - storage.first_index() < 250, "the log should be compacted after the member is removed");
+    assert!(
+        storage.last_index() - storage.first_index() < 250,
+        "the log should be compacted after the member is removed"
+    );
 }
 
-/// Writes enough entries that a `.snap` file is due, then partitions member `lagging` until it needs a database snapshot.
+/// Writes enough entries that a `.snap` file is due, then partitions member `lagging` until it
+/// needs a database snapshot.
 fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
     for n in 0..1100 {
         cluster.put(leader, &format!("k{}", n % 50));
@@ -145,14 +171,16 @@ fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
     for n in 0..3000 {
         cluster.put(leader, &format!("k{}", n % 50));
     }
-    // The other members finish flushing their first 1000 entries, and their next flush is due immediately.
+    // The other members finish flushing their first 1000 entries, and their next flush is due
+    // immediately.
     let kept = std::mem::take(&mut cluster.node(lagging).jobs);
     cluster.run_jobs();
     cluster.node(lagging).jobs = kept;
     cluster.advance(6000);
 }
 
-/// Runs the flush jobs of all members except `lagging`, and delivers a database snapshot to that member.
+/// Runs the flush jobs of all members except `lagging`, and delivers a database snapshot to that
+/// member.
 fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
     let kept = std::mem::take(&mut cluster.node(lagging).jobs);
     cluster.run_jobs();
@@ -165,7 +193,8 @@ fn deliver_db_snapshot(cluster: &mut Cluster, lagging: u64) {
     assert!(cluster.snapshots > 0, "no database snapshot was sent");
 }
 
-/// A flush waits for a WAL sync, and a snapshot installation waits for that flush. They must not deadlock when one WAL batch contains both. Found by simulation seed 77.
+/// A flush waits for a WAL sync, and a snapshot installation waits for that flush. They must not
+/// deadlock when one WAL batch contains both. Found by simulation seed 77.
 #[test]
 fn snapshot_install_and_pending_flush_do_not_deadlock() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -190,7 +219,8 @@ fn snapshot_install_and_pending_flush_do_not_deadlock() {
     assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
 }
 
-/// A local `.snap` file can finish after a newer snapshot from the leader. WAL replay must not start from the local one, because the entries after it have a gap. Found by simulation seed 7.
+/// A local `.snap` file can finish after a newer snapshot from the leader. WAL replay must not
+/// start from the local one, because the entries after it have a gap. Found by simulation seed 7.
 #[test]
 fn replay_ignores_local_snapshot_superseded_by_leader() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -198,9 +228,15 @@ fn replay_ignores_local_snapshot_superseded_by_leader() {
     let lagging = if leader == 1 { 2 } else { 1 };
     fall_behind(&mut cluster, leader, lagging);
     deliver_db_snapshot(&mut cluster, lagging);
-    assert!(!cluster.node(lagging).jobs.is_empty(), "the local snapshot should still be in progress");
+    assert!(
+        !cluster.node(lagging).jobs.is_empty(),
+        "the local snapshot should still be in progress"
+    );
     cluster.run_jobs();
-    assert!(!cluster.node(lagging).jobs.is_empty(), "the install job should follow the local snapshot");
+    assert!(
+        !cluster.node(lagging).jobs.is_empty(),
+        "the install job should follow the local snapshot"
+    );
     cluster.run_jobs();
     let revision = cluster.put(leader, "after");
     cluster.advance(1500);
@@ -210,7 +246,9 @@ fn replay_ignores_local_snapshot_superseded_by_leader() {
     assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
 }
 
-/// A member crashes before syncing the WAL record of a received snapshot, then reads that record at startup. It must sync the record before replacing the backend, because a second crash could lose it. Found by simulation seed 20198.
+/// A member crashes before syncing the WAL record of a received snapshot, then reads that record at
+/// startup. It must sync the record before replacing the backend, because a second crash could lose
+/// it. Found by simulation seed 20198.
 #[test]
 fn startup_syncs_wal_before_installing_snapshot() {
     for operations in 0.. {
@@ -253,7 +291,8 @@ fn startup_syncs_wal_before_installing_snapshot() {
     }
 }
 
-/// The leader changes during a snapshot transfer. The stale file must be deleted to leave disk space for the next snapshot.
+/// The leader changes during a snapshot transfer. The stale file must be deleted to leave disk
+/// space for the next snapshot.
 #[test]
 fn db_snapshot_ignored_by_raft_is_deleted() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -267,7 +306,11 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
             cluster.advance(TICK_MS);
             cluster.node(leader).jobs.pop_front().into_iter().for_each(|job| {
                 let now_ms = cluster.now_ms;
-                cluster.node(leader).member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
+                cluster
+                    .node(leader)
+                    .member
+                    .on_flush_done(now_ms, job.run(&|_| ()).unwrap())
+                    .unwrap();
             });
             cluster.stabilize();
             cluster.inflight_snapshots.pop()
@@ -275,7 +318,9 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
         .expect("a database snapshot is sent");
     let index = message.snapshot.as_ref().unwrap().metadata.index;
     let name = member::member::db_snapshot_name(index);
-    let file_exists = |cluster: &mut Cluster| cluster.node(lagging).disk.list().iter().any(|path| path.ends_with(&name));
+    let file_exists = |cluster: &mut Cluster| {
+        cluster.node(lagging).disk.list().iter().any(|path| path.ends_with(&name))
+    };
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
     let old = api::raft::Message { term: 1, ..message.clone() };
     assert!(file_exists(&mut cluster) && old.term < message.term);

@@ -31,7 +31,8 @@ impl CommandHandler for ConfChangeEnv {
         match changed {
             Err(error) => error,
             Ok((config, progress)) => {
-                let members: Vec<String> = progress.iter().map(|(id, p)| format!("{id}: {p}\n")).collect();
+                let members: Vec<String> =
+                    progress.iter().map(|(id, p)| format!("{id}: {p}\n")).collect();
                 let text = format!("{config}\n{}", members.concat());
                 (self.tracker.config, self.tracker.progress) = (config, progress);
                 text

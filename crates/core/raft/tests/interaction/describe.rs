@@ -1,7 +1,7 @@
 //! Formats messages, entries and `Ready` values as they appear in etcd-io/raft's test data.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, Snapshot};
-use raft::confchange::{ConfChangeV2, ConfChangeSingle};
+use raft::confchange::{ConfChangeSingle, ConfChangeV2};
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready};
 use std::fmt::Write as _;
 
@@ -14,7 +14,8 @@ fn node(id: u64) -> String {
     }
 }
 
-/// Formats a message. The result spans several lines if it has multiple entries, a raft snapshot or responses.
+/// Formats a message. The result spans several lines if it has multiple entries, a raft snapshot or
+/// responses.
 pub fn message(m: &Message) -> String {
     let (from, to, kind) = (node(m.from), node(m.to), m.kind.as_str_name());
     let mut text = format!("{from}->{to} {kind} Term:{} Log:{}/{}", m.term, m.log_term, m.index);
@@ -86,7 +87,10 @@ pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<ConfChange
         "u" => ConfChangeKind::UpdateNode,
         other => panic!("unknown change {other}"),
     };
-    let parse = |word: &str| ConfChangeSingle { kind: kind(&word[..1]), node_id: word[1..].parse().expect("a node's id") };
+    let parse = |word: &str| ConfChangeSingle {
+        kind: kind(&word[..1]),
+        node_id: word[1..].parse().expect("a node's id"),
+    };
     words.map(parse).collect()
 }
 
@@ -94,7 +98,8 @@ fn snapshot(s: &Snapshot) -> String {
     let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
     let (m, c) = (&s.metadata, &s.metadata.conf_state);
     format!(
-        "Index:{} Term:{} ConfState:Voters:[{}] VotersOutgoing:[{}] Learners:[{}] LearnersNext:[{}] AutoLeave:{}",
+        "Index:{} Term:{} ConfState:Voters:[{}] VotersOutgoing:[{}] Learners:[{}] \
+         LearnersNext:[{}] AutoLeave:{}",
         m.index,
         m.term,
         list(&c.voters),
@@ -138,7 +143,11 @@ pub fn ready(ready: &Ready) -> String {
     }
 }
 
-fn push_section(lines: &mut Vec<String>, title: &str, parts: impl ExactSizeIterator<Item = String>) {
+fn push_section(
+    lines: &mut Vec<String>,
+    title: &str,
+    parts: impl ExactSizeIterator<Item = String>,
+) {
     if parts.len() > 0 {
         lines.push(title.to_owned());
         lines.extend(parts);

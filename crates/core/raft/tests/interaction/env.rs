@@ -1,10 +1,16 @@
-//! The interaction test environment: a cluster in which messages are delivered and storage threads run only on a script's command.
+//! The interaction test environment: a cluster in which messages are delivered and storage threads
+//! run only on a script's command.
 
 use crate::describe;
 use crate::script::{Command, CommandHandler};
-use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
+use api::raft::{
+    ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
+};
 use raft::confchange::{ConfChangeV2, Transition};
-use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LogLevel, MemoryStorage, RawNode, ReadOnlyOption, Ready};
+use raft::{
+    Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LogLevel, MemoryStorage, RawNode,
+    ReadOnlyOption, Ready,
+};
 use std::collections::VecDeque;
 
 const ELECTION_TICK: usize = 3;
@@ -13,7 +19,8 @@ const HEARTBEAT_TICK: usize = 1;
 struct Node {
     raw: RawNode,
     asynchronous: bool,
-    /// The log as written by the append thread. The node's own storage is updated when it receives the response.
+    /// The log as written by the append thread. The node's own storage is updated when it receives
+    /// the response.
     disk: MemoryStorage,
     append_work: VecDeque<Message>,
     apply_work: VecDeque<Message>,
@@ -64,15 +71,21 @@ impl Env {
             "compact" => self.compact(ids[0], ids[1]),
             "deliver-msgs" => self.deliver_command(c),
             "process-ready" => self.each(&ids, "handling Ready", Env::process_ready),
-            "process-append-thread" => self.each(&ids, "processing append thread", Env::process_append),
-            "process-apply-thread" => self.each(&ids, "processing apply thread", Env::process_apply),
+            "process-append-thread" => {
+                self.each(&ids, "processing append thread", Env::process_append)
+            }
+            "process-apply-thread" => {
+                self.each(&ids, "processing apply thread", Env::process_apply)
+            }
             "stabilize" => self.stabilize_command(c),
             "status" => self.status(ids[0]),
             "tick-election" => self.tick(ids[0], ELECTION_TICK),
             "tick-heartbeat" => self.tick(ids[0], HEARTBEAT_TICK),
             "transfer-leadership" => {
                 let to = c.number("to").expect("missing argument: to");
-                self.with_node(c.number("from").expect("missing argument: from"), |raw| raw.transfer_leader(to));
+                self.with_node(c.number("from").expect("missing argument: from"), |raw| {
+                    raw.transfer_leader(to)
+                });
             }
             "forget-leader" => self.with_node(ids[0], RawNode::forget_leader),
             "send-snapshot" => self.send_snapshot(ids[0], ids[1]),
@@ -104,7 +117,11 @@ impl Env {
                 Verbosity::Everything => true,
             };
             if shown {
-                self.print(&format!("{} {}", format!("{:?}", line.level).to_uppercase(), line.text));
+                self.print(&format!(
+                    "{} {}",
+                    format!("{:?}", line.level).to_uppercase(),
+                    line.text
+                ));
             }
         }
         result
@@ -137,8 +154,11 @@ impl Env {
     fn add_nodes(&mut self, c: &Command) -> CommandResult {
         let index = c.number("index").unwrap_or(0);
         let count = c.ids()[0];
-        let conf_state =
-            ConfState { voters: c.numbers("voters"), learners: c.numbers("learners"), ..ConfState::default() };
+        let conf_state = ConfState {
+            voters: c.numbers("voters"),
+            learners: c.numbers("learners"),
+            ..ConfState::default()
+        };
         for _ in 0..count {
             let mut snapshot = Snapshot::default();
             snapshot.metadata.index = index;
@@ -192,7 +212,8 @@ impl Env {
     fn raft_log(&mut self, id: u64) {
         let disk = &self.node(id).disk;
         let (first, last) = (disk.first_index(), disk.last_index());
-        let entries: Vec<String> = disk.entries(first, last + 1, u64::MAX).iter().map(describe::entry).collect();
+        let entries: Vec<String> =
+            disk.entries(first, last + 1, u64::MAX).iter().map(describe::entry).collect();
         match entries.is_empty() {
             true => self.print(&format!("log is empty: first index={first}, last index={last}")),
             false => self.print(&entries.join("\n")),
@@ -200,7 +221,8 @@ impl Env {
     }
 
     fn status(&mut self, id: u64) {
-        let lines: Vec<String> = self.node(id).raw.progress().map(|(id, p)| format!("{id}: {p}")).collect();
+        let lines: Vec<String> =
+            self.node(id).raw.progress().map(|(id, p)| format!("{id}: {p}")).collect();
         self.print(&lines.join("\n"));
     }
 
@@ -208,7 +230,8 @@ impl Env {
         let mut lines = Vec::new();
         for (id, node) in (1..).zip(&self.nodes) {
             let status = node.raw.basic_status();
-            let voter = if node.raw.member_config().voters.contains(id) { "Voter" } else { "Non-Voter" };
+            let voter =
+                if node.raw.member_config().voters.contains(id) { "Voter" } else { "Non-Voter" };
             let (role, term, leader) = (status.role, status.hard_state.term, status.leader);
             lines.push(format!("{id}: State{role:?} ({voter}) Term:{term} Lead:{leader}"));
         }
@@ -229,10 +252,15 @@ impl Env {
     }
 
     fn propose_conf_change(&mut self, c: &Command) -> CommandResult {
-        let changes = describe::parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
+        let changes =
+            describe::parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
         let id = c.ids()[0];
         let proposed = if c.is_true("v1") {
-            let change = ConfChange { kind: changes[0].kind, node_id: changes[0].node_id, ..ConfChange::default() };
+            let change = ConfChange {
+                kind: changes[0].kind,
+                node_id: changes[0].node_id,
+                ..ConfChange::default()
+            };
             self.with_node(id, |raw| raw.propose_conf_change(&change))
         } else {
             let transition = match c.value("transition") {
@@ -274,7 +302,8 @@ impl Env {
         }
     }
 
-    /// Returns whether `m` is addressed to `to` and matches `kind`. Local messages are never selected for dropping.
+    /// Returns whether `m` is addressed to `to` and matches `kind`. Local messages are never
+    /// selected for dropping.
     fn is_for(m: &Message, to: u64, kind: Option<MessageType>, dropping: bool) -> bool {
         let local = |id| id == LOCAL_APPEND_THREAD || id == LOCAL_APPLY_THREAD;
         let is_local = m.from == m.to || local(m.from) || local(m.to);
@@ -283,11 +312,16 @@ impl Env {
 
     fn deliver(&mut self, to: u64, kind: Option<MessageType>, dropping: bool) -> usize {
         let all = std::mem::take(&mut self.messages);
-        let (chosen, rest): (Vec<_>, Vec<_>) = all.into_iter().partition(|m| Env::is_for(m, to, kind, dropping));
+        let (chosen, rest): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|m| Env::is_for(m, to, kind, dropping));
         self.messages = rest;
         let count = chosen.len();
         for m in chosen {
-            self.print(&format!("{}{}", if dropping { "dropped: " } else { "" }, describe::message(&m)));
+            self.print(&format!(
+                "{}{}",
+                if dropping { "dropped: " } else { "" },
+                describe::message(&m)
+            ));
             if !dropping && let Err(e) = self.with_node(to, |raw| raw.step(m)) {
                 self.print(&e.to_string());
             }
@@ -325,11 +359,17 @@ impl Env {
                 EntryKind::Normal => None,
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(entry.data.clone()).expect("a conf change");
-                    Some(self.with_node(id, |raw| raw.apply_conf_change(&change)).expect("a legal change"))
+                    Some(
+                        self.with_node(id, |raw| raw.apply_conf_change(&change))
+                            .expect("a legal change"),
+                    )
                 }
                 EntryKind::ConfChangeV2 => {
                     let change = ConfChangeV2::decode(entry.data.clone()).expect("a conf change");
-                    Some(self.with_node(id, |raw| raw.apply_conf_change_v2(&change)).expect("a legal change"))
+                    Some(
+                        self.with_node(id, |raw| raw.apply_conf_change_v2(&change))
+                            .expect("a legal change"),
+                    )
                 }
             };
             let storage = self.node(id).raw.storage_mut();
@@ -386,18 +426,20 @@ impl Env {
         self.verbosity = before;
     }
 
-    /// Runs one round of Ready handling, message delivery, appends and applies. Returns whether there was any work.
+    /// Runs one round of Ready handling, message delivery, appends and applies. Returns whether
+    /// there was any work.
     fn round(&mut self, ids: &[u64]) -> bool {
         let mut busy = false;
-        let mut phase = |env: &mut Env, title: &str, has: fn(&Env, u64) -> bool, work: fn(&mut Env, u64)| {
-            for id in ids {
-                if has(env, *id) {
-                    env.print(&format!("> {id} {title}"));
-                    env.indented(|env| work(env, *id));
-                    busy = true;
+        let mut phase =
+            |env: &mut Env, title: &str, has: fn(&Env, u64) -> bool, work: fn(&mut Env, u64)| {
+                for id in ids {
+                    if has(env, *id) {
+                        env.print(&format!("> {id} {title}"));
+                        env.indented(|env| work(env, *id));
+                        busy = true;
+                    }
                 }
-            }
-        };
+            };
         phase(self, "handling Ready", |env, id| env.at(id).raw.has_ready(), Env::process_ready);
         let has_messages = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == id);
         phase(self, "receiving messages", has_messages, |env, id| {
@@ -447,7 +489,8 @@ fn write(disk: &mut MemoryStorage, snapshot: Option<Snapshot>, entries: &[Entry]
     disk.append(entries);
 }
 
-/// Copies all applied entries into each `MsgStorageApplyResp`, as the test data expects. This crate includes only the last entry.
+/// Copies all applied entries into each `MsgStorageApplyResp`, as the test data expects. This crate
+/// includes only the last entry.
 fn expand_apply_responses(ready: &mut Ready) {
     for m in ready.messages.iter_mut().filter(|m| m.to == LOCAL_APPLY_THREAD) {
         m.responses.iter_mut().for_each(|r| r.entries = m.entries.clone());

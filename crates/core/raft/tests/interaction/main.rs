@@ -21,5 +21,6 @@ fn quorums_match_upstream_test_data() {
 
 #[test]
 fn conf_changes_match_upstream_test_data() {
-    ScriptDir { path: "tests/confchange/testdata", expected_failures: &[] }.run(confchange::ConfChangeEnv::default);
+    ScriptDir { path: "tests/confchange/testdata", expected_failures: &[] }
+        .run(confchange::ConfChangeEnv::default);
 }

@@ -19,14 +19,17 @@ impl CommandHandler for QuorumEnv {
         let config = JointConfig { incoming, outgoing };
         let voters = config.ids();
         match c.name.as_str() {
-            "committed" => committed(&config, joint, &acks(&mentioned(c, &voters), c.values("idx"))),
+            "committed" => {
+                committed(&config, joint, &acks(&mentioned(c, &voters), c.values("idx")))
+            }
             "vote" => vote(&config, &votes(&mentioned(c, &voters), c.values("votes"))),
             other => panic!("unknown command {other}"),
         }
     }
 }
 
-/// Returns the voters in order of first mention, which is the order in which a command lists their values.
+/// Returns the voters in order of first mention, which is the order in which a command lists their
+/// values.
 fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
     let named = c.values("cfg").iter().chain(c.values("cfgj")).filter_map(|id| id.parse().ok());
     let mut order: Vec<u64> = Vec::new();
@@ -53,15 +56,33 @@ fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<u64, u64>) -> S
     let ack = |id| acked.get(&id).copied();
     let index = config.committed_index(ack);
     if !joint {
-        assert_eq!(config.incoming.committed_index(ack), index, "an empty outgoing set must not affect the commit index");
+        assert_eq!(
+            config.incoming.committed_index(ack),
+            index,
+            "an empty outgoing set must not affect the commit index"
+        );
     }
-    let swapped = JointConfig { incoming: config.outgoing.clone(), outgoing: config.incoming.clone() };
-    assert_eq!(swapped.committed_index(ack), index, "swapping the voter sets must not affect the commit index");
-    assert_eq!(index, slow_committed(config, acked), "the commit index must match the brute-force result");
-    format!("{}{}\n", table(&config.ids(), acked), if index == u64::MAX { "∞".into() } else { index.to_string() })
+    let swapped =
+        JointConfig { incoming: config.outgoing.clone(), outgoing: config.incoming.clone() };
+    assert_eq!(
+        swapped.committed_index(ack),
+        index,
+        "swapping the voter sets must not affect the commit index"
+    );
+    assert_eq!(
+        index,
+        slow_committed(config, acked),
+        "the commit index must match the brute-force result"
+    );
+    format!(
+        "{}{}\n",
+        table(&config.ids(), acked),
+        if index == u64::MAX { "∞".into() } else { index.to_string() }
+    )
 }
 
-/// Computes the commit index by brute force: the highest index acknowledged by a majority of both voter sets.
+/// Computes the commit index by brute force: the highest index acknowledged by a majority of both
+/// voter sets.
 fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
     if config.ids().is_empty() {
         return u64::MAX;
@@ -74,7 +95,8 @@ fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
     acked.values().copied().filter(both).max().unwrap_or(0)
 }
 
-/// Draws a bar for each voter, whose length is the number of voters with a lower acknowledged index.
+/// Draws a bar for each voter, whose length is the number of voters with a lower acknowledged
+/// index.
 fn table(voters: &[u64], acked: &BTreeMap<u64, u64>) -> String {
     let n = voters.len();
     if n == 0 {

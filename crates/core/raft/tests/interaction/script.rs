@@ -65,7 +65,8 @@ pub trait CommandHandler {
     fn run(&mut self, command: &Command) -> String;
 }
 
-/// A directory of test scripts. `expected_failures` lists the scripts that must fail, each with a reason.
+/// A directory of test scripts. `expected_failures` lists the scripts that must fail, each with a
+/// reason.
 pub struct ScriptDir {
     pub path: &'static str,
     pub expected_failures: &'static [(&'static str, &'static str)],
@@ -81,18 +82,28 @@ impl ScriptDir {
         let paths = self.scripts();
         assert!(!paths.is_empty(), "no scripts in {}", self.path);
         for (name, _) in self.expected_failures {
-            assert!(paths.iter().any(|p| p.ends_with(name)), "{name} is listed as an expected failure, but does not exist");
+            assert!(
+                paths.iter().any(|p| p.ends_with(name)),
+                "{name} is listed as an expected failure, but does not exist"
+            );
         }
         for path in paths {
             let failure = run_script(&path, new_handler());
             let reason = self.expected_failures.iter().find(|(name, _)| path.ends_with(name));
             match (failure, reason) {
                 (Some(failure), None) => failures.push(failure),
-                (None, Some((name, _))) => failures.push(format!("{name} is listed as an expected failure, but passes")),
+                (None, Some((name, _))) => {
+                    failures.push(format!("{name} is listed as an expected failure, but passes"))
+                }
                 _ => {}
             }
         }
-        assert!(failures.is_empty(), "{} scripts failed\n\n{}", failures.len(), failures.join("\n"));
+        assert!(
+            failures.is_empty(),
+            "{} scripts failed\n\n{}",
+            failures.len(),
+            failures.join("\n")
+        );
     }
 
     fn scripts(&self) -> Vec<PathBuf> {
@@ -104,16 +115,19 @@ impl ScriptDir {
     }
 }
 
-/// Runs a script and describes the first command whose output differs from the expected output, if any.
+/// Runs a script and describes the first command whose output differs from the expected output, if
+/// any.
 fn run_script(path: &Path, mut handler: impl CommandHandler) -> Option<String> {
     let text = std::fs::read_to_string(path).expect("a script is text");
     for command in parse(&text) {
         let found = handler.run(&command);
         if found.trim_end() != command.expected.trim_end() {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let at = command.expected.lines().zip(found.lines()).take_while(|(a, b)| a == b).count();
+            let at =
+                command.expected.lines().zip(found.lines()).take_while(|(a, b)| a == b).count();
             return Some(format!(
-                "=== {name}:{}: {}\nfirst difference in output line {}\n--- expected\n{}\n--- found\n{found}",
+                "=== {name}:{}: {}\nfirst difference in output line {}\n--- expected\n{}\n--- \
+                 found\n{found}",
                 command.line,
                 command.name,
                 at + 1,
@@ -171,5 +185,8 @@ fn parse_arg(word: &str) -> Arg {
         return Arg { key: word.to_owned(), values: Vec::new() };
     };
     let list = value.strip_prefix('(').and_then(|v| v.strip_suffix(')')).unwrap_or(value);
-    Arg { key: key.to_owned(), values: list.split(',').filter(|v| !v.is_empty()).map(str::to_owned).collect() }
+    Arg {
+        key: key.to_owned(),
+        values: list.split(',').filter(|v| !v.is_empty()).map(str::to_owned).collect(),
+    }
 }

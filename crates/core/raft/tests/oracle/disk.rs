@@ -34,15 +34,21 @@ impl Disk {
 
     /// Returns the stored entries within `[low, high)`.
     pub fn range(&self, low: u64, high: u64) -> &[Entry] {
-        let at = |index: u64| (index.saturating_sub(self.base() + 1) as usize).min(self.entries.len());
+        let at =
+            |index: u64| (index.saturating_sub(self.base() + 1) as usize).min(self.entries.len());
         &self.entries[at(low)..at(high).max(at(low))]
     }
 
     pub fn write(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot") as usize;
+            let at =
+                entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
+                    as usize;
             assert!(at <= self.entries.len(), "a gap before {}", entry.index);
-            assert!(at >= self.entries.len() || entry.index > self.hard_state.commit, "a committed entry was overwritten");
+            assert!(
+                at >= self.entries.len() || entry.index > self.hard_state.commit,
+                "a committed entry was overwritten"
+            );
             self.entries.truncate(at);
             self.entries.push(entry.clone());
         }

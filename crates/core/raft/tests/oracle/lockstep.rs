@@ -1,6 +1,10 @@
-//! Runs the same operations on an oxetcd cluster and a raft-rs cluster. Whenever no messages are in flight, their roles, terms, votes, leaders, commit indexes, logs, members and applied entries must be equal.
+//! Runs the same operations on an oxetcd cluster and a raft-rs cluster. Whenever no messages are in
+//! flight, their roles, terms, votes, leaders, commit indexes, logs, members and applied entries
+//! must be equal.
 //!
-//! Faults cut whole links instead of dropping single messages, because the implementations legitimately send different messages to propagate the commit index and when an inflight window is full.
+//! Faults cut whole links instead of dropping single messages, because the implementations
+//! legitimately send different messages to propagate the commit index and when an inflight window
+//! is full.
 
 use crate::member::{Applied, ELECTION_TICK, Kind, Member, Settings, View, boot};
 use crate::{Random, disk::Disk, seeds};
@@ -36,7 +40,8 @@ struct Cluster {
 impl Cluster {
     fn new(kind: Kind, settings: Settings, size: u64, conf: &ConfState) -> Cluster {
         let disk = Disk::new(conf.clone());
-        let members: Vec<_> = (1..=size).map(|id| boot(kind, id, disk.clone(), settings, id)).collect();
+        let members: Vec<_> =
+            (1..=size).map(|id| boot(kind, id, disk.clone(), settings, id)).collect();
         let applied = vec![vec![]; size as usize];
         let (cut, reads, messages) = (BTreeSet::new(), BTreeMap::new(), VecDeque::new());
         let mut cluster = Cluster { kind, settings, members, cut, applied, reads, messages };
@@ -108,9 +113,11 @@ impl Cluster {
             self.ids().for_each(|id| self.process_ready(id));
             let Some(message) = self.messages.pop_front() else { return };
             let (from, to) = (message.from, message.to);
-            // A node rejects a raft snapshot taken before it was added. Report it as lost, or the leader would resend it endlessly.
+            // A node rejects a raft snapshot taken before it was added. Report it as lost, or the
+            // leader would resend it endlessly.
             let conf = message.snapshot.as_ref().map(|s| &s.metadata.conf_state);
-            let refused = conf.is_some_and(|c| !c.voters.contains(&to) && !c.learners.contains(&to));
+            let refused =
+                conf.is_some_and(|c| !c.voters.contains(&to) && !c.learners.contains(&to));
             let lost = refused || self.cut.contains(&(from, to));
             if message.kind == MessageType::MsgSnap {
                 self.at(from).report_snapshot(to, !lost);
@@ -128,7 +135,9 @@ impl Cluster {
         self.messages.extend(output.messages);
         self.applied[id as usize - 1].extend(output.applied);
         for read in output.reads {
-            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("the context is a read ID"));
+            let number = u64::from_be_bytes(
+                read.request_ctx[..].try_into().expect("the context is a read ID"),
+            );
             self.reads.insert(number, (id, read.index));
         }
         if self.at(id).view().is_removed_leader(id) {
@@ -152,10 +161,16 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
         78..81 => Op::Transfer(id, other),
         81..84 => Op::Compact(id),
         84..86 => Op::Restart(id),
-        86..91 => Op::Partition((1..=size).filter(|_| random.chance(40)).collect(), random.chance(70)),
+        86..91 => {
+            Op::Partition((1..=size).filter(|_| random.chance(40)).collect(), random.chance(70))
+        }
         91..94 => Op::Heal,
         94.. if reconfigure => {
-            let kinds = [ConfChangeKind::AddNode, ConfChangeKind::AddLearnerNode, ConfChangeKind::RemoveNode];
+            let kinds = [
+                ConfChangeKind::AddNode,
+                ConfChangeKind::AddLearnerNode,
+                ConfChangeKind::RemoveNode,
+            ];
             let kind = kinds[random.below(3) as usize];
             Op::Change(id, ConfChange { id: number, kind, node_id: other, ..ConfChange::default() })
         }
@@ -167,8 +182,13 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
     let (mut terms, mut commits, mut reads) = (0, 0, 0);
     let count = seeds.clone().count() as u64;
     for seed in seeds {
-        // Use inflight windows that never fill, because the implementations differ when they are full.
-        let settings = Settings { max_inflight_msgs: 256, max_size_per_msg: 1 << 20, ..Settings::from_seed(seed) };
+        // Use inflight windows that never fill, because the implementations differ when they are
+        // full.
+        let settings = Settings {
+            max_inflight_msgs: 256,
+            max_size_per_msg: 1 << 20,
+            ..Settings::from_seed(seed)
+        };
         let mut random = Random::new(seed);
         let learners = if seed % 4 == 3 { vec![size] } else { vec![] };
         let voters = (1..=size - learners.len() as u64).collect();
@@ -182,15 +202,24 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
             theirs.run(&op);
             ops.push(op);
             let recent = &ops[ops.len().saturating_sub(12)..];
-            compare(&ours, &theirs, reconfigure, &format!("seed {seed}, step {number}: {recent:?}"));
+            compare(
+                &ours,
+                &theirs,
+                reconfigure,
+                &format!("seed {seed}, step {number}: {recent:?}"),
+            );
         }
-        let last = ours.views().iter().map(|v| v.disk.hard_state).max_by_key(|h| (h.term, h.commit));
+        let last =
+            ours.views().iter().map(|v| v.disk.hard_state).max_by_key(|h| (h.term, h.commit));
         terms += last.map_or(0, |h| h.term);
         commits += last.map_or(0, |h| h.commit);
         reads += theirs.reads.len();
     }
     println!("{size} nodes, {count} seeds: {terms} terms, {commits} entries, {reads} reads");
-    assert!(terms > count && commits > 10 * count && reads as u64 > count, "{terms} {commits} {reads}");
+    assert!(
+        terms > count && commits > 10 * count && reads as u64 > count,
+        "{terms} {commits} {reads}"
+    );
 }
 
 fn compare(ours: &Cluster, theirs: &Cluster, reconfigure: bool, context: &str) {
@@ -200,13 +229,22 @@ fn compare(ours: &Cluster, theirs: &Cluster, reconfigure: bool, context: &str) {
     assert_eq!(ours.applied, theirs.applied, "{context}");
     for ((id, own), other) in (1..).zip(&ours.members).zip(&theirs.members) {
         if own.view().role == Role::Leader {
-            assert_eq!(own.match_indexes(), other.match_indexes(), "progress at node {id}, {context}");
+            assert_eq!(
+                own.match_indexes(),
+                other.match_indexes(),
+                "progress at node {id}, {context}"
+            );
         }
     }
-    // oxetcd may confirm more reads than raft-rs: it queues reads before the term's first commit, and one response can confirm several. During membership changes it may confirm fewer because, like etcd-io/raft, it ignores responses from removed members.
+    // oxetcd may confirm more reads than raft-rs: it queues reads before the term's first commit,
+    // and one response can confirm several. During membership changes it may confirm fewer because,
+    // like etcd-io/raft, it ignores responses from removed members.
     for (number, read) in &theirs.reads {
         let own = ours.reads.get(number);
-        assert!(own == Some(read) || (own.is_none() && reconfigure), "read {number}: {own:?}, not {read:?}, {context}");
+        assert!(
+            own == Some(read) || (own.is_none() && reconfigure),
+            "read {number}: {own:?}, not {read:?}, {context}"
+        );
     }
 }
 

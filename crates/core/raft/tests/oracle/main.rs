@@ -1,4 +1,5 @@
-//! Differential tests against an independent implementation, the oracle: raft-rs (`raft` 0.7.0 on crates.io).
+//! Differential tests against an independent implementation, the oracle: raft-rs (`raft` 0.7.0 on
+//! crates.io).
 //!
 //! | Module | Comparison |
 //! |---|---|
@@ -6,17 +7,19 @@
 //! | [`lockstep`] | one cluster of each with the same operations: state, logs and applied entries when idle |
 //! | [`mixed`] | clusters of both on a faulty network: safety, and liveness after the network heals |
 //!
-//! Messages are converted through their protobuf encoding, so the wire format is tested too. Where raft-rs differs from etcd-io/raft v3.7, a comment explains the exception. `OXETCD_ORACLE_SEEDS` sets the number of seeds per test.
+//! Messages are converted through their protobuf encoding, so the wire format is tested too. Where
+//! raft-rs differs from etcd-io/raft v3.7, a comment explains the exception. `OXETCD_ORACLE_SEEDS`
+//! sets the number of seeds per test.
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 
-mod single_node;
 mod disk;
+mod lockstep;
 mod member;
 mod mixed;
 mod ours;
+mod single_node;
 mod theirs;
 mod translate;
-mod lockstep;
 
 /// A SplitMix64 pseudorandom number generator.
 pub struct Random(u64);
@@ -47,7 +50,8 @@ impl Random {
     }
 }
 
-/// Returns the seeds for a test: `default_count` seeds from `first`, unless `OXETCD_ORACLE_SEEDS` overrides the count.
+/// Returns the seeds for a test: `default_count` seeds from `first`, unless `OXETCD_ORACLE_SEEDS`
+/// overrides the count.
 #[allow(clippy::disallowed_methods, reason = "the environment only sets the number of seeds")]
 pub fn seeds(first: u64, default_count: u64) -> std::ops::Range<u64> {
     let count = std::env::var("OXETCD_ORACLE_SEEDS").ok().and_then(|n| n.parse().ok());

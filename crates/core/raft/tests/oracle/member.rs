@@ -22,7 +22,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Derives settings from `seed`. Even seeds enable PreVote and CheckQuorum as etcd does; odd seeds cover all combinations.
+    /// Derives settings from `seed`. Even seeds enable PreVote and CheckQuorum as etcd does; odd
+    /// seeds cover all combinations.
     pub fn from_seed(seed: u64) -> Settings {
         Settings {
             pre_vote: seed.is_multiple_of(2) || seed % 4 == 1,
@@ -67,7 +68,8 @@ pub struct View {
 }
 
 impl View {
-    /// Returns whether node `id` is leader but no longer a voter. In that state raft-rs panics, or serves stale reads if one voter remains.
+    /// Returns whether node `id` is leader but no longer a voter. In that state raft-rs panics, or
+    /// serves stale reads if one voter remains.
     pub fn is_removed_leader(&self, id: u64) -> bool {
         self.role == Role::Leader && !self.conf.voters.contains(&id)
     }

@@ -1,6 +1,10 @@
-//! Clusters that mix oxetcd and raft-rs nodes, on a network with loss, delay, duplication, reordering and partitions. The tests also crash nodes, compact logs, transfer leadership and change membership.
+//! Clusters that mix oxetcd and raft-rs nodes, on a network with loss, delay, duplication,
+//! reordering and partitions. The tests also crash nodes, compact logs, transfer leadership and
+//! change membership.
 //!
-//! They continuously check election safety, one vote per term, log matching, leader completeness, state machine safety and linearizable reads. With fixed membership, all nodes must also catch up after the network heals.
+//! They continuously check election safety, one vote per term, log matching, leader completeness,
+//! state machine safety and linearizable reads. With fixed membership, all nodes must also catch up
+//! after the network heals.
 
 use crate::member::{Applied, Kind, Member, Settings, boot};
 use crate::{Random, disk::Disk, seeds};
@@ -110,15 +114,23 @@ impl World {
             self.check_applied(id, applied);
         }
         for read in output.reads {
-            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("the context is a read ID"));
+            let number = u64::from_be_bytes(
+                read.request_ctx[..].try_into().expect("the context is a read ID"),
+            );
             let min_index = self.history.reads[&number];
-            assert!(read.index >= min_index, "seed {}: a stale read at {} < {min_index}", self.seed, read.index);
+            assert!(
+                read.index >= min_index,
+                "seed {}: a stale read at {} < {min_index}",
+                self.seed,
+                read.index
+            );
             self.history.reads_done += 1;
         }
         self.check_elections(id);
     }
 
-    /// Checks log matching: entries with the same index and term must be equal and have the same preceding term.
+    /// Checks log matching: entries with the same index and term must be equal and have the same
+    /// preceding term.
     fn check_written(&mut self, id: u64, entry: &Entry) {
         let disk = self.node(id).member.disk();
         if disk.term(entry.index) != Some(entry.term) {
@@ -127,8 +139,13 @@ impl World {
         }
         let Some(before) = disk.term(entry.index - 1) else { return };
         let seen = (entry.clone(), before);
-        let known = self.history.entries.entry((entry.index, entry.term)).or_insert_with(|| seen.clone());
-        assert_eq!(*known, seen, "seed {}: the logs don't match at {} of node {id}", self.seed, entry.index);
+        let known =
+            self.history.entries.entry((entry.index, entry.term)).or_insert_with(|| seen.clone());
+        assert_eq!(
+            *known, seen,
+            "seed {}: the logs don't match at {} of node {id}",
+            self.seed, entry.index
+        );
     }
 
     fn check_applied(&mut self, id: u64, applied: Applied) {
@@ -137,14 +154,25 @@ impl World {
         match applied {
             Applied::Snapshot(index, term) => {
                 let (known, _) = &self.history.applied[&index];
-                assert_eq!(known.term, term, "seed {seed}: the snapshot's term conflicts with the applied entry");
+                assert_eq!(
+                    known.term, term,
+                    "seed {seed}: the snapshot's term conflicts with the applied entry"
+                );
                 self.node(id).applied = index;
             }
             Applied::Entry(entry) => {
                 let index = entry.index;
-                assert_eq!(index, self.node(id).applied + 1, "seed {seed}: node {id} applies out of order");
-                let (known, _) = self.history.applied.entry(index).or_insert_with(|| (entry.clone(), term));
-                assert_eq!(*known, entry, "seed {seed}: node {id} applied a different entry at {index}");
+                assert_eq!(
+                    index,
+                    self.node(id).applied + 1,
+                    "seed {seed}: node {id} applies out of order"
+                );
+                let (known, _) =
+                    self.history.applied.entry(index).or_insert_with(|| (entry.clone(), term));
+                assert_eq!(
+                    *known, entry,
+                    "seed {seed}: node {id} applied a different entry at {index}"
+                );
                 self.node(id).applied = index;
             }
         }
@@ -154,7 +182,10 @@ impl World {
         let (seed, view) = (self.seed, self.node(id).member.view());
         let (new, node) = (view.disk.hard_state, self.node(id));
         let (old, kind) = (std::mem::replace(&mut node.state, new), node.kind);
-        assert!(new.term >= old.term && new.commit >= old.commit, "seed {seed}: hard state of node {id} regressed from {old:?} to {new:?}");
+        assert!(
+            new.term >= old.term && new.commit >= old.commit,
+            "seed {seed}: hard state of node {id} regressed from {old:?} to {new:?}"
+        );
         let changed = new.term == old.term && old.vote != 0 && new.vote != old.vote;
         assert!(!changed, "seed {seed}: node {id} voted twice in term {}", new.term);
         if view.is_removed_leader(id) && kind == Kind::Theirs {
@@ -164,14 +195,22 @@ impl World {
             return;
         }
         let known = self.history.leaders.insert(new.term, id);
-        assert!(known.is_none_or(|k| k == id), "seed {seed}: both {known:?} and {id} are leader of term {}", new.term);
+        assert!(
+            known.is_none_or(|k| k == id),
+            "seed {seed}: both {known:?} and {id} are leader of term {}",
+            new.term
+        );
         if known.is_some() {
             return;
         }
         self.history.led_by[kind as usize] += 1;
         for (index, (entry, applied_in)) in &self.history.applied {
             let has = *index < view.disk.base() || view.disk.term(*index) == Some(entry.term);
-            assert!(has || *applied_in >= new.term, "seed {seed}: leader {id} of term {} lacks entry {index}", new.term);
+            assert!(
+                has || *applied_in >= new.term,
+                "seed {seed}: leader {id} of term {} lacks entry {index}",
+                new.term
+            );
         }
     }
 
@@ -276,7 +315,11 @@ impl World {
             }
         }
         ids.for_each(|id| self.process_ready(id));
-        assert!(self.history.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
+        assert!(
+            self.history.applied.len() > before,
+            "seed {}: no progress after the network healed",
+            self.seed
+        );
         let last = self.history.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -302,7 +345,8 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
         reads += world.history.reads_done;
     }
     println!(
-        "{size} nodes, {count} seeds: oxetcd led {} terms, raft-rs {}; {applied} entries, {reads} reads",
+        "{size} nodes, {count} seeds: oxetcd led {} terms, raft-rs {}; {applied} entries, {reads} \
+         reads",
         led_by[0], led_by[1]
     );
     assert!(

@@ -1,7 +1,8 @@
-//! Test adapter for an oxetcd raft node. Storage writes are synchronous, or asynchronous with immediate completion.
+//! Test adapter for an oxetcd raft node. Storage writes are synchronous, or asynchronous with
+//! immediate completion.
 
 use crate::disk::Disk;
-use crate::member::{Applied, Output, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
+use crate::member::{Applied, ELECTION_TICK, HEARTBEAT_TICK, Member, Output, Settings, View};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, Snapshot};
 use bytes::Bytes;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
@@ -42,7 +43,9 @@ impl Ours {
             self.disk.install(snapshot);
             self.applied = snapshot.metadata.index;
             self.conf = snapshot.metadata.conf_state.clone();
-            self.output.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+            self.output
+                .applied
+                .push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
         }
         self.disk.write(entries);
         self.output.written.extend_from_slice(entries);
@@ -56,7 +59,8 @@ impl Ours {
             self.applied = entry.index;
             self.output.applied.push(Applied::Entry(entry.clone()));
             if entry.kind == EntryKind::ConfChange {
-                let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
+                let change = ConfChange::decode(entry.data.clone())
+                    .expect("the test proposed a valid conf change");
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
                     self.conf = conf;
                 }

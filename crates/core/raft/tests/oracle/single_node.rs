@@ -1,8 +1,10 @@
-//! Feeds the same inputs to one oxetcd node and one raft-rs node, and checks after each that their state, log and messages are equal.
+//! Feeds the same inputs to one oxetcd node and one raft-rs node, and checks after each that their
+//! state, log and messages are equal.
 //!
-//! Peer messages are generated from a valid [`History`] of terms, each with a leader, a log and a commit index. This reaches states that a running cluster rarely does.
+//! Peer messages are generated from a valid [`History`] of terms, each with a leader, a log and a
+//! commit index. This reaches states that a running cluster rarely does.
 
-use crate::member::{Output, ELECTION_TICK, Kind, Member, Settings, boot};
+use crate::member::{ELECTION_TICK, Kind, Member, Output, Settings, boot};
 use crate::{Random, disk::Disk, seeds};
 use api::raft::{ConfState, Entry, HardState, Message, MessageType, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
@@ -43,10 +45,13 @@ impl History {
             let committed = terms.last().map_or(0, |r| r.commit);
             let parent = random.below(terms.len() as u64) as usize;
             let mut log = match terms.get(parent).filter(|r| r.last() >= committed) {
-                Some(leader_term) => leader_term.log[..random.between(committed, leader_term.last()) as usize].to_vec(),
+                Some(leader_term) => leader_term.log
+                    [..random.between(committed, leader_term.last()) as usize]
+                    .to_vec(),
                 None => terms.last().map_or(vec![], |r| r.log.clone()),
             };
-            // The inherited log may conflict with entries committed since, so overwrite it with the committed prefix.
+            // The inherited log may conflict with entries committed since, so overwrite it with the
+            // committed prefix.
             if let Some(last) = terms.last() {
                 log.splice(..committed as usize, last.log[..committed as usize].iter().cloned());
                 if log.windows(2).any(|w| w[0].term > w[1].term) {
@@ -58,7 +63,11 @@ impl History {
                 log.push(Entry { term, index: log.len() as u64 + 1, data, ..Entry::default() });
             }
             let leader = random.between(2, conf.voters.len() as u64);
-            let commit = if random.chance(60) { random.between(committed, log.len() as u64) } else { committed };
+            let commit = if random.chance(60) {
+                random.between(committed, log.len() as u64)
+            } else {
+                committed
+            };
             terms.push(LeaderTerm { term, leader, log, commit });
         }
         History(terms)
@@ -71,7 +80,8 @@ impl History {
 
 /// Returns the highest index up to which the log on `disk` matches the leader's.
 fn match_index(disk: &Disk, leader_term: &LeaderTerm) -> u64 {
-    let same = |index: &u64| disk.term(*index).is_none_or(|term| term == leader_term.term_at(*index));
+    let same =
+        |index: &u64| disk.term(*index).is_none_or(|term| term == leader_term.term_at(*index));
     (1..=disk.last().min(leader_term.last())).take_while(same).last().unwrap_or(0)
 }
 
@@ -88,7 +98,13 @@ impl Pair {
     fn new(disk: &Disk, settings: Settings, seed: u64) -> Pair {
         let node = |kind| boot(kind, NODE_ID, disk.clone(), settings, seed);
         let label = format!("seed {seed}");
-        let mut pair = Pair { ours: node(Kind::Ours), theirs: node(Kind::Theirs), inputs: vec![], label, compared: 0 };
+        let mut pair = Pair {
+            ours: node(Kind::Ours),
+            theirs: node(Kind::Theirs),
+            inputs: vec![],
+            label,
+            compared: 0,
+        };
         pair.set_timeouts();
         pair
     }
@@ -113,11 +129,13 @@ impl Pair {
         format!("{}, after {:#?}", self.label, &self.inputs[self.inputs.len().saturating_sub(8)..])
     }
 
-    /// Processes all pending work on both nodes, asserts that the results are equal, and returns the oxetcd and raft-rs outputs.
+    /// Processes all pending work on both nodes, asserts that the results are equal, and returns
+    /// the oxetcd and raft-rs outputs.
     fn process_and_compare(&mut self, comparable: impl Fn(&Message) -> bool) -> (Output, Output) {
         let (ours, theirs) = (self.ours.process_ready(), self.theirs.process_ready());
         assert_eq!(self.ours.view(), self.theirs.view(), "{}", self.failure_context());
-        let (own, other) = (canonical(&ours.messages, &comparable), canonical(&theirs.messages, &comparable));
+        let (own, other) =
+            (canonical(&ours.messages, &comparable), canonical(&theirs.messages, &comparable));
         assert_eq!(own, other, "{}", self.failure_context());
         assert_eq!(ours.applied, theirs.applied, "{}", self.failure_context());
         assert_eq!(ours.reads, theirs.reads, "{}", self.failure_context());
@@ -127,10 +145,14 @@ impl Pair {
     }
 }
 
-/// Normalizes messages for comparison. Sorts them by recipient, because raft-rs iterates over a hash map, and clears the implementation-specific heartbeat contexts.
+/// Normalizes messages for comparison. Sorts them by recipient, because raft-rs iterates over a
+/// hash map, and clears the implementation-specific heartbeat contexts.
 fn canonical(messages: &[Message], comparable: impl Fn(&Message) -> bool) -> Vec<Message> {
     let mut messages: Vec<_> = messages.iter().filter(|m| comparable(m)).cloned().collect();
-    messages.iter_mut().filter(|m| m.kind == MessageType::MsgHeartbeat).for_each(|m| m.context = Bytes::new());
+    messages
+        .iter_mut()
+        .filter(|m| m.kind == MessageType::MsgHeartbeat)
+        .for_each(|m| m.context = Bytes::new());
     messages.sort_by_key(|m| m.to);
     messages
 }
@@ -138,7 +160,11 @@ fn canonical(messages: &[Message], comparable: impl Fn(&Message) -> bool) -> Vec
 fn conf(seed: u64) -> ConfState {
     match seed % 5 {
         // Make the node a learner, which still receives vote requests.
-        4 => ConfState { voters: (2..=SIZE).collect(), learners: vec![NODE_ID], ..ConfState::default() },
+        4 => ConfState {
+            voters: (2..=SIZE).collect(),
+            learners: vec![NODE_ID],
+            ..ConfState::default()
+        },
         _ => ConfState { voters: (1..=SIZE).collect(), ..ConfState::default() },
     }
 }
@@ -148,7 +174,11 @@ fn random_disk(random: &mut Random, leader_term: &LeaderTerm, conf: ConfState) -
     let mut disk = Disk::new(conf);
     disk.entries = leader_term.log[..random.below(leader_term.last() + 1) as usize].to_vec();
     let commit = random.below(leader_term.commit.min(disk.last()) + 1);
-    disk.hard_state = HardState { term: leader_term.term, vote: if random.chance(50) { leader_term.leader } else { 0 }, commit };
+    disk.hard_state = HardState {
+        term: leader_term.term,
+        vote: if random.chance(50) { leader_term.leader } else { 0 },
+        commit,
+    };
     disk
 }
 
@@ -170,12 +200,17 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
             let index = random.between(1, leader_term.commit);
             let conf_state = disk.snapshot.metadata.conf_state.clone();
             let metadata = SnapshotMetadata { conf_state, index, term: leader_term.term_at(index) };
-            Message { snapshot: Some(Snapshot { metadata, data: "s".into() }), ..base(T::MsgSnap, from, term) }
+            Message {
+                snapshot: Some(Snapshot { metadata, data: "s".into() }),
+                ..base(T::MsgSnap, from, term)
+            }
         }
         57..80 => {
             let other = history.any(random, 0);
             let index = random.below(other.last() + 1);
-            let term = (other.term_at(index) + random.below(4)).max(disk.hard_state.term + random.below(3)).max(1);
+            let term = (other.term_at(index) + random.below(4))
+                .max(disk.hard_state.term + random.below(3))
+                .max(1);
             let context = if random.chance(20) { "CampaignTransfer".into() } else { Bytes::new() };
             let kind = if random.chance(50) { T::MsgVote } else { T::MsgPreVote };
             Message { index, log_term: other.term_at(index), context, ..base(kind, peer, term) }
@@ -190,7 +225,8 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
         94..96 => base(T::MsgHeartbeatResp, peer, term),
         96..98 => Message { entries: vec![request(random)], ..base(T::MsgProp, peer, 0) },
         98 => Message { entries: vec![request(random)], ..base(T::MsgReadIndex, peer, 0) },
-        // raft-rs also treats the read index as a commit index, so use one that is already committed.
+        // raft-rs also treats the read index as a commit index, so use one that is already
+        // committed.
         _ => {
             let (index, entries) = (disk.hard_state.commit, vec![request(random)]);
             Message { index, entries, ..base(T::MsgReadIndexResp, from, term) }
@@ -204,7 +240,9 @@ fn request(random: &mut Random) -> Entry {
 
 fn append(random: &mut Random, leader_term: &LeaderTerm) -> Message {
     let index = random.below(leader_term.last() + 1);
-    let entries = leader_term.log[index as usize..random.between(index, leader_term.last()) as usize].to_vec();
+    let entries = leader_term.log
+        [index as usize..random.between(index, leader_term.last()) as usize]
+        .to_vec();
     Message {
         kind: MessageType::MsgApp,
         from: leader_term.leader,
@@ -255,7 +293,11 @@ fn run_follower(seed: u64, compared: &mut usize) {
 
 /// Creates both nodes and grants them votes. Returns `None` if they do not become leader.
 fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
-    let conf = ConfState { voters: (1..=3 + seed % 2 * 2).collect(), learners: vec![6], ..ConfState::default() };
+    let conf = ConfState {
+        voters: (1..=3 + seed % 2 * 2).collect(),
+        learners: vec![6],
+        ..ConfState::default()
+    };
     let history = History::new(random, &conf);
     let leader_term = history.any(random, 0);
     let mut disk = random_disk(random, leader_term, conf.clone());
@@ -268,15 +310,24 @@ fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
         let Some(vote_request) = own.messages.first().cloned() else { continue };
         let pre = vote_request.kind == MessageType::MsgPreVote;
         let kind = if pre { MessageType::MsgPreVoteResp } else { MessageType::MsgVoteResp };
-        for from in conf.voters.iter().copied().filter(|id| *id != NODE_ID).take(conf.voters.len() / 2) {
-            pair.step(Message { kind, from, to: NODE_ID, term: vote_request.term, ..Message::default() });
+        for from in
+            conf.voters.iter().copied().filter(|id| *id != NODE_ID).take(conf.voters.len() / 2)
+        {
+            pair.step(Message {
+                kind,
+                from,
+                to: NODE_ID,
+                term: vote_request.term,
+                ..Message::default()
+            });
         }
     }
     pair.process_and_compare(is_comparable);
     (pair.ours.view().role == Role::Leader).then_some(pair)
 }
 
-/// Returns false for an empty `MsgApp`. The implementations send these differently, to propagate the commit index and when the inflight window is full.
+/// Returns false for an empty `MsgApp`. The implementations send these differently, to propagate
+/// the commit index and when the inflight window is full.
 fn is_comparable(m: &Message) -> bool {
     m.kind != MessageType::MsgApp || !m.entries.is_empty()
 }
@@ -287,19 +338,33 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
     let view = pair.ours.view();
     let (term, last) = (view.disk.hard_state.term, view.disk.last());
     let peer = random.between(2, 6);
-    let known = pair.ours.match_indexes().iter().find(|(id, _)| *id == peer).map_or(0, |(_, index)| *index);
+    let known =
+        pair.ours.match_indexes().iter().find(|(id, _)| *id == peer).map_or(0, |(_, index)| *index);
     let base = |kind| Message { kind, from: peer, to: NODE_ID, term, ..Message::default() };
     match random.below(100) {
-        // Never acknowledge exactly the match index: etcd-io/raft treats that as a successful probe, whereas raft-rs ignores it.
-        0..5 if known > 0 => pair.step(Message { index: random.below(known), ..base(T::MsgAppResp) }),
-        5..30 if known < last => pair.step(Message { index: random.between(known + 1, last), ..base(T::MsgAppResp) }),
+        // Never acknowledge exactly the match index: etcd-io/raft treats that as a successful
+        // probe, whereas raft-rs ignores it.
+        0..5 if known > 0 => {
+            pair.step(Message { index: random.below(known), ..base(T::MsgAppResp) })
+        }
+        5..30 if known < last => {
+            pair.step(Message { index: random.between(known + 1, last), ..base(T::MsgAppResp) })
+        }
         30..40 if known < last => {
             let index = random.between(known + 1, last);
             let reject_hint = random.between(known, index);
             let log_term = random.below(term);
             // Avoid hints that would make raft-rs probe below the match index (raft-rs issue 557).
-            if (known + 1..=reject_hint).any(|at| view.disk.term(at) <= Some(log_term)) || reject_hint == known {
-                pair.step(Message { index, reject: true, reject_hint, log_term, ..base(T::MsgAppResp) });
+            if (known + 1..=reject_hint).any(|at| view.disk.term(at) <= Some(log_term))
+                || reject_hint == known
+            {
+                pair.step(Message {
+                    index,
+                    reject: true,
+                    reject_hint,
+                    log_term,
+                    ..base(T::MsgAppResp)
+                });
             }
         }
         40..50 => {
@@ -317,15 +382,23 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
             });
         }
         66..78 => pair.both("tick", |m| m.tick()),
-        // Read only with three voters and after the term's first commit. raft-rs counts confirmations separately for each read, which differs with more voters, and it drops earlier reads.
-        78..88 if view.conf.voters.len() == 3 && view.disk.term(view.disk.hard_state.commit) == Some(term) => {
+        // Read only with three voters and after the term's first commit. raft-rs counts
+        // confirmations separately for each read, which differs with more voters, and it drops
+        // earlier reads.
+        78..88
+            if view.conf.voters.len() == 3
+                && view.disk.term(view.disk.hard_state.commit) == Some(term) =>
+        {
             let context = request(random).data;
             pair.both("read", |m| m.read(context.clone()));
         }
         88..90 => pair.both("transfer", |m| m.transfer(peer)),
         90..92 => pair.both("unreachable", |m| m.report_unreachable(peer)),
         92..94 => pair.both("snapshot failed", |m| m.report_snapshot(peer, false)),
-        _ => pair.step(Message { entries: vec![request(random)], ..Message { term: 0, ..base(T::MsgProp) } }),
+        _ => pair.step(Message {
+            entries: vec![request(random)],
+            ..Message { term: 0, ..base(T::MsgProp) }
+        }),
     }
 }
 
@@ -337,18 +410,27 @@ fn run_leader(seed: u64, compared: &mut usize) {
     for _ in 0..200 {
         random_leader_input(&mut random, &mut pair, &contexts);
         let (own, other) = pair.process_and_compare(is_comparable);
-        assert_eq!(pair.ours.match_indexes(), pair.theirs.match_indexes(), "{}", pair.failure_context());
+        assert_eq!(
+            pair.ours.match_indexes(),
+            pair.theirs.match_indexes(),
+            "{}",
+            pair.failure_context()
+        );
         if pair.ours.view().role != Role::Leader {
             break;
         }
         let heartbeat_context = |output: &Output| {
-            let mut found = output.messages.iter().filter(|m| m.kind == MessageType::MsgHeartbeat && m.to == 2);
+            let mut found =
+                output.messages.iter().filter(|m| m.kind == MessageType::MsgHeartbeat && m.to == 2);
             found.next_back().map(|m| m.context.clone()).filter(|c| !c.is_empty())
         };
         match (heartbeat_context(&own), heartbeat_context(&other)) {
             (Some(ours), Some(theirs)) => contexts.push((2, ours, theirs)),
             (None, None) => {}
-            mismatch => panic!("only one implementation sent a ReadIndex heartbeat: {mismatch:?}, {}", pair.failure_context()),
+            mismatch => panic!(
+                "only one implementation sent a ReadIndex heartbeat: {mismatch:?}, {}",
+                pair.failure_context()
+            ),
         }
     }
     *compared += pair.compared;

@@ -1,14 +1,15 @@
 //! Test adapter for a raft-rs node.
 
 use crate::disk::Disk;
-use crate::member::{Applied, Output, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
+use crate::member::{Applied, ELECTION_TICK, HEARTBEAT_TICK, Member, Output, Settings, View};
 use crate::translate::*;
 use api::raft::{ConfChange, ConfState, EntryKind, Message, MessageType};
 use bytes::Bytes;
 use raft::{ReadState, Role};
 use raft_oracle::eraftpb;
 use raft_oracle::{
-    Config, Error, GetEntriesContext, RaftState, RawNode, SnapshotStatus, StateRole, Storage, StorageError,
+    Config, Error, GetEntriesContext, RaftState, RawNode, SnapshotStatus, StateRole, Storage,
+    StorageError,
 };
 use slog_oracle::{Discard, Logger, o};
 use std::cell::RefCell;
@@ -21,7 +22,10 @@ impl Storage for DiskStorage {
     fn initial_state(&self) -> raft_oracle::Result<RaftState> {
         let disk = self.0.borrow();
         let snapshot = snapshot_to_theirs(&disk.snapshot);
-        Ok(RaftState::new(state_to_theirs(disk.hard_state), snapshot.get_metadata().get_conf_state().clone()))
+        Ok(RaftState::new(
+            state_to_theirs(disk.hard_state),
+            snapshot.get_metadata().get_conf_state().clone(),
+        ))
     }
 
     fn entries(
@@ -42,7 +46,8 @@ impl Storage for DiskStorage {
 
     fn term(&self, index: u64) -> raft_oracle::Result<u64> {
         let disk = self.0.borrow();
-        let missing = if index < disk.base() { StorageError::Compacted } else { StorageError::Unavailable };
+        let missing =
+            if index < disk.base() { StorageError::Compacted } else { StorageError::Unavailable };
         disk.term(index).ok_or(Error::Store(missing))
     }
 
@@ -87,7 +92,8 @@ impl Theirs {
         let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
         let disk = Rc::new(RefCell::new(disk));
         let logger = Logger::root(Discard, o!());
-        let raw = RawNode::new(&config, DiskStorage(disk.clone()), &logger).expect("the stored state is valid");
+        let raw = RawNode::new(&config, DiskStorage(disk.clone()), &logger)
+            .expect("the stored state is valid");
         Theirs { raw, disk, applied, conf, output: Output::default() }
     }
 
@@ -101,7 +107,9 @@ impl Theirs {
             let snapshot = snapshot_from_theirs(ready.snapshot());
             disk.install(&snapshot);
             self.applied = snapshot.metadata.index;
-            self.output.applied.push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+            self.output
+                .applied
+                .push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
             self.conf = snapshot.metadata.conf_state;
         }
         let entries: Vec<_> = ready.entries().iter().map(entry_from_theirs).collect();
@@ -128,12 +136,15 @@ impl Theirs {
     fn process_one_ready(&mut self) {
         let mut ready = self.raw.ready();
         let reads = ready.take_read_states().into_iter();
-        self.output.reads.extend(reads.map(|r| ReadState { index: r.index, request_ctx: r.request_ctx.into() }));
+        self.output
+            .reads
+            .extend(reads.map(|r| ReadState { index: r.index, request_ctx: r.request_ctx.into() }));
         self.send(ready.take_messages());
         self.persist(&ready);
         self.send(ready.take_persisted_messages());
         let committed = ready.take_committed_entries();
-        // Apply entries only after `advance_append`, which a raft-rs leader cannot handle once it has applied its own removal.
+        // Apply entries only after `advance_append`, which a raft-rs leader cannot handle once it
+        // has applied its own removal.
         let mut light = self.raw.advance_append(ready);
         self.apply(committed);
         if let Some(commit) = light.commit_index() {
@@ -175,15 +186,20 @@ impl Member for Theirs {
     }
 
     fn report_snapshot(&mut self, id: u64, arrived: bool) {
-        self.raw.report_snapshot(id, if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+        self.raw.report_snapshot(
+            id,
+            if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure },
+        );
     }
 
     fn step(&mut self, message: Message) {
         let raft = &self.raw.raft;
         if message.kind == MessageType::MsgReadIndexResp && message.term == raft.term {
-            // Handle the response here, because raft-rs would also use the read index as a commit index, unlike etcd-io/raft.
+            // Handle the response here, because raft-rs would also use the read index as a commit
+            // index, unlike etcd-io/raft.
             if raft.state == StateRole::Follower {
-                let request_ctx = message.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
+                let request_ctx =
+                    message.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
                 self.output.reads.push(ReadState { index: message.index, request_ctx });
             }
             return;
@@ -227,7 +243,8 @@ impl Member for Theirs {
     }
 
     fn match_indexes(&self) -> Vec<(u64, u64)> {
-        let mut matches: Vec<_> = self.raw.raft.prs().iter().map(|(id, p)| (*id, p.matched)).collect();
+        let mut matches: Vec<_> =
+            self.raw.raft.prs().iter().map(|(id, p)| (*id, p.matched)).collect();
         matches.sort_unstable();
         matches
     }

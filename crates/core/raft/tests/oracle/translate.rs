@@ -1,8 +1,12 @@
 //! Converts messages between oxetcd and raft-rs.
 //!
-//! The wire formats match, except that conf changes use different numbering. raft-rs also adds commit indexes to votes and responses; these are removed because etcd-io/raft has none.
+//! The wire formats match, except that conf changes use different numbering. raft-rs also adds
+//! commit indexes to votes and responses; these are removed because etcd-io/raft has none.
 
-use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
+use api::raft::{
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType,
+    Snapshot,
+};
 use bytes::Bytes;
 use raft_oracle::eraftpb;
 
@@ -28,7 +32,9 @@ pub fn change_to_theirs(change: &ConfChange) -> eraftpb::ConfChange {
         ConfChangeKind::AddNode => eraftpb::ConfChangeType::AddNode,
         ConfChangeKind::RemoveNode => eraftpb::ConfChangeType::RemoveNode,
         ConfChangeKind::AddLearnerNode => eraftpb::ConfChangeType::AddLearnerNode,
-        ConfChangeKind::UpdateNode => unreachable!("UpdateNode is never proposed, because raft-rs lacks it"),
+        ConfChangeKind::UpdateNode => {
+            unreachable!("UpdateNode is never proposed, because raft-rs lacks it")
+        }
     });
     theirs
 }
@@ -54,7 +60,8 @@ pub fn entry_from_theirs(theirs: &eraftpb::Entry) -> Entry {
             eraftpb::ConfChangeType::RemoveNode => ConfChangeKind::RemoveNode,
             eraftpb::ConfChangeType::AddLearnerNode => ConfChangeKind::AddLearnerNode,
         };
-        let ours = ConfChange { id: change.id, kind, node_id: change.node_id, context: change.context };
+        let ours =
+            ConfChange { id: change.id, kind, node_id: change.node_id, context: change.context };
         entry.data = ours.encode().into();
     }
     entry
@@ -69,7 +76,10 @@ pub fn to_theirs(message: &Message) -> eraftpb::Message {
 
 pub fn from_theirs(mut theirs: eraftpb::Message) -> Message {
     let entries = theirs.take_entries().iter().map(entry_from_theirs).collect();
-    let mut message = Message { entries, ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding") };
+    let mut message = Message {
+        entries,
+        ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding")
+    };
     if !matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat) {
         message.commit = 0;
     }

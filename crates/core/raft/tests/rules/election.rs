@@ -23,7 +23,8 @@ fn vote_request_within_leader_lease_is_ignored_unless_transfer() {
     }
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
-    let transfer = Message { context: "CampaignTransfer".into(), ..request(MessageType::MsgVote, 3, 2) };
+    let transfer =
+        Message { context: "CampaignTransfer".into(), ..request(MessageType::MsgVote, 3, 2) };
     let responses = step(&mut raw, transfer);
     assert!(responses.len() == 1 && !responses[0].reject && responses[0].term == 2);
 }
@@ -46,7 +47,11 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
         let expected = Message { to: 2, ..ack(&raw, 1, 0) };
         assert_eq!(responses, [expected]);
         let mut raw = voters(&[1, 2, 3]).terms(&[3]).build();
-        assert_eq!(step(&mut raw, from(2, kind, 2)), [], "no response is needed without PreVote and CheckQuorum");
+        assert_eq!(
+            step(&mut raw, from(2, kind, 2)),
+            [],
+            "no response is needed without PreVote and CheckQuorum"
+        );
     }
     let mut leader = voters(&[1, 2, 3]).etcd_defaults().build_leader();
     step(&mut leader, from(2, MessageType::MsgAppResp, 9));
@@ -57,7 +62,11 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
 fn stale_pre_vote_is_rejected_with_current_term() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[4]).build();
     let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 3));
-    assert!(responses[0].reject && responses[0].term == 4 && responses[0].kind == MessageType::MsgPreVoteResp);
+    assert!(
+        responses[0].reject
+            && responses[0].term == 4
+            && responses[0].kind == MessageType::MsgPreVoteResp
+    );
 }
 
 #[test]
@@ -66,7 +75,10 @@ fn pre_vote_leaves_term_vote_and_timer_unchanged() {
     raw.set_election_timeout(5);
     ticks(&mut raw, 4);
     let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
-    assert!(!responses[0].reject && responses[0].term == 2, "a grant must carry the candidate's term");
+    assert!(
+        !responses[0].reject && responses[0].term == 2,
+        "a grant must carry the candidate's term"
+    );
     let state = raw.basic_status().hard_state;
     assert_eq!((state.term, state.vote), (1, 0));
     raw.tick();
@@ -75,7 +87,10 @@ fn pre_vote_leaves_term_vote_and_timer_unchanged() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1, 1]).build();
     let shorter = Message { index: 1, log_term: 1, ..from(2, MessageType::MsgPreVote, 2) };
     let responses = step(&mut raw, shorter);
-    assert!(responses[0].reject && responses[0].term == 1, "a rejection must carry the voter's term");
+    assert!(
+        responses[0].reject && responses[0].term == 1,
+        "a rejection must carry the voter's term"
+    );
 }
 
 #[test]
@@ -83,10 +98,16 @@ fn pre_candidate_increments_term_only_after_quorum() {
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     raw.campaign();
     let requests = process_ready(&mut raw);
-    assert!(requests.len() == 2 && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == 2));
+    assert!(
+        requests.len() == 2
+            && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == 2)
+    );
     assert_eq!(term(&raw), 1);
     let requests = step(&mut raw, from(2, MessageType::MsgPreVoteResp, 2));
-    assert!(requests.len() == 2 && requests.iter().all(|m| m.kind == MessageType::MsgVote && m.term == 2));
+    assert!(
+        requests.len() == 2
+            && requests.iter().all(|m| m.kind == MessageType::MsgVote && m.term == 2)
+    );
     assert_eq!((term(&raw), role(&raw)), (2, Role::Candidate));
 }
 
@@ -110,13 +131,20 @@ fn candidate_steps_down_on_rejection_or_heartbeat() {
 
 #[test]
 fn node_votes_once_per_term_and_only_for_up_to_date_log() {
-    // The local log has terms 1, 2, 2. Each case gives the index and term of the candidate's last entry, and whether the vote is granted.
-    for (index, log_term, granted) in [(3, 2, true), (4, 2, true), (1, 3, true), (2, 2, false), (9, 1, false)] {
+    // The local log has terms 1, 2, 2. Each case gives the index and term of the candidate's last
+    // entry, and whether the vote is granted.
+    for (index, log_term, granted) in
+        [(3, 2, true), (4, 2, true), (1, 3, true), (2, 2, false), (9, 1, false)]
+    {
         let mut raw = voters(&[1, 2, 3]).terms(&[1, 2, 2]).build();
         let request = Message { index, log_term, ..from(2, MessageType::MsgVote, 3) };
         assert_eq!(!step(&mut raw, request.clone())[0].reject, granted, "{log_term}/{index}");
         let other = Message { from: 3, index: 9, log_term: 2, ..request.clone() };
-        assert_eq!(!step(&mut raw, other)[0].reject, !granted, "a second candidate gets the vote only if the first did not");
+        assert_eq!(
+            !step(&mut raw, other)[0].reject,
+            !granted,
+            "a second candidate gets the vote only if the first did not"
+        );
         let again = step(&mut raw, request);
         assert_eq!(!again[0].reject, granted, "a repeated request must get the same response");
     }
@@ -127,7 +155,9 @@ fn vote_is_sent_only_after_it_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(request(MessageType::MsgVote, 2, 1)).expect("the message is accepted");
     let ready = raw.ready();
-    let [append] = &ready.messages[..] else { panic!("expected only a storage message: {ready:?}") };
+    let [append] = &ready.messages[..] else {
+        panic!("expected only a storage message: {ready:?}")
+    };
     assert_eq!((append.kind, append.term, append.vote), (MessageType::MsgStorageAppend, 1, 2));
     assert!(ready.must_sync);
     assert_eq!((append.responses[0].kind, append.responses[0].to), (MessageType::MsgVoteResp, 2));
@@ -150,14 +180,23 @@ fn candidate_becomes_leader_only_after_own_vote_is_durable() {
 fn candidate_requests_votes_only_after_log_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     let entries = vec![entry(1, 1)];
-    raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) }).expect("the message is accepted");
+    raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) })
+        .expect("the message is accepted");
     let pending_append = raw.ready().messages.remove(0);
     raw.campaign();
     let ready = raw.ready();
-    assert_eq!(of_kind(&ready.messages, MessageType::MsgVote), [], "must not request votes before entry 1 is durable");
+    assert_eq!(
+        of_kind(&ready.messages, MessageType::MsgVote),
+        [],
+        "must not request votes before entry 1 is durable"
+    );
     deliver(&mut raw, pending_append.responses);
-    let requests = deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
-    assert_eq!(requests.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(), [(MessageType::MsgVote, 1); 2]);
+    let requests =
+        deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
+    assert_eq!(
+        requests.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(),
+        [(MessageType::MsgVote, 1); 2]
+    );
 }
 
 #[test]
@@ -200,7 +239,8 @@ fn unapplied_conf_change_prevents_campaign() {
 #[test]
 fn pending_snapshot_prevents_campaign() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
-    let snap = Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
+    let snap =
+        Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
     let ready = raw.ready();
     raw.campaign();
@@ -218,7 +258,10 @@ fn timeout_now_starts_election_without_pre_vote() {
     let requests = step(&mut raw, from(2, MessageType::MsgTimeoutNow, 1));
     assert_eq!(requests.len(), 2);
     for m in requests {
-        assert_eq!((m.kind, m.term, &m.context[..]), (MessageType::MsgVote, 2, &b"CampaignTransfer"[..]));
+        assert_eq!(
+            (m.kind, m.term, &m.context[..]),
+            (MessageType::MsgVote, 2, &b"CampaignTransfer"[..])
+        );
     }
 }
 

@@ -1,10 +1,15 @@
-//! Helpers for testing a single node: initial state, simulated storage threads, and builders for peer messages.
+//! Helpers for testing a single node: initial state, simulated storage threads, and builders for
+//! peer messages.
 
-use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot, SnapshotMetadata};
+use api::raft::{
+    ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
+    SnapshotMetadata,
+};
 use raft::progress::Progress;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
 
-/// Builder for a node's initial state. By default the node has ID 1, with PreVote and CheckQuorum disabled.
+/// Builder for a node's initial state. By default the node has ID 1, with PreVote and CheckQuorum
+/// disabled.
 #[derive(Clone)]
 pub struct Setup {
     pub config: Config,
@@ -61,14 +66,18 @@ impl Setup {
         let metadata = SnapshotMetadata { conf_state: self.conf, index: 0, term: 0 };
         let hard_state = HardState { term, vote: 0, commit: self.commit };
         storage.restore(Snapshot { metadata, ..Snapshot::default() }, hard_state);
-        let entries: Vec<_> = (1..).zip(self.terms).map(|(index, term)| entry(term, index)).collect();
+        let entries: Vec<_> =
+            (1..).zip(self.terms).map(|(index, term)| entry(term, index)).collect();
         storage.append(&entries);
-        RawNode::new(Config { applied: self.commit, ..self.config }, storage).expect("the setup is valid")
+        RawNode::new(Config { applied: self.commit, ..self.config }, storage)
+            .expect("the setup is valid")
     }
 
-    /// Builds the node and elects it leader. Its first entry has been sent, but no peer has acknowledged it.
+    /// Builds the node and elects it leader. Its first entry has been sent, but no peer has
+    /// acknowledged it.
     pub fn build_leader(self) -> RawNode {
-        let (id, pre_vote, others) = (self.config.id, self.config.pre_vote, self.conf.voters.clone());
+        let (id, pre_vote, others) =
+            (self.config.id, self.config.pre_vote, self.conf.voters.clone());
         let mut raw = self.build();
         raw.campaign();
         let kinds: &[MessageType] = match pre_vote {

@@ -1,4 +1,5 @@
-//! Tests that invalid messages are rejected or ignored, without a panic or loss of committed entries.
+//! Tests that invalid messages are rejected or ignored, without a panic or loss of committed
+//! entries.
 
 use crate::harness::*;
 use crate::network::Random;
@@ -27,9 +28,12 @@ fn local_message_types_from_peers_are_rejected() {
 
 #[test]
 fn entries_with_gaps_or_invalid_terms_are_rejected() {
-    for entries in
-        [vec![entry(1, 3)], vec![entry(1, 2), entry(1, 2)], vec![entry(1, 2), entry(9, 3)], vec![entry(0, 2)]]
-    {
+    for entries in [
+        vec![entry(1, 3)],
+        vec![entry(1, 2), entry(1, 2)],
+        vec![entry(1, 2), entry(9, 3)],
+        vec![entry(0, 2)],
+    ] {
         let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
         let append = Message { index: 1, log_term: 1, entries, ..from(2, MessageType::MsgApp, 2) };
         assert_eq!(raw.step(append), Err(Error::Malformed));
@@ -86,7 +90,8 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
     let index = number(random, last);
     let mut entries = Vec::new();
     for at in 0..random.below(4) {
-        let index = if random.below(8) == 0 { number(random, last) } else { index.wrapping_add(1 + at) };
+        let index =
+            if random.below(8) == 0 { number(random, last) } else { index.wrapping_add(1 + at) };
         let kind = match random.below(8) {
             0 => EntryKind::ConfChange,
             1 => EntryKind::ConfChangeV2,
@@ -97,7 +102,8 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
         entries.push(Entry { term: number(random, term), index, kind, data: data.into() });
     }
     let conf_state = ConfState { voters: (0..random.below(5)).collect(), ..ConfState::default() };
-    let metadata = SnapshotMetadata { conf_state, index: number(random, last), term: number(random, term) };
+    let metadata =
+        SnapshotMetadata { conf_state, index: number(random, last), term: number(random, term) };
     Message {
         kind,
         from: random.below(5),
@@ -122,7 +128,8 @@ fn random_messages_never_cause_a_panic() {
         let mut random = Random::new(seed);
         let setup = voters(&[1, 2, 3]).learners(&[4]).terms(&[1, 1, 2]).commit(1);
         let setup = setup.with(|c| (c.seed, c.max_inflight_msgs) = (seed, 3));
-        let mut raw = if seed % 2 == 0 { setup.etcd_defaults().build() } else { setup.build_leader() };
+        let mut raw =
+            if seed % 2 == 0 { setup.etcd_defaults().build() } else { setup.build_leader() };
         for _ in 0..300 {
             let (before, applied) = (commit(&raw), raw.basic_status().applied);
             match random.below(12) {
@@ -143,7 +150,8 @@ fn random_messages_never_cause_a_panic() {
     }
 }
 
-/// Completes most pending storage work. Entries are reported as applied without being decoded, because they may be forged.
+/// Completes most pending storage work. Entries are reported as applied without being decoded,
+/// because they may be forged.
 fn store(raw: &mut RawNode, random: &mut Random) {
     while raw.has_ready() {
         for m in raw.ready().messages.into_iter().filter(|m| !m.responses.is_empty()) {

@@ -1,4 +1,5 @@
-//! Tests for adding, promoting and removing members, and for restoring a configuration from a raft snapshot.
+//! Tests for adding, promoting and removing members, and for restoring a configuration from a raft
+//! snapshot.
 
 use crate::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Message, MessageType};
@@ -9,7 +10,8 @@ fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
     ConfChange { kind, node_id, ..ConfChange::default() }
 }
 
-/// Proposes a conf change, commits it with acknowledgments from `peers`, and applies it. Returns the messages sent.
+/// Proposes a conf change, commits it with acknowledgments from `peers`, and applies it. Returns
+/// the messages sent.
 fn commit_conf_change(raw: &mut RawNode, change: &ConfChange, peers: &[u64]) -> Vec<Message> {
     raw.propose_conf_change(change).expect("the leader accepts proposals");
     let mut sent = process_ready(raw);
@@ -31,16 +33,25 @@ fn second_pending_conf_change_becomes_empty_entry() {
     assert_eq!(kinds, [EntryKind::ConfChange, EntryKind::Normal]);
     raw.propose_conf_change(&update).expect("the leader accepts proposals");
     process_ready(&mut raw);
-    assert_eq!(raw.storage().entries(4, 5, u64::MAX)[0].kind, EntryKind::ConfChange, "accepted once the first change is applied");
+    assert_eq!(
+        raw.storage().entries(4, 5, u64::MAX)[0].kind,
+        EntryKind::ConfChange,
+        "accepted once the first change is applied"
+    );
 }
 
 #[test]
 fn new_leader_drops_conf_changes_until_earlier_entries_are_applied() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).commit(1).build_leader();
-    raw.propose_conf_change(&change(ConfChangeKind::AddNode, 4)).expect("the leader accepts proposals");
+    raw.propose_conf_change(&change(ConfChangeKind::AddNode, 4))
+        .expect("the leader accepts proposals");
     let acked = ack(&raw, 2, raw.last_index());
     step(&mut raw, acked);
-    assert_eq!(raw.storage().entries(4, 5, u64::MAX)[0].kind, EntryKind::Normal, "entry 2 might be a conf change");
+    assert_eq!(
+        raw.storage().entries(4, 5, u64::MAX)[0].kind,
+        EntryKind::Normal,
+        "entry 2 might be a conf change"
+    );
 }
 
 #[test]
@@ -48,9 +59,16 @@ fn new_member_starts_active_and_probing_at_last_index() {
     let mut raw = voters(&[1]).etcd_defaults().terms(&[1, 1]).commit(2).build_leader();
     commit_conf_change(&mut raw, &change(ConfChangeKind::AddNode, 2), &[]);
     let p = progress(&raw, 2);
-    assert_eq!((p.state, p.next, p.match_index, p.recent_active), (ProgressState::Probe, 4, 0, true));
+    assert_eq!(
+        (p.state, p.next, p.match_index, p.recent_active),
+        (ProgressState::Probe, 4, 0, true)
+    );
     ticks(&mut raw, ELECTION_TICK);
-    assert_eq!(raw.basic_status().role, Role::Leader, "a new member counts as active in the first quorum check");
+    assert_eq!(
+        raw.basic_status().role,
+        Role::Leader,
+        "a new member counts as active in the first quorum check"
+    );
 }
 
 #[test]
@@ -78,7 +96,8 @@ fn removal_can_advance_and_broadcast_commit_index() {
         let acked = ack(&raw, peer, 1);
         step(&mut raw, acked);
     }
-    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 4)).expect("the leader accepts proposals");
+    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 4))
+        .expect("the leader accepts proposals");
     raw.propose("x".into()).expect("the leader accepts proposals");
     process_ready(&mut raw);
     for (peer, index) in [(2, 3), (3, 2)] {
@@ -98,7 +117,11 @@ fn removed_leader_keeps_leading_but_drops_proposals() {
     assert_eq!(raw.basic_status().role, Role::Leader);
     assert_eq!(raw.propose("x".into()), Err(Error::ProposalDropped));
     raw.tick();
-    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgHeartbeat).len(), 2, "followers must still receive the commit index");
+    assert_eq!(
+        of_kind(&process_ready(&mut raw), MessageType::MsgHeartbeat).len(),
+        2,
+        "followers must still receive the commit index"
+    );
     let mut raw = voters(&[1, 2, 3]).with(|c| c.step_down_on_removal = true).build_leader();
     commit_conf_change(&mut raw, &change(ConfChangeKind::RemoveNode, 1), &[2]);
     assert_eq!(raw.basic_status().role, Role::Follower);
@@ -107,7 +130,8 @@ fn removed_leader_keeps_leading_but_drops_proposals() {
 #[test]
 fn transfer_to_removed_member_is_aborted() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
-    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3)).expect("the leader accepts proposals");
+    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3))
+        .expect("the leader accepts proposals");
     process_ready(&mut raw);
     raw.transfer_leader(3);
     let acked = ack(&raw, 2, raw.last_index());
@@ -126,7 +150,10 @@ fn zero_node_id_and_updates_leave_config_unchanged() {
 #[test]
 fn last_voter_cannot_be_removed() {
     let mut raw = voters(&[1]).build();
-    assert_eq!(raw.apply_conf_change(&change(ConfChangeKind::RemoveNode, 1)), Err("removed all voters".into()));
+    assert_eq!(
+        raw.apply_conf_change(&change(ConfChangeKind::RemoveNode, 1)),
+        Err("removed all voters".into())
+    );
     assert!(raw.member_config().voters.contains(1), "the configuration must be unchanged");
 }
 
@@ -149,7 +176,8 @@ fn malformed_conf_change_rejects_whole_proposal() {
     assert_eq!(raw.last_index(), 1);
 }
 
-/// Sends a raft snapshot at index 9 to a follower with three committed entries. Returns the follower and its response.
+/// Sends a raft snapshot at index 9 to a follower with three committed entries. Returns the
+/// follower and its response.
 fn restore(conf_state: ConfState) -> (RawNode, Message) {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build();
     let mut incoming = snapshot(1, 9, &[]);
@@ -172,7 +200,8 @@ fn snapshot_replaces_log_and_configuration() {
 fn snapshot_is_restored_only_if_it_includes_this_node() {
     let (raw, response) = restore(ConfState { voters: vec![2, 3], ..ConfState::default() });
     assert_eq!((response.index, commit(&raw)), (3, 3));
-    let (raw, response) = restore(ConfState { voters: vec![2, 3], learners: vec![1], ..ConfState::default() });
+    let (raw, response) =
+        restore(ConfState { voters: vec![2, 3], learners: vec![1], ..ConfState::default() });
     assert_eq!((response.index, commit(&raw)), (9, 9));
     assert!(raw.member_config().learners.contains(&1));
 }
@@ -181,10 +210,17 @@ fn snapshot_is_restored_only_if_it_includes_this_node() {
 fn stale_snapshot_is_ignored_and_matching_snapshot_only_commits() {
     let old = |index, terms: &[u64], commit| {
         let mut raw = voters(&[1, 2, 3]).terms(terms).commit(commit).build();
-        let snap = Message { snapshot: Some(snapshot(1, index, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
+        let snap = Message {
+            snapshot: Some(snapshot(1, index, &[1, 2, 3])),
+            ..from(2, MessageType::MsgSnap, 1)
+        };
         let response = step(&mut raw, snap).remove(0);
         (response.index, raw.storage().first_index())
     };
     assert_eq!(old(2, &[1, 1, 1], 3), (3, 1), "a stale snapshot is ignored");
-    assert_eq!(old(3, &[1, 1, 1, 1], 1), (3, 1), "a matching snapshot advances the commit index and keeps the log");
+    assert_eq!(
+        old(3, &[1, 1, 1, 1], 1),
+        (3, 1),
+        "a matching snapshot advances the commit index and keeps the log"
+    );
 }

@@ -1,15 +1,20 @@
 //! Seeded randomized tests of clusters with asynchronous storage on a faulty network.
 //!
-//! Messages are lost, delayed, duplicated, reordered and partitioned. Nodes crash and lose unwritten state, logs are compacted, leadership is transferred, and membership changes. Every step checks:
-//! * *Election safety*: each term has at most one leader, and a stored vote never changes within a term.
+//! Messages are lost, delayed, duplicated, reordered and partitioned. Nodes crash and lose
+//! unwritten state, logs are compacted, leadership is transferred, and membership changes. Every
+//! step checks:
+//! * *Election safety*: each term has at most one leader, and a stored vote never changes within a
+//!   term.
 //! * *Log matching*: an index and term identify one entry and its predecessor.
 //! * *Leader completeness*: a leader has every entry that any node applied in an earlier term.
-//! * *State machine safety*: all nodes apply the same entries in order, and only once they are locally durable.
-//! * *Linearizable reads*: a read index covers every entry that any node applied before the read was requested.
+//! * *State machine safety*: all nodes apply the same entries in order, and only once they are
+//!   locally durable.
+//! * *Linearizable reads*: a read index covers every entry that any node applied before the read
+//!   was requested.
 
 use api::raft::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
-    SnapshotMetadata,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType,
+    Snapshot, SnapshotMetadata,
 };
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode, Role};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -42,7 +47,8 @@ impl Random {
 #[derive(Clone, Default)]
 struct Disk {
     hard_state: HardState,
-    /// A hard state that was written but not synced. A crash loses it unless a later write is synced.
+    /// A hard state that was written but not synced. A crash loses it unless a later write is
+    /// synced.
     unsynced: Option<HardState>,
     snapshot: Snapshot,
     /// The entries that follow the raft snapshot.
@@ -62,7 +68,8 @@ impl Disk {
     }
 
     fn write(&mut self, entry: &Entry) {
-        let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot") as usize;
+        let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
+            as usize;
         assert!(at <= self.entries.len(), "a gap before {}", entry.index);
         self.entries.truncate(at);
         self.entries.push(entry.clone());
@@ -124,7 +131,8 @@ impl World {
         };
         for id in 1..=size {
             let metadata = SnapshotMetadata { conf_state: conf_state.clone(), index: 0, term: 0 };
-            let disk = Disk { snapshot: Snapshot { metadata, ..Snapshot::default() }, ..Disk::default() };
+            let disk =
+                Disk { snapshot: Snapshot { metadata, ..Snapshot::default() }, ..Disk::default() };
             let node = world.boot(id, disk);
             world.nodes.push(node);
         }
@@ -140,7 +148,8 @@ impl World {
             seed: self.random.next(),
             max_size_per_msg: 100,
             max_inflight_msgs: 4,
-            // Even seeds enable PreVote and CheckQuorum as etcd does. Odd seeds cover all combinations.
+            // Even seeds enable PreVote and CheckQuorum as etcd does. Odd seeds cover all
+            // combinations.
             pre_vote: self.seed.is_multiple_of(2) || self.seed % 4 == 1,
             check_quorum: self.seed.is_multiple_of(2) || self.seed % 8 < 4,
             ..Config::default()
@@ -187,9 +196,16 @@ impl World {
         while self.node(id).raw.has_ready() {
             let ready = self.node(id).raw.ready();
             for state in ready.read_states {
-                let number = u64::from_be_bytes(state.request_ctx[..].try_into().expect("the context is a read ID"));
+                let number = u64::from_be_bytes(
+                    state.request_ctx[..].try_into().expect("the context is a read ID"),
+                );
                 let min_index = self.history.reads[&number];
-                assert!(state.index >= min_index, "seed {}: a stale read at {} < {min_index}", self.seed, state.index);
+                assert!(
+                    state.index >= min_index,
+                    "seed {}: a stale read at {} < {min_index}",
+                    self.seed,
+                    state.index
+                );
                 self.history.reads_done += 1;
             }
             for message in ready.messages {
@@ -211,7 +227,8 @@ impl World {
             true => self.messages[at].clone(),
             false => self.messages.swap_remove(at),
         };
-        let lost = !self.healed && (self.random.chance(5) || self.cut.contains(&(message.from, message.to)));
+        let lost = !self.healed
+            && (self.random.chance(5) || self.cut.contains(&(message.from, message.to)));
         self.deliver(message, lost);
     }
 
@@ -261,14 +278,26 @@ impl World {
             node.applied = snapshot.metadata.index;
             node.conf_state = snapshot.metadata.conf_state.clone();
             let (entry, _) = &self.history.applied[&snapshot.metadata.index];
-            assert_eq!(entry.term, snapshot.metadata.term, "seed {seed}: the snapshot's term conflicts with the applied entry");
+            assert_eq!(
+                entry.term, snapshot.metadata.term,
+                "seed {seed}: the snapshot's term conflicts with the applied entry"
+            );
         }
         let disk = &mut self.nodes[id as usize - 1].disk;
         for entry in &m.entries {
             disk.write(entry);
             let before = disk.term(entry.index - 1).expect("no gaps");
-            let known = self.history.entries.entry((entry.index, entry.term)).or_insert((entry.data.clone(), before));
-            assert_eq!(*known, (entry.data.clone(), before), "seed {seed}: logs don't match at {}", entry.index);
+            let known = self
+                .history
+                .entries
+                .entry((entry.index, entry.term))
+                .or_insert((entry.data.clone(), before));
+            assert_eq!(
+                *known,
+                (entry.data.clone(), before),
+                "seed {seed}: logs don't match at {}",
+                entry.index
+            );
         }
     }
 
@@ -307,12 +336,15 @@ impl World {
         assert_eq!(known, entry, "seed {seed}: node {id} applied a different entry at {index}");
         node.applied = index;
         if entry.kind == EntryKind::ConfChange {
-            let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
+            let change = ConfChange::decode(entry.data.clone())
+                .expect("the test proposed a valid conf change");
             // An invalid change fails on every node, so treat it as a no-op.
             let noop = ConfChange::default();
             node.conf_state = match node.raw.apply_conf_change(&change) {
                 Ok(state) => state,
-                Err(_) => node.raw.apply_conf_change(&noop).expect("a no-op change is always valid"),
+                Err(_) => {
+                    node.raw.apply_conf_change(&noop).expect("a no-op change is always valid")
+                }
             };
         }
     }
@@ -339,7 +371,8 @@ impl World {
     fn repartition(&mut self) {
         self.cut.clear();
         if self.random.chance(60) {
-            let side: BTreeSet<u64> = (1..=self.nodes.len() as u64).filter(|_| self.random.chance(40)).collect();
+            let side: BTreeSet<u64> =
+                (1..=self.nodes.len() as u64).filter(|_| self.random.chance(40)).collect();
             let one_way = self.random.chance(30);
             for a in 1..=self.nodes.len() as u64 {
                 for b in 1..=self.nodes.len() as u64 {
@@ -390,21 +423,36 @@ impl World {
         }
         let term = status.hard_state.term;
         let known = self.history.leaders.insert(term, id);
-        assert!(known.is_none_or(|k| k == id), "seed {}: both {known:?} and {id} are leader of term {term}", self.seed);
+        assert!(
+            known.is_none_or(|k| k == id),
+            "seed {}: both {known:?} and {id} are leader of term {term}",
+            self.seed
+        );
         if known.is_none() {
             let durable = self.nodes[id as usize - 1].disk.hard_state;
-            assert_eq!((durable.term, durable.vote), (term, id), "seed {}: the leader's own vote is not durable", self.seed);
+            assert_eq!(
+                (durable.term, durable.vote),
+                (term, id),
+                "seed {}: the leader's own vote is not durable",
+                self.seed
+            );
             for (index, (entry, applied_in)) in &self.history.applied {
                 let own = raw.term(*index);
                 let has = own == Some(entry.term) || *index < raw.storage().first_index();
-                assert!(has || *applied_in >= term, "seed {}: leader {id} of term {term} lacks entry {index}", self.seed);
+                assert!(
+                    has || *applied_in >= term,
+                    "seed {}: leader {id} of term {term} lacks entry {index}",
+                    self.seed
+                );
             }
         }
     }
 
     /// Ends all network faults and checks that every node catches up.
     ///
-    /// This is guaranteed only with fixed membership. If a leader crashes just after removing one of two voters, before its commit index is durable, the two nodes may never elect a leader again. Go etcd has the same limitation.
+    /// This is guaranteed only with fixed membership. If a leader crashes just after removing one
+    /// of two voters, before its commit index is durable, the two nodes may never elect a leader
+    /// again. Go etcd has the same limitation.
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
@@ -426,7 +474,11 @@ impl World {
                 self.deliver(message, false);
             }
         }
-        assert!(self.history.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
+        assert!(
+            self.history.applied.len() > before,
+            "seed {}: no progress after the network healed",
+            self.seed
+        );
         let last = self.history.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -451,7 +503,10 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
     }
     let count = seeds.count();
     println!("{size} nodes, {count} seeds: {leaders} leaders, {applied} entries, {reads} reads");
-    assert!(leaders > count && applied > 10 * count && reads > count, "{leaders} {applied} {reads}");
+    assert!(
+        leaders > count && applied > 10 * count && reads > count,
+        "{leaders} {applied} {reads}"
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Tests that linearizable reads are never stale despite lost or repeated messages and member removal.
+//! Tests that linearizable reads are never stale despite lost or repeated messages and member
+//! removal.
 
 use crate::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, Entry, Message, MessageType};
@@ -38,10 +39,18 @@ fn request_read(raw: &mut RawNode, context: &'static str) -> Message {
 fn read_is_confirmed_by_quorum_response_to_later_heartbeat() {
     let mut raw = leader();
     let sent = request_read(&mut raw, "a");
-    assert_eq!(sent.context.len(), 8, "the heartbeat must carry a sequence number, not the caller's context");
+    assert_eq!(
+        sent.context.len(),
+        8,
+        "the heartbeat must carry a sequence number, not the caller's context"
+    );
     let plain = heartbeat_resp(&raw, 3);
     raw.step(plain).expect("the message is accepted");
-    assert_eq!(confirmed(&mut raw), [], "a response to an older heartbeat must not confirm the read");
+    assert_eq!(
+        confirmed(&mut raw),
+        [],
+        "a response to an older heartbeat must not confirm the read"
+    );
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(1, "a")]);
@@ -56,7 +65,11 @@ fn reused_context_is_not_confirmed_by_old_response() {
     assert_eq!(confirmed(&mut raw).len(), 1);
     let second = request_read(&mut raw, "same");
     raw.step(old).expect("the message is accepted");
-    assert_eq!(confirmed(&mut raw), [], "a response from before the read must not confirm it (etcd #20418)");
+    assert_eq!(
+        confirmed(&mut raw),
+        [],
+        "a response from before the read must not confirm it (etcd #20418)"
+    );
     let response = Message { context: second.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(1, "same")]);
@@ -131,7 +144,8 @@ fn removed_leader_needs_confirmation_for_reads() {
     let mut raw = voters(&[1, 2]).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
-    let remove = ConfChange { kind: ConfChangeKind::RemoveNode, node_id: 1, ..ConfChange::default() };
+    let remove =
+        ConfChange { kind: ConfChangeKind::RemoveNode, node_id: 1, ..ConfChange::default() };
     raw.propose_conf_change(&remove).expect("the leader accepts proposals");
     process_ready(&mut raw);
     let acked = ack(&raw, 2, 2);
@@ -178,7 +192,8 @@ fn pending_reads_are_dropped_on_step_down() {
 
 #[test]
 fn lease_based_read_is_confirmed_immediately() {
-    let lease = |c: &mut raft::Config| (c.read_only, c.check_quorum) = (ReadOnlyOption::LeaseBased, true);
+    let lease =
+        |c: &mut raft::Config| (c.read_only, c.check_quorum) = (ReadOnlyOption::LeaseBased, true);
     let mut raw = voters(&[1, 2, 3]).with(lease).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);

@@ -6,11 +6,12 @@ use raft::progress::ProgressState;
 
 #[test]
 fn rejection_hints_at_last_possibly_matching_index() {
-    // Each row has the follower's log terms, the leader's previous (index, term), and the expected hint (index, term).
+    // Each row has the follower's log terms, the leader's previous (index, term), and the expected
+    // hint (index, term).
     type Row = (&'static [u64], (u64, u64), (u64, u64));
     let table: [Row; 6] = [
-        (&[1, 1, 1], (5, 1), (3, 1)),                   // the follower's log is too short
-        (&[1, 1, 3, 3, 3], (5, 2), (2, 1)),             // skips a term that the leader lacks
+        (&[1, 1, 1], (5, 1), (3, 1)),       // the follower's log is too short
+        (&[1, 1, 3, 3, 3], (5, 2), (2, 1)), // skips a term that the leader lacks
         (&[1, 3, 3, 3, 5, 5, 5, 5, 5], (9, 6), (9, 5)), // the follower's last entry may match
         (&[1, 2, 2, 2, 2], (4, 1), (1, 1)),
         (&[2, 2, 2], (2, 1), (0, 0)), // no entry matches
@@ -21,13 +22,18 @@ fn rejection_hints_at_last_possibly_matching_index() {
         let append = Message { index, log_term, ..from(2, MessageType::MsgApp, 9) };
         let response = step(&mut raw, append).remove(0);
         assert!(response.reject && response.index == index, "{terms:?}");
-        assert_eq!((response.reject_hint, response.log_term), hint, "log {terms:?}, append after {log_term}/{index}");
+        assert_eq!(
+            (response.reject_hint, response.log_term),
+            hint,
+            "log {terms:?}, append after {log_term}/{index}"
+        );
     }
 }
 
 #[test]
 fn leader_skips_terms_ruled_out_by_hint() {
-    // Each row has the leader's log terms before its election, the follower's hint (index, term), and the next index probed.
+    // Each row has the leader's log terms before its election, the follower's hint (index, term),
+    // and the next index probed.
     let table: [(&[u64], (u64, u64), u64); 4] = [
         (&[1, 3, 3, 3, 5, 5, 5, 5, 5], (6, 2), 1),
         (&[1, 3, 3, 3, 5, 5, 5, 5, 5], (6, 4), 4),
@@ -37,9 +43,14 @@ fn leader_skips_terms_ruled_out_by_hint() {
     for (terms, (reject_hint, log_term), index) in table {
         let mut raw = voters(&[1, 2, 3]).terms(terms).build_leader();
         let rejected = terms.len() as u64;
-        let rejection = Message { index: rejected, reject: true, reject_hint, log_term, ..ack(&raw, 2, 0) };
+        let rejection =
+            Message { index: rejected, reject: true, reject_hint, log_term, ..ack(&raw, 2, 0) };
         let probe = step(&mut raw, rejection).remove(0);
-        assert_eq!((probe.kind, probe.index), (MessageType::MsgApp, index), "{terms:?} hint {reject_hint}");
+        assert_eq!(
+            (probe.kind, probe.index),
+            (MessageType::MsgApp, index),
+            "{terms:?} hint {reject_hint}"
+        );
     }
 }
 
@@ -58,7 +69,8 @@ fn stale_rejection_or_ack_is_ignored() {
 
 #[test]
 fn leader_counts_replicas_only_for_current_term() {
-    // Figure 8 of the Raft paper: entry 2 from term 2 is on a majority, but commits only together with entry 3 from the current term.
+    // Figure 8 of the Raft paper: entry 2 from term 2 is on a majority, but commits only together
+    // with entry 3 from the current term.
     let mut raw = voters(&[1, 2, 3, 4, 5]).terms(&[1, 2]).commit(1).build_leader();
     for peer in [2, 3] {
         let acked = ack(&raw, peer, 2);
@@ -111,18 +123,29 @@ fn follower_commits_only_up_to_last_matched_entry() {
 #[test]
 fn append_below_commit_index_is_acked_with_commit_index() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build();
-    let append = Message { index: 1, log_term: 1, entries: vec![entry(1, 2)], ..from(2, MessageType::MsgApp, 1) };
+    let append = Message {
+        index: 1,
+        log_term: 1,
+        entries: vec![entry(1, 2)],
+        ..from(2, MessageType::MsgApp, 1)
+    };
     assert_eq!(step(&mut raw, append)[0].index, 3);
 }
 
 #[test]
 fn follower_truncates_only_from_first_conflict() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 2, 2]).build();
-    let same = Message { index: 1, log_term: 1, entries: vec![entry(1, 2)], ..from(2, MessageType::MsgApp, 3) };
+    let same = Message {
+        index: 1,
+        log_term: 1,
+        entries: vec![entry(1, 2)],
+        ..from(2, MessageType::MsgApp, 3)
+    };
     step(&mut raw, same);
     assert_eq!(raw.last_index(), 4, "a delayed append must not truncate the log");
     let other = vec![entry(1, 2), entry(3, 3)];
-    let other = Message { index: 1, log_term: 1, entries: other, ..from(2, MessageType::MsgApp, 3) };
+    let other =
+        Message { index: 1, log_term: 1, entries: other, ..from(2, MessageType::MsgApp, 3) };
     assert_eq!(step(&mut raw, other)[0].index, 3);
     assert_eq!((raw.last_index(), raw.last_term()), (3, 3));
 }
@@ -134,7 +157,10 @@ fn full_window_allows_one_empty_append_per_heartbeat_response() {
     step(&mut raw, acked);
     (0..4).for_each(|_| raw.propose("x".into()).expect("the leader accepts proposals"));
     let sent: Vec<_> = process_ready(&mut raw).into_iter().filter(|m| m.to == 2).collect();
-    assert_eq!(of_kind(&sent, MessageType::MsgApp).iter().filter(|m| !m.entries.is_empty()).count(), 2);
+    assert_eq!(
+        of_kind(&sent, MessageType::MsgApp).iter().filter(|m| !m.entries.is_empty()).count(),
+        2
+    );
     assert!(progress(&raw, 2).is_paused());
     for _ in 0..2 {
         let alive = heartbeat_resp(&raw, 2);
@@ -142,7 +168,11 @@ fn full_window_allows_one_empty_append_per_heartbeat_response() {
         assert!(sent.len() == 1 && sent[0].entries.is_empty(), "{sent:?}");
     }
     let acked = ack(&raw, 2, 2);
-    assert_eq!(step(&mut raw, acked).iter().map(|m| m.entries.len()).sum::<usize>(), 2, "entries are sent once the window has space");
+    assert_eq!(
+        step(&mut raw, acked).iter().map(|m| m.entries.len()).sum::<usize>(),
+        2,
+        "entries are sent once the window has space"
+    );
 }
 
 #[test]
@@ -151,7 +181,11 @@ fn only_one_probe_is_in_flight() {
     raw.propose("x".into()).expect("the leader accepts proposals");
     assert_eq!(process_ready(&mut raw), [], "the first probe is still in flight");
     let alive = heartbeat_resp(&raw, 2);
-    assert_eq!(step(&mut raw, alive)[0].entries.len(), 2, "the probe is resent after a heartbeat response");
+    assert_eq!(
+        step(&mut raw, alive)[0].entries.len(),
+        2,
+        "the probe is resent after a heartbeat response"
+    );
 }
 
 #[test]
@@ -179,7 +213,8 @@ fn awaiting_snapshot() -> raft::RawNode {
 
 #[test]
 fn replication_resumes_after_ack_reaches_compacted_index() {
-    // Each case gives the acknowledged index and whether replication can resume. The log is compacted up to index 3.
+    // Each case gives the acknowledged index and whether replication can resume. The log is
+    // compacted up to index 3.
     for (index, resumes) in [(1, false), (2, false), (3, true), (4, true)] {
         let mut raw = awaiting_snapshot();
         let acked = ack(&raw, 2, index);
@@ -205,7 +240,11 @@ fn snapshot_older_than_compacted_index_is_not_sent() {
     raw.storage_mut().set_snapshot(snapshot(1, 2, &[1, 2, 3]));
     raw.storage_mut().compact(3, 0, usize::MAX);
     let rejection = Message { index: 3, reject: true, ..ack(&raw, 2, 0) };
-    assert_eq!(step(&mut raw, rejection), [], "the snapshot at index 2 does not cover all compacted entries");
+    assert_eq!(
+        step(&mut raw, rejection),
+        [],
+        "the snapshot at index 2 does not cover all compacted entries"
+    );
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
     let alive = heartbeat_resp(&raw, 2);
     assert_eq!(of_kind(&step(&mut raw, alive), MessageType::MsgSnap).len(), 1);
@@ -236,7 +275,8 @@ fn proposal_batch_uses_one_message_and_one_ack() {
     let sent = of_kind(&messages, MessageType::MsgApp);
     assert_eq!(sent.iter().map(|m| (m.to, m.entries.len())).collect::<Vec<_>>(), [(2, 3)]);
     let append = of_kind(&messages, MessageType::MsgStorageAppend).remove(0);
-    let acks: Vec<_> = of_kind(&append.responses, MessageType::MsgAppResp).iter().map(|m| m.index).collect();
+    let acks: Vec<_> =
+        of_kind(&append.responses, MessageType::MsgAppResp).iter().map(|m| m.index).collect();
     assert_eq!(acks, [4]);
     assert_eq!(raw.propose_batch([]), Ok(()), "an empty batch is a no-op");
 }
@@ -244,7 +284,8 @@ fn proposal_batch_uses_one_message_and_one_ack() {
 #[test]
 fn proposals_over_uncommitted_limit_are_dropped_until_apply() {
     let mut raw = voters(&[1]).with(|c| c.max_uncommitted_size = 10).build_leader();
-    raw.propose("0123456789abcdef".into()).expect("an oversized proposal is accepted when nothing is uncommitted");
+    raw.propose("0123456789abcdef".into())
+        .expect("an oversized proposal is accepted when nothing is uncommitted");
     assert_eq!(raw.propose("y".into()), Err(raft::Error::ProposalDropped));
     process_ready(&mut raw);
     assert_eq!(raw.propose("y".into()), Ok(()));
@@ -257,6 +298,10 @@ fn appends_respect_max_size_per_msg() {
     process_ready(&mut raw);
     let acked = ack(&raw, 2, 1);
     let sent = of_kind(&step(&mut raw, acked), MessageType::MsgApp);
-    let sent: Vec<_> = sent.iter().filter(|m| m.to == 2 && !m.entries.is_empty()).map(|m| m.entries.len()).collect();
+    let sent: Vec<_> = sent
+        .iter()
+        .filter(|m| m.to == 2 && !m.entries.is_empty())
+        .map(|m| m.entries.len())
+        .collect();
     assert_eq!(sent, [2, 2, 2, 2, 2], "all entries are sent, two per message");
 }

@@ -1,4 +1,5 @@
-//! Tests for storage writes: pipelined appends, responses that arrive after a term change, and synchronous mode.
+//! Tests for storage writes: pipelined appends, responses that arrive after a term change, and
+//! synchronous mode.
 
 use crate::harness::*;
 use api::raft::{Message, MessageType};
@@ -21,7 +22,8 @@ fn pipelined_appends_complete_in_order() {
     let mut raw = voters(&[1, 2, 3]).build();
     let mut appends = Vec::new();
     for index in 0..3 {
-        raw.step(append(2, 1, index, if index == 0 { 0 } else { 1 }, 1)).expect("the message is accepted");
+        raw.step(append(2, 1, index, if index == 0 { 0 } else { 1 }, 1))
+            .expect("the message is accepted");
         appends.push(next_storage_append(&mut raw));
     }
     assert!(!raw.has_ready(), "work must not be issued twice");
@@ -46,7 +48,8 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
     assert_eq!((raw.storage().last_index(), raw.storage().term(2)), (2, Some(2)));
 
     let mut raw = voters(&[1, 2, 3]).build();
-    let snap = Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
+    let snap =
+        Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
     raw.step(snap).expect("the message is accepted");
     let old = next_storage_append(&mut raw);
     raw.step(from(3, MessageType::MsgHeartbeat, 2)).expect("the message is accepted");
@@ -56,12 +59,17 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
 
 #[test]
 fn append_response_for_replaced_entry_is_ignored() {
-    // The leader of term 3 overwrites an entry from term 1. The first write's response is then forged to carry the current term.
+    // The leader of term 3 overwrites an entry from term 1. The first write's response is then
+    // forged to carry the current term.
     let mut raw = voters(&[1, 2, 3]).build();
     raw.step(append(2, 1, 0, 0, 1)).expect("the message is accepted");
     let first = next_storage_append(&mut raw);
     raw.step(append(3, 3, 0, 0, 1)).expect("the message is accepted");
-    let mut faked = first.responses.into_iter().find(|m| m.kind == MessageType::MsgStorageAppendResp).expect("a storage response");
+    let mut faked = first
+        .responses
+        .into_iter()
+        .find(|m| m.kind == MessageType::MsgStorageAppendResp)
+        .expect("a storage response");
     faked.term = 3;
     raw.step(faked).expect("the message is accepted");
     assert_eq!(raw.storage().last_index(), 0, "the replacement entry is not durable yet");
@@ -73,9 +81,17 @@ fn entry_is_applied_only_when_committed_and_durable() {
     raw.step(Message { commit: 2, ..append(2, 1, 0, 0, 2) }).expect("the message is accepted");
     let messages = raw.ready().messages;
     assert_eq!(commit(&raw), 2);
-    assert!(messages.iter().all(|m| m.to != LOCAL_APPLY_THREAD), "entries must not be applied before they are durable");
+    assert!(
+        messages.iter().all(|m| m.to != LOCAL_APPLY_THREAD),
+        "entries must not be applied before they are durable"
+    );
     deliver(&mut raw, messages.into_iter().flat_map(|m| m.responses).collect());
-    let apply = raw.ready().messages.into_iter().find(|m| m.to == LOCAL_APPLY_THREAD).expect("durable entries are applied");
+    let apply = raw
+        .ready()
+        .messages
+        .into_iter()
+        .find(|m| m.to == LOCAL_APPLY_THREAD)
+        .expect("durable entries are applied");
     assert_eq!(apply.entries.len(), 2);
     assert_eq!(raw.basic_status().applied, 0);
     deliver(&mut raw, apply.responses);
@@ -106,7 +122,8 @@ fn apply_batches_respect_size_limit() {
 fn commit_index_update_does_not_require_sync() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
-    raw.step(Message { commit: 2, ..from(2, MessageType::MsgHeartbeat, 1) }).expect("the message is accepted");
+    raw.step(Message { commit: 2, ..from(2, MessageType::MsgHeartbeat, 1) })
+        .expect("the message is accepted");
     let ready = raw.ready();
     assert!(!ready.must_sync);
     let append = of_kind(&ready.messages, MessageType::MsgStorageAppend).remove(0);

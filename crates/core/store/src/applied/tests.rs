@@ -10,7 +10,8 @@ use std::path::Path;
 const KEYS: i64 = 300;
 const ROUNDS: i64 = 100;
 
-/// Builds a store whose keys have enough revisions that each lookup at a past revision takes a tree search, which `floor_steps` counts.
+/// Builds a store whose keys have enough revisions that each lookup at a past revision takes a tree
+/// search, which `floor_steps` counts.
 fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
@@ -33,13 +34,15 @@ fn range_stream_at_past_revision_has_linear_cost() {
         keys_only: true,
         ..pb::RangeRequest::default()
     };
-    // Ascending key order is the default order, so requesting it must not make a chunk scan past its end.
+    // Ascending key order is the default order, so requesting it must not make a chunk scan past
+    // its end.
     for (limit, sort_order) in [(0, 0), (KEYS - 20, 0), (0, 1), (KEYS - 20, 1)] {
         let r = pb::RangeRequest { limit, sort_order, ..r.clone() };
         let whole = applied.range(&r).unwrap();
         let before = floor_steps();
         let mut stream = applied.range_stream(&r, 100).unwrap();
-        let chunks: Vec<_> = std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap()).collect();
+        let chunks: Vec<_> =
+            std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap()).collect();
         let steps = floor_steps() - before;
         assert!(chunks.len() >= 20, "{}", chunks.len());
         let last = chunks.last().unwrap();

@@ -1,4 +1,5 @@
-//! Applies auth requests from the raft log. The checks, their order, the errors and the stored records match Go etcd.
+//! Applies auth requests from the raft log. The checks, their order, the errors and the stored
+//! records match Go etcd.
 
 use super::legacy::password_hash;
 use super::range_perms::is_valid_range;
@@ -15,7 +16,8 @@ use tracing::info;
 
 type AuthResult = Result<Reply, api::Error>;
 
-/// Returns whether the request requires the root role. Other requests are checked by their handlers, if at all.
+/// Returns whether the request requires the root role. Other requests are checked by their
+/// handlers, if at all.
 pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
     r.auth_enable.is_some()
         || r.auth_disable.is_some()
@@ -42,7 +44,8 @@ impl Store {
         Ok(())
     }
 
-    /// Applies an auth request from the entry at raft `index`. Returns `None` if `r` is not an auth request.
+    /// Applies an auth request from the entry at raft `index`. Returns `None` if `r` is not an auth
+    /// request.
     pub(crate) fn dispatch_auth(
         &mut self,
         r: pb::InternalRaftRequest,
@@ -72,7 +75,10 @@ impl Store {
             self.describe_user(&r.name, claim)
         } else if r.auth_user_list.is_some() {
             let users = self.state.auth.users.keys().cloned().collect();
-            Ok(Reply::AuthUserList(pb::AuthUserListResponse { header: self.response_header(), users }))
+            Ok(Reply::AuthUserList(pb::AuthUserListResponse {
+                header: self.response_header(),
+                users,
+            }))
         } else if let Some(r) = r.auth_role_add {
             self.add_role(&r.name)
         } else if let Some(r) = r.auth_role_delete {
@@ -85,7 +91,10 @@ impl Store {
             self.describe_role(&r.role, claim)
         } else if r.auth_role_list.is_some() {
             let roles = self.state.auth.roles.keys().cloned().collect();
-            Ok(Reply::AuthRoleList(pb::AuthRoleListResponse { header: self.response_header(), roles }))
+            Ok(Reply::AuthRoleList(pb::AuthRoleListResponse {
+                header: self.response_header(),
+                roles,
+            }))
         } else {
             return None;
         })
@@ -95,8 +104,14 @@ impl Store {
         Some(self.state.header())
     }
 
-    /// Issues a token that is identical on all members. The member that received the request has already verified the password.
-    fn authenticate(&mut self, r: &pb::InternalAuthenticateRequest, index: u64, effects: &mut Vec<Effect>) -> AuthResult {
+    /// Issues a token that is identical on all members. The member that received the request has
+    /// already verified the password.
+    fn authenticate(
+        &mut self,
+        r: &pb::InternalAuthenticateRequest,
+        index: u64,
+        effects: &mut Vec<Effect>,
+    ) -> AuthResult {
         if !self.state.auth.enabled {
             return Err(api::Error::AuthNotEnabled);
         }
@@ -107,7 +122,11 @@ impl Store {
         // Like Go etcd, suffix the token with the consistent index before this entry.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
         let auth_revision = self.state.auth.revision;
-        effects.push(Effect::TokenAssigned { user: r.name.clone(), token: token.clone(), auth_revision });
+        effects.push(Effect::TokenAssigned {
+            user: r.name.clone(),
+            token: token.clone(),
+            auth_revision,
+        });
         let response = pb::AuthenticateResponse { header: self.response_header(), token };
         Ok(Reply::Authenticate { response, auth_revision })
     }
@@ -141,7 +160,11 @@ impl Store {
     fn auth_status(&self) -> Reply {
         let auth = &self.state.auth;
         let header = self.response_header();
-        Reply::AuthStatus(pb::AuthStatusResponse { header, enabled: auth.enabled, auth_revision: auth.revision })
+        Reply::AuthStatus(pb::AuthStatusResponse {
+            header,
+            enabled: auth.enabled,
+            auth_revision: auth.revision,
+        })
     }
 
     fn add_user(&mut self, r: pb::AuthUserAddRequest, index: u64) -> AuthResult {
@@ -197,7 +220,9 @@ impl Store {
         self.commit_auth_revision();
         self.state.auth.password_set(&r.name);
         effects.push(Effect::UserTokensInvalidated { user: r.name.clone() });
-        Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header: self.response_header() }))
+        Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse {
+            header: self.response_header(),
+        }))
     }
 
     fn grant_role(&mut self, name: &str, role: String) -> AuthResult {
@@ -216,12 +241,18 @@ impl Store {
         } else {
             tracing::warn!(user_name = name, user_roles = ?user.roles, duplicate_role_name = role, "ignored grant role request to a user");
         }
-        Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header: self.response_header() }))
+        Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse {
+            header: self.response_header(),
+        }))
     }
 
     fn revoke_role(&mut self, name: &str, role: &str) -> AuthResult {
         if self.state.auth.enabled && name == ROOT_USER && role == ROOT_ROLE {
-            tracing::error!(user_name = name, role_name = role, "'root' user cannot revoke 'root' role");
+            tracing::error!(
+                user_name = name,
+                role_name = role,
+                "'root' user cannot revoke 'root' role"
+            );
             return Err(api::Error::InvalidAuthMgmt);
         }
         let mut user = self.known_user(name)?;
@@ -239,14 +270,22 @@ impl Store {
         );
         self.put_user(user);
         self.commit_auth_revision();
-        Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header: self.response_header() }))
+        Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse {
+            header: self.response_header(),
+        }))
     }
 
     /// Handles UserGet. Users without the root role may query only themselves.
     fn describe_user(&self, name: &str, claim: &Claim) -> AuthResult {
-        self.state.auth.check_admin(claim).or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
+        self.state
+            .auth
+            .check_admin(claim)
+            .or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
         let user = self.state.auth.user(name).ok_or(api::Error::UserNotFound)?;
-        Ok(Reply::AuthUserGet(pb::AuthUserGetResponse { header: self.response_header(), roles: user.roles.clone() }))
+        Ok(Reply::AuthUserGet(pb::AuthUserGetResponse {
+            header: self.response_header(),
+            roles: user.roles.clone(),
+        }))
     }
 
     fn add_role(&mut self, name: &str) -> AuthResult {
@@ -290,8 +329,12 @@ impl Store {
         let mut role = self.known_role(&r.name)?;
         let permissions = &mut role.key_permission;
         let at = permissions.partition_point(|p| p.key < granted.key);
-        // Like Go etcd, check only the first permission with this key, so later ones can be duplicated.
-        match permissions.get_mut(at).filter(|p| p.key == granted.key && p.range_end == granted.range_end) {
+        // Like Go etcd, check only the first permission with this key, so later ones can be
+        // duplicated.
+        match permissions
+            .get_mut(at)
+            .filter(|p| p.key == granted.key && p.range_end == granted.range_end)
+        {
             Some(existing) => existing.perm_type = granted.perm_type,
             None => {
                 permissions.push(owned(&granted));
@@ -308,7 +351,9 @@ impl Store {
         self.put_role(role);
         self.refresh_role_perms(&r.name);
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header: self.response_header() }))
+        Ok(Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse {
+            header: self.response_header(),
+        }))
     }
 
     fn revoke_permission(&mut self, r: &pb::AuthRoleRevokePermissionRequest) -> AuthResult {
@@ -327,7 +372,9 @@ impl Store {
         self.put_role(role);
         self.refresh_role_perms(&r.role);
         self.commit_auth_revision();
-        Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header: self.response_header() }))
+        Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse {
+            header: self.response_header(),
+        }))
     }
 
     /// Handles RoleGet. Users without the root role may query only the roles that they have.
@@ -335,8 +382,11 @@ impl Store {
         let held = self.state.auth.has_role(&claim.user, name);
         self.state.auth.check_admin(claim).or_else(|e| if held { Ok(()) } else { Err(e) })?;
         let role = self.state.auth.roles.get(name).ok_or(api::Error::RoleNotFound)?;
-        let all =
-            Permission { perm_type: Type::Readwrite as i32, key: Bytes::new(), range_end: Bytes::from_static(&[0]) };
+        let all = Permission {
+            perm_type: Type::Readwrite as i32,
+            key: Bytes::new(),
+            range_end: Bytes::from_static(&[0]),
+        };
         let perm = if name == ROOT_ROLE { vec![all] } else { role.key_permission.clone() };
         Ok(Reply::AuthRoleGet(pb::AuthRoleGetResponse { header: self.response_header(), perm }))
     }
@@ -346,7 +396,12 @@ impl Store {
     }
 
     fn known_role(&self, name: &str) -> Result<Role, api::Error> {
-        self.state.auth.roles.get(name).map(|role| Role::clone(role)).ok_or(api::Error::RoleNotFound)
+        self.state
+            .auth
+            .roles
+            .get(name)
+            .map(|role| Role::clone(role))
+            .ok_or(api::Error::RoleNotFound)
     }
 
     /// Returns the users that have the role.
@@ -394,7 +449,8 @@ fn owned(p: &Permission) -> Permission {
     Permission { perm_type: p.perm_type, key: copy(&p.key), range_end: copy(&p.range_end) }
 }
 
-/// Converts a user or role name to a string. Names from requests and loaded records are already valid UTF-8.
+/// Converts a user or role name to a string. Names from requests and loaded records are already
+/// valid UTF-8.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

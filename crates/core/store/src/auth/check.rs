@@ -1,6 +1,8 @@
-//! Permission checks for KV and lease requests (`authApplierV3` in Go etcd). They run when a write is applied or a read is served. An operation inside a txn needs the same permissions as on its own.
+//! Permission checks for KV and lease requests (`authApplierV3` in Go etcd). They run when a write
+//! is applied or a read is served. An operation inside a txn needs the same permissions as on its
+//! own.
 
-use super::{Auth, Claim, AccessType};
+use super::{AccessType, Auth, Claim};
 use crate::applied::Applied;
 use api::pb::etcdserverpb as pb;
 use pb::request_op::Request as Op;
@@ -22,7 +24,8 @@ impl Applied {
         self.auth.check(claim, &r.key, &r.range_end, AccessType::Read)
     }
 
-    /// Checks permissions for a Put. Attaching a key to a lease also requires write permission on the lease's other keys, because the caller must be able to revoke it.
+    /// Checks permissions for a Put. Attaching a key to a lease also requires write permission on
+    /// the lease's other keys, because the caller must be able to revoke it.
     ///
     /// # Errors
     /// Same as [`Auth::check`].
@@ -30,8 +33,14 @@ impl Applied {
         self.check_one_put(claim, r, &mut BTreeSet::new())
     }
 
-    /// Checks one put, skipping leases in `checked_leases`. This avoids quadratic cost when a txn has 100,000 puts on a lease with as many keys.
-    fn check_one_put(&self, claim: &Claim, r: &pb::PutRequest, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
+    /// Checks one put, skipping leases in `checked_leases`. This avoids quadratic cost when a txn
+    /// has 100,000 puts on a lease with as many keys.
+    fn check_one_put(
+        &self,
+        claim: &Claim,
+        r: &pb::PutRequest,
+        checked_leases: &mut BTreeSet<i64>,
+    ) -> CheckResult {
         self.auth.check(claim, &r.key, &[], AccessType::Write)?;
         if !checked_leases.contains(&r.lease) {
             self.check_lease(claim, r.lease, AccessType::Write)?;
@@ -63,16 +72,31 @@ impl Applied {
         self.check_level(claim, r, &mut BTreeSet::new())
     }
 
-    fn check_level(&self, claim: &Claim, r: &pb::TxnRequest, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
+    fn check_level(
+        &self,
+        claim: &Claim,
+        r: &pb::TxnRequest,
+        checked_leases: &mut BTreeSet<i64>,
+    ) -> CheckResult {
         // Skip the recursive walk when authentication is disabled.
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        r.compare.iter().try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, AccessType::Read))?;
-        r.success.iter().chain(&r.failure).try_for_each(|op| self.check_op(claim, op, checked_leases))
+        r.compare
+            .iter()
+            .try_for_each(|c| self.auth.check(claim, &c.key, &c.range_end, AccessType::Read))?;
+        r.success
+            .iter()
+            .chain(&r.failure)
+            .try_for_each(|op| self.check_op(claim, op, checked_leases))
     }
 
-    fn check_op(&self, claim: &Claim, op: &pb::RequestOp, checked_leases: &mut BTreeSet<i64>) -> CheckResult {
+    fn check_op(
+        &self,
+        claim: &Claim,
+        op: &pb::RequestOp,
+        checked_leases: &mut BTreeSet<i64>,
+    ) -> CheckResult {
         match &op.request {
             Some(Op::RequestRange(r)) => self.check_range(claim, r),
             Some(Op::RequestPut(r)) => self.check_one_put(claim, r, checked_leases),
@@ -83,7 +107,8 @@ impl Applied {
         }
     }
 
-    /// Checks that the claim's user has `access` to every key attached to the lease. Succeeds if the lease does not exist.
+    /// Checks that the claim's user has `access` to every key attached to the lease. Succeeds if
+    /// the lease does not exist.
     ///
     /// # Errors
     /// Same as [`Auth::check`].

@@ -1,5 +1,5 @@
-//! Decides whether an earlier login is still valid, including across a database snapshot from the leader, which skips the
-//! log entries that would have revoked it.
+//! Decides whether an earlier login is still valid, including across a database snapshot from the
+//! leader, which skips the log entries that would have revoked it.
 
 use super::Auth;
 use crate::Store;
@@ -7,26 +7,30 @@ use api::pb::authpb::Permission;
 use std::sync::Arc;
 
 impl Auth {
-    /// Returns whether `user` was deleted or given a new password after logging in at auth revision `login_revision`.
+    /// Returns whether `user` was deleted or given a new password after logging in at auth revision
+    /// `login_revision`.
     ///
-    /// The history before a restart is unknown, so any login older than the last auth change before it counts as revoked.
+    /// The history before a restart is unknown, so any login older than the last auth change before
+    /// it counts as revoked.
     pub fn is_login_revoked(&self, user: &str, login_revision: u64) -> bool {
         login_revision < self.password_revisions.get(user).copied().unwrap_or(self.revision)
     }
 
-    /// Returns whether the entries between `earlier` and this state may have revoked tokens without leaving a trace, as
-    /// disabling and re-enabling authentication does.
+    /// Returns whether the entries between `earlier` and this state may have revoked tokens without
+    /// leaving a trace, as disabling and re-enabling authentication does.
     ///
-    /// Every such entry advances the auth revision by one. None can have been applied if the visible differences account for
-    /// all revisions in between.
+    /// Every such entry advances the auth revision by one. None can have been applied if the
+    /// visible differences account for all revisions in between.
     pub fn may_hide_revocation(&self, earlier: &Auth) -> bool {
         self.revision.wrapping_sub(earlier.revision) != self.visible_changes(earlier) as u64
     }
 
-    /// Returns a lower bound on the number of entries that turn the users and roles of `earlier` into these.
+    /// Returns a lower bound on the number of entries that turn the users and roles of `earlier`
+    /// into these.
     fn visible_changes(&self, earlier: &Auth) -> usize {
-        let mut changes = earlier.users.keys().filter(|name| !self.users.contains_key(*name)).count()
-            + earlier.roles.keys().filter(|name| !self.roles.contains_key(*name)).count();
+        let mut changes =
+            earlier.users.keys().filter(|name| !self.users.contains_key(*name)).count()
+                + earlier.roles.keys().filter(|name| !self.roles.contains_key(*name)).count();
         // One entry can take away many grants, so together they count once.
         let mut any_grant_lost = false;
         for (name, user) in self.users.iter() {
@@ -34,15 +38,22 @@ impl Auth {
             let old_roles = old.map_or(&[][..], |old| &old.roles);
             changes += usize::from(old.is_none_or(|old| old.password != user.password));
             changes += user.roles.iter().filter(|role| !old_roles.contains(role)).count();
-            any_grant_lost |= old_roles.iter().any(|role| self.roles.contains_key(role) && !user.roles.contains(role));
+            any_grant_lost |= old_roles
+                .iter()
+                .any(|role| self.roles.contains_key(role) && !user.roles.contains(role));
         }
-        let same_keys = |a: &Permission, b: &Permission| a.key == b.key && a.range_end == b.range_end;
-        for (name, role) in self.roles.iter().filter(|(name, role)| earlier.roles.get(*name) != Some(role)) {
+        let same_keys =
+            |a: &Permission, b: &Permission| a.key == b.key && a.range_end == b.range_end;
+        for (name, role) in
+            self.roles.iter().filter(|(name, role)| earlier.roles.get(*name) != Some(role))
+        {
             let old = earlier.roles.get(name);
-            let (old_grants, grants) = (old.map_or(&[][..], |old| &old.key_permission), &role.key_permission);
+            let (old_grants, grants) =
+                (old.map_or(&[][..], |old| &old.key_permission), &role.key_permission);
             changes += usize::from(old.is_none());
             changes += grants.iter().filter(|grant| !old_grants.contains(grant)).count();
-            any_grant_lost |= old_grants.iter().any(|old| !grants.iter().any(|grant| same_keys(old, grant)));
+            any_grant_lost |=
+                old_grants.iter().any(|old| !grants.iter().any(|grant| same_keys(old, grant)));
         }
         changes + usize::from(any_grant_lost)
     }
@@ -54,7 +65,8 @@ impl Auth {
 }
 
 impl Store {
-    /// Keeps the logins of users whose password hash is the same as in `earlier`, the state that this store replaces.
+    /// Keeps the logins of users whose password hash is the same as in `earlier`, the state that
+    /// this store replaces.
     pub fn inherit_logins(&mut self, earlier: &Auth) {
         let Auth { users, password_revisions, .. } = &mut self.state.auth;
         for (name, revision) in Arc::make_mut(password_revisions) {

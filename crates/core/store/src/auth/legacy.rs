@@ -1,4 +1,5 @@
-//! Passwords in raft entries. Entries carry a hash since etcd 3.5, and carried the plaintext password before.
+//! Passwords in raft entries. Entries carry a hash since etcd 3.5, and carried the plaintext
+//! password before.
 
 use super::Claim;
 use bytes::Bytes;
@@ -12,15 +13,22 @@ const PASSWORD_MAX: usize = 72;
 /// Returns the password hash to store for the entry at raft `index`.
 ///
 /// # Errors
-/// Fails if the hash is not valid base64. Like Go etcd, the error then claims that a password was given for a user without one.
-pub fn password_hash(name: &str, password: &str, hashed: &str, index: u64) -> Result<Bytes, api::Error> {
+/// Fails if the hash is not valid base64. Like Go etcd, the error then claims that a password was
+/// given for a user without one.
+pub fn password_hash(
+    name: &str,
+    password: &str,
+    hashed: &str,
+    index: u64,
+) -> Result<Bytes, api::Error> {
     if !password.is_empty() && hashed.is_empty() {
         return hash(name, password, index);
     }
     base64(hashed).map(Bytes::from).ok_or_else(no_password_user)
 }
 
-/// Hashes a plaintext password with a salt derived from the entry, so that applying it is deterministic. Go etcd uses a random salt, so each member stores a different hash.
+/// Hashes a plaintext password with a salt derived from the entry, so that applying it is
+/// deterministic. Go etcd uses a random salt, so each member stores a different hash.
 fn hash(name: &str, password: &str, index: u64) -> Result<Bytes, api::Error> {
     if password.len() > PASSWORD_MAX {
         return Err(no_password_user());
@@ -36,7 +44,8 @@ pub fn no_password_user() -> api::Error {
     api::Error::Other("auth: authentication failed, password was given for no password user".into())
 }
 
-/// Decodes like Go's `base64.StdEncoding`: padding is required, and line breaks and unused trailing bits are ignored.
+/// Decodes like Go's `base64.StdEncoding`: padding is required, and line breaks and unused trailing
+/// bits are ignored.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text.bytes().filter(|b| !matches!(b, b'\r' | b'\n')).collect();
     let padding = digits.iter().rev().take_while(|b| **b == b'=').count();
@@ -63,7 +72,10 @@ fn digit(b: u8) -> Option<u32> {
 impl Claim {
     /// Returns the identity in the header of a raft request.
     pub(crate) fn from_header(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> Claim {
-        header.map_or_else(Claim::default, |h| Claim { user: h.username.clone(), revision: h.auth_revision })
+        header.map_or_else(Claim::default, |h| Claim {
+            user: h.username.clone(),
+            revision: h.auth_revision,
+        })
     }
 }
 
@@ -73,9 +85,13 @@ mod tests {
 
     #[test]
     fn base64_requires_valid_padding() {
-        for (text, bytes) in
-            [("", &b""[..]), ("YQ==", b"a"), ("YWI=", b"ab"), ("YW\nJj", b"abc"), ("JDJh+/8A", b"$2a\xfb\xff\0")]
-        {
+        for (text, bytes) in [
+            ("", &b""[..]),
+            ("YQ==", b"a"),
+            ("YWI=", b"ab"),
+            ("YW\nJj", b"abc"),
+            ("JDJh+/8A", b"$2a\xfb\xff\0"),
+        ] {
             assert_eq!(base64(text).as_deref(), Some(bytes), "{text}");
         }
         for bad in ["Y", "YQ", "YQ=", "YQ===", "Y===", "YQ==YQ==", "Y*==", "===="] {

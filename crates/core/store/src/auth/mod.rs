@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //!
-//! - Decisions depend only on the state and the claim, and are the same on every member, including Go etcd members.
+//! - Decisions depend only on the state and the claim, and are the same on every member, including
+//!   Go etcd members.
 //! - Backend records are byte-identical to Go etcd's.
 //! - Every change to a user or role increments the auth revision by one.
 
@@ -64,8 +65,9 @@ pub struct Auth {
     roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
     /// Effective key permissions of each user, derived from `users` and `roles`.
     range_perms: Arc<BTreeMap<String, Arc<RangePermissions>>>,
-    /// For each user, the auth revision since which this member knows the password to be unchanged. It is kept in memory
-    /// only and differs between members, so applying an entry must not depend on it.
+    /// For each user, the auth revision since which this member knows the password to be unchanged.
+    /// It is kept in memory only and differs between members, so applying an entry must not depend
+    /// on it.
     password_revisions: Arc<BTreeMap<String, u64>>,
 }
 
@@ -94,7 +96,8 @@ impl Auth {
         self.roles.values().map(Arc::as_ref)
     }
 
-    /// Returns the identity for the member's internal requests: root, or anonymous if authentication is disabled.
+    /// Returns the identity for the member's internal requests: root, or anonymous if
+    /// authentication is disabled.
     pub fn root_claim(&self) -> Claim {
         match self.enabled {
             true => Claim { user: ROOT_USER.into(), revision: self.revision },
@@ -105,8 +108,15 @@ impl Auth {
     /// Checks that the claim's user has `access` to `key`, or to all keys in `[key, range_end)`.
     ///
     /// # Errors
-    /// `UserEmpty` if the claim is anonymous, `AuthOldRevision` if it predates the last auth change, and `PermissionDenied` if the user lacks the permission or does not exist.
-    pub fn check(&self, claim: &Claim, key: &[u8], range_end: &[u8], access: AccessType) -> Result<(), api::Error> {
+    /// `UserEmpty` if the claim is anonymous, `AuthOldRevision` if it predates the last auth
+    /// change, and `PermissionDenied` if the user lacks the permission or does not exist.
+    pub fn check(
+        &self,
+        claim: &Claim,
+        key: &[u8],
+        range_end: &[u8],
+        access: AccessType,
+    ) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
         }
@@ -118,7 +128,9 @@ impl Auth {
         }
         let user = self.user(&claim.user).ok_or(api::Error::PermissionDenied)?;
         let range_perms = self.range_perms.get(&claim.user);
-        match has_root_role(user) || range_perms.is_some_and(|range_perms| range_perms.allow(key, range_end, access)) {
+        match has_root_role(user)
+            || range_perms.is_some_and(|range_perms| range_perms.allow(key, range_end, access))
+        {
             true => Ok(()),
             false => Err(api::Error::PermissionDenied),
         }
@@ -127,7 +139,8 @@ impl Auth {
     /// Checks that the claim's user has the root role. The claim's revision is ignored.
     ///
     /// # Errors
-    /// `UserEmpty` if the claim is anonymous, `UserNotFound` if the user does not exist, and `PermissionDenied` if the user lacks the root role.
+    /// `UserEmpty` if the claim is anonymous, `UserNotFound` if the user does not exist, and
+    /// `PermissionDenied` if the user lacks the root role.
     pub fn check_admin(&self, claim: &Claim) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
@@ -156,9 +169,11 @@ impl Auth {
         };
         auth.users = Arc::new(load(backend, schema::AUTH_USERS, |user: &authpb::User| &user.name)?);
         auth.roles = Arc::new(load(backend, schema::AUTH_ROLES, |role: &authpb::Role| &role.name)?);
-        let range_perms = auth.users.iter().map(|(name, user)| (name.clone(), auth.merged_perms(user)));
+        let range_perms =
+            auth.users.iter().map(|(name, user)| (name.clone(), auth.merged_perms(user)));
         auth.range_perms = Arc::new(range_perms.collect());
-        auth.password_revisions = Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
+        auth.password_revisions =
+            Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
         Ok(auth)
     }
 
@@ -177,15 +192,19 @@ fn load<T: api::wire::Message>(
 ) -> Result<Loaded<T>, Error> {
     let mut loaded = BTreeMap::new();
     for (_, value) in backend.pairs(bucket)? {
-        // Decode from a slice so that the fields are copied and do not keep the backend page in memory.
-        let item: T = api::wire::decode_stored(&value[..]).map_err(|e| crate::store::decode_error(bucket, &e))?;
-        let name = String::from_utf8(name(&item).to_vec()).map_err(|e| crate::store::decode_error(bucket, &e))?;
+        // Decode from a slice so that the fields are copied and do not keep the backend page in
+        // memory.
+        let item: T = api::wire::decode_stored(&value[..])
+            .map_err(|e| crate::store::decode_error(bucket, &e))?;
+        let name = String::from_utf8(name(&item).to_vec())
+            .map_err(|e| crate::store::decode_error(bucket, &e))?;
         loaded.insert(name, Arc::new(item));
     }
     Ok(loaded)
 }
 
-/// Returns whether the user has the root role. Uses binary search, because a user's roles are sorted.
+/// Returns whether the user has the root role. Uses binary search, because a user's roles are
+/// sorted.
 fn has_root_role(user: &authpb::User) -> bool {
     let at = user.roles.partition_point(|role| role.as_str() < ROOT_ROLE);
     user.roles.get(at).is_some_and(|role| role == ROOT_ROLE)

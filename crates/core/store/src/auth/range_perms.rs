@@ -16,7 +16,8 @@ pub struct RangePermissions {
 const OPEN_END: &[u8] = &[0];
 
 impl RangePermissions {
-    /// Merges permissions. They must be passed in stored order, role by role, because insertion order determines the shape of the interval trees.
+    /// Merges permissions. They must be passed in stored order, role by role, because insertion
+    /// order determines the shape of the interval trees.
     pub fn new<'a>(permissions: impl Iterator<Item = &'a Permission>) -> RangePermissions {
         let mut perms = RangePermissions::default();
         for permission in permissions {
@@ -61,7 +62,8 @@ fn interval(permission: &Permission) -> (Bytes, Bytes) {
 
 /// Returns whether the key range is valid for a permission grant.
 pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
-    !key.is_empty() && (range_end.is_empty() || range_end == OPEN_END || compare(key, range_end).is_lt())
+    !key.is_empty()
+        && (range_end.is_empty() || range_end == OPEN_END || compare(key, range_end).is_lt())
 }
 
 #[cfg(test)]
@@ -81,8 +83,10 @@ mod tests {
             permission(Type::Read, "k", ""),
         ];
         let perms = RangePermissions::new(granted.iter());
-        let read = |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Read);
-        let write = |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Write);
+        let read =
+            |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Read);
+        let write =
+            |key: &str, end: &str| perms.allow(key.as_bytes(), end.as_bytes(), AccessType::Write);
         assert!(read("a", "d") && read("b", "") && read("k", "") && read("k", "k\0"));
         assert!(!read("a", "d\0") && !read("k", "k\0\0") && !read("a", "\0") && !read("x", ""));
         assert!(write("x", "\0") && write("y", "z") && write("zzz", "") && write("c", "d"));

@@ -1,8 +1,13 @@
-//! A copy-on-write array for a node's values or children. A clone shares all elements except those that it changes.
+//! A copy-on-write array for a node's values or children. A clone shares all elements except those
+//! that it changes.
 //!
-//! Cloning 48 reference-counted elements touches 48 scattered cache lines. Cloning a column touches one, and a write clones only the changed element. Once too many have changed, the column makes one full copy, amortized over those writes.
+//! Cloning 48 reference-counted elements touches 48 scattered cache lines. Cloning a column touches
+//! one, and a write clones only the changed element. Once too many have changed, the column makes
+//! one full copy, amortized over those writes.
 //!
-//! A replaced element, and for a child its whole subtree, stays alive in the shared array. Only a few elements may therefore be overridden, and none in a short column. Otherwise a root with two children could retain an entire old tree.
+//! A replaced element, and for a child its whole subtree, stays alive in the shared array. Only a
+//! few elements may therefore be overridden, and none in a short column. Otherwise a root with two
+//! children could retain an entire old tree.
 
 use super::reserve_in_steps;
 use std::sync::Arc;
@@ -16,7 +21,8 @@ const CHANGED_SHARE: usize = 8;
 #[derive(Clone, Debug)]
 pub struct Column<T> {
     base: Arc<Vec<T>>,
-    /// Overrides of elements in the shared base, as unordered `(index, value)` pairs with unique indexes.
+    /// Overrides of elements in the shared base, as unordered `(index, value)` pairs with unique
+    /// indexes.
     changed: Vec<(u8, T)>,
 }
 
@@ -33,9 +39,13 @@ impl<T> From<Vec<T>> for Column<T> {
 }
 
 impl<T> Column<T> {
-    /// Returns the elements that no clone shares, including overridden ones, in no particular order.
+    /// Returns the elements that no clone shares, including overridden ones, in no particular
+    /// order.
     pub fn into_unshared(self) -> impl Iterator<Item = T> {
-        Arc::into_inner(self.base).into_iter().flatten().chain(self.changed.into_iter().map(|(_, element)| element))
+        Arc::into_inner(self.base)
+            .into_iter()
+            .flatten()
+            .chain(self.changed.into_iter().map(|(_, element)| element))
     }
 }
 
@@ -64,7 +74,9 @@ impl<T: Clone> Column<T> {
         if let Some(known) = known {
             return &mut self.changed[known].1;
         }
-        if self.changed.len() >= self.base.len() / CHANGED_SHARE || Arc::get_mut(&mut self.base).is_some() {
+        if self.changed.len() >= self.base.len() / CHANGED_SHARE
+            || Arc::get_mut(&mut self.base).is_some()
+        {
             return &mut self.make_mut()[at];
         }
         // The index fits in `u8`, because a node has at most 66 elements.
@@ -107,9 +119,15 @@ mod tests {
         assert_eq!(Arc::strong_count(&element), 61);
         let middle = column.clone();
         *column.get_mut(50) = Arc::new(7);
-        assert_eq!(Arc::strong_count(&element), 61 + 60 - few - 1, "exceeding the override limit must make one full copy");
+        assert_eq!(
+            Arc::strong_count(&element),
+            61 + 60 - few - 1,
+            "exceeding the override limit must make one full copy"
+        );
         *column.get_mut(51) = Arc::new(8);
-        let all = |column: &Column<Arc<usize>>| (0..column.len()).map(|at| **column.get(at)).collect::<Vec<_>>();
+        let all = |column: &Column<Arc<usize>>| {
+            (0..column.len()).map(|at| **column.get(at)).collect::<Vec<_>>()
+        };
         assert!(all(&before).iter().all(|n| *n == 0));
         assert_eq!(all(&middle)[..9], [100, 101, 102, 103, 104, 105, 106, 0, 0]);
         assert_eq!((all(&column)[7], all(&column)[50], all(&column)[51]), (0, 7, 8));

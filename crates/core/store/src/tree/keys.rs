@@ -75,7 +75,8 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
     }
 }
 
-/// Byte strings stored contiguously. Keys need no allocation or pointer of their own, and a search touches few cache lines.
+/// Byte strings stored contiguously. Keys need no allocation or pointer of their own, and a search
+/// touches few cache lines.
 ///
 /// ```text
 /// bytes: f o o f o o d g o      ends: 3 7 9
@@ -105,7 +106,11 @@ impl Keys for Strings {
 
     fn insert(&mut self, at: usize, key: &[u8]) {
         let start = self.start(at);
-        reserve_in_steps(&mut self.bytes, key.len(), GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX));
+        reserve_in_steps(
+            &mut self.bytes,
+            key.len(),
+            GROWTH_STEP * key.len().clamp(1, RESERVE_KEY_BYTES_MAX),
+        );
         reserve_in_steps(&mut self.ends, 1, GROWTH_STEP);
         let end = self.bytes.len();
         self.bytes.extend_from_slice(key);

@@ -1,4 +1,5 @@
-//! Event lists shared by many watchers. Each list is encoded once, regardless of how many streams and watchers receive it.
+//! Event lists shared by many watchers. Each list is encoded once, regardless of how many streams
+//! and watchers receive it.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
@@ -10,7 +11,9 @@ use std::sync::{Arc, OnceLock};
 /// The events of one revision or one history read, filtered for a watcher.
 #[derive(Debug)]
 pub struct Events {
-    /// Either `list` or `encoded` is set at construction, and the other is derived on first use. Live events start as a list that shares its keys and values. Historical events start as one encoded buffer, so that dropping them does not free thousands of allocations.
+    /// Either `list` or `encoded` is set at construction, and the other is derived on first use.
+    /// Live events start as a list that shares its keys and values. Historical events start as one
+    /// encoded buffer, so that dropping them does not free thousands of allocations.
     list: OnceLock<Vec<mvccpb::Event>>,
     encoded: OnceLock<Bytes>,
     len: usize,
@@ -47,18 +50,28 @@ impl Encoder {
 /// Returns the memory used by the events, including keys and values, in bytes.
 pub(super) fn memory_bytes(events: &[mvccpb::Event]) -> usize {
     let kv = |kv: &mvccpb::KeyValue| kv.key.len() + kv.value.len();
-    let event =
-        |e: &mvccpb::Event| size_of::<mvccpb::Event>() + e.kv.as_ref().map_or(0, kv) + e.prev_kv.as_ref().map_or(0, kv);
+    let event = |e: &mvccpb::Event| {
+        size_of::<mvccpb::Event>() + e.kv.as_ref().map_or(0, kv) + e.prev_kv.as_ref().map_or(0, kv)
+    };
     events.iter().map(event).sum()
 }
 
 impl Events {
     pub(super) fn new(list: Vec<mvccpb::Event>) -> Arc<Events> {
-        Arc::new(Events { bytes: memory_bytes(&list), len: list.len(), list: list.into(), encoded: OnceLock::new() })
+        Arc::new(Events {
+            bytes: memory_bytes(&list),
+            len: list.len(),
+            list: list.into(),
+            encoded: OnceLock::new(),
+        })
     }
 
     pub(super) fn to_vec(&self) -> Vec<mvccpb::Event> {
-        let decode = || pb::WatchResponse::decode(self.encoded().clone()).expect("events encoded by this module must decode").events;
+        let decode = || {
+            pb::WatchResponse::decode(self.encoded().clone())
+                .expect("events encoded by this module must decode")
+                .events
+        };
         self.list.get_or_init(decode).clone()
     }
 
@@ -67,7 +80,8 @@ impl Events {
         self.bytes
     }
 
-    /// Returns the memory used by the events in bytes, excluding keys and values, which may be shared.
+    /// Returns the memory used by the events in bytes, excluding keys and values, which may be
+    /// shared.
     pub(super) fn list_bytes(&self) -> usize {
         self.len * size_of::<mvccpb::Event>()
     }

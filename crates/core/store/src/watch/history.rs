@@ -4,17 +4,20 @@ use super::burst::Encoder;
 use super::hub::WatcherId;
 use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
-use crate::{Change, Error, Event, History, YieldHook, Prev};
+use crate::{Change, Error, Event, History, Prev, YieldHook};
 use std::cell::Cell;
 use std::sync::Arc;
 
 /// Cost reported to the yield hook for looking up a previous value, in bytes: one page.
 const PREV_LOOKUP_COST: usize = 4 << 10;
-/// Number of revisions by which writes may outpace a history read before it stops yielding. This allows for a large first revision.
+/// Number of revisions by which writes may outpace a history read before it stops yielding. This
+/// allows for a large first revision.
 const SLACK_REVISIONS: i64 = 8;
-/// A history read yields only while it reads revisions at least this many times faster than they are written.
+/// A history read yields only while it reads revisions at least this many times faster than they
+/// are written.
 const MIN_SPEEDUP: i64 = 2;
-/// Like `MIN_SPEEDUP`, for watchers with different filters or start revisions. It is higher because the same revisions may need several reads, each with extra work in the hub.
+/// Like `MIN_SPEEDUP`, for watchers with different filters or start revisions. It is higher because
+/// the same revisions may need several reads, each with extra work in the hub.
 const MIN_SPEEDUP_MIXED: i64 = 16;
 
 /// A history read for a group of unsynced watchers, to be run on a background thread.
@@ -24,7 +27,8 @@ pub struct HistoryJob {
     pub(super) from: i64,
     /// Whether any of the watchers requested previous values.
     pub(super) prev: bool,
-    /// The first watcher's filter. Events are pre-encoded only for this one, because only the hub knows whether the other outboxes still have capacity.
+    /// The first watcher's filter. Events are pre-encoded only for this one, because only the hub
+    /// knows whether the other outboxes still have capacity.
     pub(super) filter: WatchFilter,
     /// Whether all watchers start at `from` and have the same filter.
     pub(super) uniform: bool,
@@ -36,7 +40,8 @@ pub struct HistoryResult {
     pub(super) watchers: Vec<WatcherId>,
     /// The unfiltered changes. Empty if `events` serves all watchers.
     pub(super) changes: Vec<Change>,
-    /// The events that match the first watcher's filter, pre-encoded to keep that work off the hub and the network threads.
+    /// The events that match the first watcher's filter, pre-encoded to keep that work off the hub
+    /// and the network threads.
     pub(super) events: Arc<Events>,
     pub(super) filter: WatchFilter,
     /// Last revision that the read covers completely.
@@ -48,7 +53,9 @@ pub struct HistoryResult {
 }
 
 impl HistoryResult {
-    /// Returns the store revision up to which the reader may keep yielding before its next read, or `i64::MAX` if the watchers have caught up. This matters because, after many writes, freeing the state that was read takes longer than the read.
+    /// Returns the store revision up to which the reader may keep yielding before its next read, or
+    /// `i64::MAX` if the watchers have caught up. This matters because, after many writes, freeing
+    /// the state that was read takes longer than the read.
     pub fn throttle_until(&self) -> i64 {
         self.throttle_until
     }
@@ -63,7 +70,9 @@ impl HistoryJob {
         self.run_throttled(history, &|_| (), &|| history.revision())
     }
 
-    /// Like `run`, but calls `yield_hook` as long as the read advances much faster than `current_revision`. It stops yielding otherwise, because a watcher that falls further behind never catches up and is canceled by the next compaction.
+    /// Like `run`, but calls `yield_hook` as long as the read advances much faster than
+    /// `current_revision`. It stops yielding otherwise, because a watcher that falls further behind
+    /// never catches up and is canceled by the next compaction.
     ///
     /// # Errors
     /// Fails if a backend read fails.
@@ -75,8 +84,10 @@ impl HistoryJob {
     ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
-        let (reached, speedup) = (Cell::new(from), if self.uniform { MIN_SPEEDUP } else { MIN_SPEEDUP_MIXED });
-        let until = |reached: i64| revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS);
+        let (reached, speedup) =
+            (Cell::new(from), if self.uniform { MIN_SPEEDUP } else { MIN_SPEEDUP_MIXED });
+        let until =
+            |reached: i64| revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS);
         let yield_hook: YieldHook<'_> = &|bytes| {
             if current_revision() <= until(reached.get()) {
                 yield_hook(bytes);
@@ -92,7 +103,12 @@ impl HistoryJob {
             }
             let event = if self.prev { with_prev(history, event, yield_hook)? } else { event };
             if is_match {
-                events.push(&self.filter.event_to_pb(&event).expect("previous values are loaded if the filter requests them"));
+                events.push(
+                    &self
+                        .filter
+                        .event_to_pb(&event)
+                        .expect("previous values are loaded if the filter requests them"),
+                );
             }
             unfiltered.extend((!self.uniform).then_some(event));
             Ok(())
@@ -101,20 +117,35 @@ impl HistoryJob {
             true => history.scan(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, &mut visit)?,
             false => revision,
         };
-        let (changes, events) = (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
+        let (changes, events) =
+            (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
         let throttle_until = if covered < revision { until(covered) } else { i64::MAX };
         let HistoryJob { watchers, filter, .. } = self;
-        Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision, throttle_until })
+        Ok(HistoryResult {
+            watchers,
+            changes,
+            events,
+            filter,
+            covered,
+            revision,
+            compact_revision,
+            throttle_until,
+        })
     }
 }
 
-fn with_prev(history: &dyn History, event: Event, yield_hook: YieldHook<'_>) -> Result<Event, Error> {
+fn with_prev(
+    history: &dyn History,
+    event: Event,
+    yield_hook: YieldHook<'_>,
+) -> Result<Event, Error> {
     let kv = event.kv();
     if *event.prev() != Prev::Unknown {
         return Ok(event);
     }
     let created = matches!(event, Event::Put { .. }) && kv.create_revision == kv.mod_revision;
-    // Like Go etcd, report no previous value for a put that created the key, even if the same txn deleted an earlier version.
+    // Like Go etcd, report no previous value for a put that created the key, even if the same txn
+    // deleted an earlier version.
     let prev = match created {
         true => Prev::None,
         false => history.value_at(&kv.key, kv.mod_revision - 1)?.map_or(Prev::None, Prev::Some),

@@ -3,8 +3,8 @@
 use super::burst::{Burst, Events, memory_bytes};
 use super::history::{HistoryJob, HistoryResult};
 use super::index::Index;
+use super::stream::{Stream, WatchFilter, Watcher};
 use super::unsynced::Unsynced;
-use super::stream::{WatchFilter, Stream, Watcher};
 use crate::Change;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -30,7 +30,9 @@ pub struct Config {
     /// Maximum request size in bytes. Responses are fragmented at this size plus 512 KiB.
     pub max_request_bytes: usize,
     pub progress_interval_ms: u64,
-    /// Number of slots in a stream's outbox, at least 1. A response takes one slot, and so does a whole [`Burst`], which needs little extra memory. Many watchers with the same events therefore stay synced, unless the first of them fills the outbox.
+    /// Number of slots in a stream's outbox, at least 1. A response takes one slot, and so does a
+    /// whole [`Burst`], which needs little extra memory. Many watchers with the same events
+    /// therefore stay synced, unless the first of them fills the outbox.
     pub outbox_max: usize,
 }
 
@@ -80,7 +82,8 @@ pub enum Effect {
         stream: StreamId,
         response: pb::WatchResponse,
     },
-    /// Sends the same events to several watchers of a stream: one response each, in a single outbox slot.
+    /// Sends the same events to several watchers of a stream: one response each, in a single outbox
+    /// slot.
     SendBurst {
         stream: StreamId,
         burst: Burst,
@@ -122,7 +125,8 @@ struct CachedEvents {
 struct CatchUpState {
     /// Streams whose outbox already contains events from this read.
     served: BTreeSet<StreamId>,
-    /// Event lists, keyed by the index of the first change and the filter. `None` if a required previous value was not loaded.
+    /// Event lists, keyed by the index of the first change and the filter. `None` if a required
+    /// previous value was not loaded.
     lists: BTreeMap<(usize, WatchFilter), Option<Arc<Events>>>,
 }
 
@@ -179,7 +183,8 @@ impl Hub {
         self.unsynced.len() > 0
     }
 
-    /// Returns whether all watchers are unsynced and a history read is running, so that no watcher is waiting for new changes.
+    /// Returns whether all watchers are unsynced and a history read is running, so that no watcher
+    /// is waiting for new changes.
     pub fn only_waits_for_history(&self) -> bool {
         self.reading && self.unsynced.len() == self.watchers
     }
@@ -205,8 +210,12 @@ impl Hub {
                 self.streams.insert(stream, Stream::new(now_ms, interval, self.config.outbox_max));
             }
             Input::Close { stream } => self.close(stream, out),
-            Input::Request { stream, request, permitted } => self.request(stream, request, permitted, out),
-            Input::Published { revision, term, changes } => self.publish(revision, term, &changes, out),
+            Input::Request { stream, request, permitted } => {
+                self.request(stream, request, permitted, out)
+            }
+            Input::Published { revision, term, changes } => {
+                self.publish(revision, term, &changes, out)
+            }
             Input::Resync { revision, term } => self.resync(revision, term),
             Input::HistoryRead(result) => self.catch_up(&result, out),
             Input::Credit { stream, n } => {
@@ -220,7 +229,8 @@ impl Hub {
         self.read_history(out);
     }
 
-    /// Cancels each watcher of `stream` whose key and range end `check` rejects, with the error as the reason.
+    /// Cancels each watcher of `stream` whose key and range end `check` rejects, with the error as
+    /// the reason.
     pub fn cancel_denied(
         &mut self,
         stream: StreamId,
@@ -228,8 +238,9 @@ impl Hub {
         out: &mut Vec<Effect>,
     ) {
         let watchers = self.streams.get(&stream).into_iter().flat_map(|s| &s.watchers);
-        let denied: Vec<_> =
-            watchers.filter_map(|(id, w)| Some((*id, check(&w.filter.key, &w.filter.end).err()?))).collect();
+        let denied: Vec<_> = watchers
+            .filter_map(|(id, w)| Some((*id, check(&w.filter.key, &w.filter.end).err()?)))
+            .collect();
         for (watch_id, error) in denied {
             self.remove(stream, watch_id, out);
             let response = pb::WatchResponse {
@@ -252,8 +263,15 @@ impl Hub {
         self.send_counted(stream, response, 0, out);
     }
 
-    /// Queues a response. `bytes` is its memory use, excluding data shared with responses already in the outbox.
-    fn send_counted(&mut self, stream: StreamId, response: pb::WatchResponse, bytes: usize, out: &mut Vec<Effect>) {
+    /// Queues a response. `bytes` is its memory use, excluding data shared with responses already
+    /// in the outbox.
+    fn send_counted(
+        &mut self,
+        stream: StreamId,
+        response: pb::WatchResponse,
+        bytes: usize,
+        out: &mut Vec<Effect>,
+    ) {
         if let Some(s) = self.streams.get_mut(&stream) {
             s.enqueue(bytes);
             if !s.has_capacity() {
@@ -263,7 +281,8 @@ impl Hub {
         }
     }
 
-    // ---- requests --------------------------------------------------------------------------------------------
+    // ---- requests
+    // --------------------------------------------------------------------------------------------
 
     fn request(
         &mut self,
@@ -303,7 +322,11 @@ impl Hub {
             return Err(api::Error::Compacted.to_string());
         }
         permitted.map_err(|e| cancel_reason(&e))?;
-        let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&r.key) };
+        let key = if r.key.is_empty() {
+            Bytes::from_static(&[0])
+        } else {
+            Bytes::copy_from_slice(&r.key)
+        };
         let end = Bytes::copy_from_slice(&r.range_end);
         if !end.is_empty() && end.as_ref() != [0] && key >= end {
             return Err("mvcc: watcher range is empty".into());
@@ -328,14 +351,15 @@ impl Hub {
                 out.push(Effect::WantPrev(true));
             }
         }
-        let response = pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
+        let response =
+            pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
         self.send(stream, response, out);
         Ok(())
     }
 
     fn cancel(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) {
-        let known =
-            self.remove(stream, id, out) || self.streams.get_mut(&stream).is_some_and(|s| s.compacted.remove(&id));
+        let known = self.remove(stream, id, out)
+            || self.streams.get_mut(&stream).is_some_and(|s| s.compacted.remove(&id));
         if known {
             let response = pb::WatchResponse {
                 header: Some(self.header(self.revision)),
@@ -348,7 +372,9 @@ impl Hub {
     }
 
     fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
-        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else { return false };
+        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else {
+            return false;
+        };
         self.index.remove(&w.filter.key, &w.filter.end, (stream, id));
         self.watchers -= 1;
         self.unsynced.remove((w.next, (stream, id)));
@@ -362,7 +388,11 @@ impl Hub {
     }
 
     fn close(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
-        let ids: Vec<i64> = self.streams.get(&stream).map(|s| s.watchers.keys().copied().collect()).unwrap_or_default();
+        let ids: Vec<i64> = self
+            .streams
+            .get(&stream)
+            .map(|s| s.watchers.keys().copied().collect())
+            .unwrap_or_default();
         for id in ids {
             self.remove(stream, id, out);
         }
@@ -370,13 +400,20 @@ impl Hub {
         self.unsynced.set_has_capacity(stream, true);
     }
 
-    /// Handles a progress request. Responds only if all of the stream's watchers are caught up and its outbox is not full.
+    /// Handles a progress request. Responds only if all of the stream's watchers are caught up and
+    /// its outbox is not full.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let Some(s) = self.streams.get(&stream) else { return };
-        if s.has_capacity() && !s.watchers.is_empty() && s.watchers.values().all(|w| w.is_synced_at(revision)) {
-            let response =
-                pb::WatchResponse { header: Some(self.header(revision)), watch_id: -1, ..Default::default() };
+        if s.has_capacity()
+            && !s.watchers.is_empty()
+            && s.watchers.values().all(|w| w.is_synced_at(revision))
+        {
+            let response = pb::WatchResponse {
+                header: Some(self.header(revision)),
+                watch_id: -1,
+                ..Default::default()
+            };
             self.send(stream, response, out);
         }
     }
@@ -388,12 +425,17 @@ impl Hub {
             due.extend(s.tick(now_ms, revision).into_iter().map(|id| (*stream, id)));
         }
         for (stream, watch_id) in due {
-            let response = pb::WatchResponse { header: Some(self.header(revision)), watch_id, ..Default::default() };
+            let response = pb::WatchResponse {
+                header: Some(self.header(revision)),
+                watch_id,
+                ..Default::default()
+            };
             self.send(stream, response, out);
         }
     }
 
-    // ---- synced watchers -------------------------------------------------------------------------------------
+    // ---- synced watchers
+    // -------------------------------------------------------------------------------------
 
     fn publish(&mut self, revision: i64, term: u64, changes: &[Change], out: &mut Vec<Effect>) {
         self.term = term;
@@ -408,7 +450,9 @@ impl Hub {
         self.revision = self.revision.max(revision);
     }
 
-    /// Returns the matching `(watcher, event index)` pairs, sorted by watcher. Collecting them avoids comparing every event with every watcher, and a pair is small relative to the event that is then sent.
+    /// Returns the matching `(watcher, event index)` pairs, sorted by watcher. Collecting them
+    /// avoids comparing every event with every watcher, and a pair is small relative to the event
+    /// that is then sent.
     fn match_watchers(&mut self, change: &Change) -> Vec<Hit> {
         let mut hits = Vec::new();
         for (n, event) in change.events.iter().enumerate() {
@@ -418,14 +462,23 @@ impl Hub {
         hits
     }
 
-    /// Sends one revision's events to a stream's synced watchers, or marks them unsynced at that revision. `last` caches the previous watcher's event list, which can usually be reused.
-    fn notify_stream(&mut self, hits: &[Hit], change: &Change, last: &mut Option<CachedEvents>, out: &mut Vec<Effect>) {
+    /// Sends one revision's events to a stream's synced watchers, or marks them unsynced at that
+    /// revision. `last` caches the previous watcher's event list, which can usually be reused.
+    fn notify_stream(
+        &mut self,
+        hits: &[Hit],
+        change: &Change,
+        last: &mut Option<CachedEvents>,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(&((stream, _), _)) = hits.first() else { return };
         let header = self.header(change.revision);
         let Some(s) = self.streams.get_mut(&stream) else { return };
         let (mut burst, mut fragmented): (Option<Burst>, _) = (None, Vec::new());
         for hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
-            let Some(Delivery { id, events, fragment }) = prepare_delivery(s, &mut self.unsynced, hits, change, last) else {
+            let Some(Delivery { id, events, fragment }) =
+                prepare_delivery(s, &mut self.unsynced, hits, change, last)
+            else {
                 continue;
             };
             if fragment {
@@ -442,7 +495,9 @@ impl Hub {
                 _ => {
                     s.enqueue(events.bytes());
                     let next = Burst { header, watch_ids: vec![id], events: events.clone() };
-                    out.extend(burst.replace(next).map(|burst| Effect::SendBurst { stream, burst }));
+                    out.extend(
+                        burst.replace(next).map(|burst| Effect::SendBurst { stream, burst }),
+                    );
                 }
             }
         }
@@ -450,14 +505,16 @@ impl Hub {
         if !s.has_capacity() {
             self.unsynced.set_has_capacity(stream, false);
         }
-        // Release the slots reserved for fragmenting watchers, which now use them. Their fragments may take additional slots.
+        // Release the slots reserved for fragmenting watchers, which now use them. Their fragments
+        // may take additional slots.
         s.reserved = 0;
         for (id, events) in fragmented {
             self.deliver((stream, id), events.to_vec(), change.revision, false, out);
         }
     }
 
-    /// Sends events to one watcher, fragmenting the response if needed. `shared` means that the keys and values are already counted in the stream's outbox for another watcher.
+    /// Sends events to one watcher, fragmenting the response if needed. `shared` means that the
+    /// keys and values are already counted in the stream's outbox for another watcher.
     fn deliver(
         &mut self,
         (stream, watch_id): WatcherId,
@@ -469,17 +526,29 @@ impl Hub {
         const FRAGMENT_ABOVE: usize = 512 << 10;
         self.events += events.len() as u64;
         let limit = self.config.max_request_bytes + FRAGMENT_ABOVE;
-        let response =
-            pb::WatchResponse { header: Some(self.header(revision)), watch_id, events, ..Default::default() };
-        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.get_mut(&watch_id)) else { return };
+        let response = pb::WatchResponse {
+            header: Some(self.header(revision)),
+            watch_id,
+            events,
+            ..Default::default()
+        };
+        let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.get_mut(&watch_id))
+        else {
+            return;
+        };
         w.active = true;
         for part in w.split(response, limit) {
-            let bytes = if shared { size_of_val(part.events.as_slice()) } else { memory_bytes(&part.events) };
+            let bytes = if shared {
+                size_of_val(part.events.as_slice())
+            } else {
+                memory_bytes(&part.events)
+            };
             self.send_counted(stream, part, bytes, out);
         }
     }
 
-    // ---- unsynced watchers -----------------------------------------------------------------------------------
+    // ---- unsynced watchers
+    // -----------------------------------------------------------------------------------
 
     fn resync(&mut self, revision: i64, term: u64) {
         let before = self.revision;
@@ -492,7 +561,11 @@ impl Hub {
             for (id, w) in &mut s.watchers {
                 // A synced watcher has received all events up to the hub's previous revision.
                 if w.synced {
-                    w.next = w.next.max(if failpoint::mutant!("eventsDoubled") { before } else { before + 1 });
+                    w.next = w.next.max(if failpoint::mutant!("eventsDoubled") {
+                        before
+                    } else {
+                        before + 1
+                    });
                     if w.next <= self.revision {
                         w.synced = false;
                         self.unsynced.insert((w.next, (*stream, *id)));
@@ -514,7 +587,8 @@ impl Hub {
             if let Some(w) = self.streams.get_mut(stream).and_then(|s| s.watchers.get_mut(id)) {
                 w.reading = true;
                 prev |= w.filter.prev_kv;
-                uniform &= *filter.get_or_insert_with(|| w.filter.clone()) == w.filter && *next == from;
+                uniform &=
+                    *filter.get_or_insert_with(|| w.filter.clone()) == w.filter && *next == from;
             }
         }
         let filter = filter.expect("every unsynced watcher exists in its stream");
@@ -532,11 +606,18 @@ impl Hub {
         }
     }
 
-    fn catch_up_one(&mut self, watcher: WatcherId, read: &HistoryResult, state: &mut CatchUpState, out: &mut Vec<Effect>) {
+    fn catch_up_one(
+        &mut self,
+        watcher: WatcherId,
+        read: &HistoryResult,
+        state: &mut CatchUpState,
+        out: &mut Vec<Effect>,
+    ) {
         let (stream, id) = watcher;
         let Some(s) = self.streams.get_mut(&stream) else { return };
         let has_capacity = s.has_capacity();
-        // `reading` is false if the watcher was canceled during the read and a new one reused its ID.
+        // `reading` is false if the watcher was canceled during the read and a new one reused its
+        // ID.
         let Some(w) = s.watchers.get_mut(&id) else { return };
         if !std::mem::replace(&mut w.reading, false) || !has_capacity {
             return;
@@ -552,7 +633,8 @@ impl Hub {
             .lists
             .entry((first, w.filter.clone()))
             .or_insert_with(|| w.filter.matching_events(&read.changes[first..]).map(Events::new));
-        // The read did not load the previous values that this watcher needs, so it waits for another read.
+        // The read did not load the previous values that this watcher needs, so it waits for
+        // another read.
         let Some(events) = list.clone() else { return };
         self.unsynced.remove((w.next, watcher));
         w.next = read.covered + 1;
@@ -571,7 +653,8 @@ impl Hub {
         }
     }
 
-    /// Like [`Hub::deliver`], but shares the event list between watchers, because thousands may reconnect at once and request the same events.
+    /// Like [`Hub::deliver`], but shares the event list between watchers, because thousands may
+    /// reconnect at once and request the same events.
     fn deliver_list(
         &mut self,
         (stream, id): WatcherId,
@@ -593,7 +676,10 @@ impl Hub {
             }
             _ => {
                 s.enqueue(if shared { events.list_bytes() } else { events.bytes() });
-                out.push(Effect::SendBurst { stream, burst: Burst { header, watch_ids: vec![id], events } });
+                out.push(Effect::SendBurst {
+                    stream,
+                    burst: Burst { header, watch_ids: vec![id], events },
+                });
             }
         }
         if !s.has_capacity() {
@@ -601,7 +687,12 @@ impl Hub {
         }
     }
 
-    fn cancel_compacted(&mut self, (stream, id): WatcherId, compact_revision: i64, out: &mut Vec<Effect>) {
+    fn cancel_compacted(
+        &mut self,
+        (stream, id): WatcherId,
+        compact_revision: i64,
+        out: &mut Vec<Effect>,
+    ) {
         self.remove(stream, id, out);
         if let Some(s) = self.streams.get_mut(&stream) {
             s.compacted.insert(id);
@@ -622,7 +713,8 @@ fn cancel_reason(error: &api::Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
-/// Returns the events of `change` to send to one watcher, and advances it. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
+/// Returns the events of `change` to send to one watcher, and advances it. Returns `None` if no
+/// event matches, or if the watcher is or becomes unsynced.
 fn prepare_delivery<'a>(
     s: &mut Stream,
     unsynced: &mut Unsynced,
@@ -637,9 +729,12 @@ fn prepare_delivery<'a>(
         return None;
     }
     // The index already matched the keys, so only the event type filters remain.
-    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.filter.matches_kind(&change.events[*n]));
+    let wanted =
+        || hits.iter().map(|(_, n)| *n).filter(|n| w.filter.matches_kind(&change.events[*n]));
     wanted().next()?;
-    let is_same = |last: &CachedEvents| last.prev_kv == w.filter.prev_kv && wanted().eq(last.indexes.iter().copied());
+    let is_same = |last: &CachedEvents| {
+        last.prev_kv == w.filter.prev_kv && wanted().eq(last.indexes.iter().copied())
+    };
     let events = if !has_capacity {
         None
     } else if last.as_ref().is_some_and(is_same) {
@@ -647,7 +742,11 @@ fn prepare_delivery<'a>(
     } else {
         let list = wanted().map(|n| w.filter.event_to_pb(&change.events[n])).collect::<Option<_>>();
         list.map(|list| {
-            last.insert(CachedEvents { prev_kv: w.filter.prev_kv, indexes: wanted().collect(), events: Events::new(list) })
+            last.insert(CachedEvents {
+                prev_kv: w.filter.prev_kv,
+                indexes: wanted().collect(),
+                events: Events::new(list),
+            })
         })
     };
     let Some(CachedEvents { events, .. }) = events else {

@@ -1,6 +1,9 @@
-//! Finds the watchers of a key. Single-key watchers are in an ordered map, and range watchers are in an interval tree.
+//! Finds the watchers of a key. Single-key watchers are in an ordered map, and range watchers are
+//! in an interval tree.
 //!
-//! Invariant: each watcher appears exactly once, under the key and range end that it was created with. A hash map is avoided because clients choose the keys, and a deterministic hasher is open to collision attacks.
+//! Invariant: each watcher appears exactly once, under the key and range end that it was created
+//! with. A hash map is avoided because clients choose the keys, and a deterministic hasher is open
+//! to collision attacks.
 
 use super::hub::WatcherId;
 use super::intervals::{End, Intervals};
@@ -8,7 +11,8 @@ use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All watchers, indexed by key range. As in etcd's API, an empty `end` selects one key and `\0` means unbounded.
+/// All watchers, indexed by key range. As in etcd's API, an empty `end` selects one key and `\0`
+/// means unbounded.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     points: BTreeMap<Bytes, BTreeSet<WatcherId>>,

@@ -1,10 +1,15 @@
-//! An interval tree that maps key ranges to sets of members. It is an AVL tree ordered by start and end, where each node stores the maximum end in its subtree.
+//! An interval tree that maps key ranges to sets of members. It is an AVL tree ordered by start and
+//! end, where each node stores the maximum end in its subtree.
 //!
-//! A lookup skips subtrees that end at or before the key, and intervals that start after it. A miss costs O(log n). Each match adds at most one path, and adjacent matches share theirs.
+//! A lookup skips subtrees that end at or before the key, and intervals that start after it. A miss
+//! costs O(log n). Each match adds at most one path, and adjacent matches share theirs.
 //!
-//! Invariants for every node: the left subtree has smaller intervals and the right one greater; their heights differ by at most one; `max_end` is the greatest end in the subtree; `members` is not empty.
+//! Invariants for every node: the left subtree has smaller intervals and the right one greater;
+//! their heights differ by at most one; `max_end` is the greatest end in the subtree; `members` is
+//! not empty.
 //!
-//! The `interavl` 0.6 crate is not used because its overlap query ignores a subtree's maximum end, so a key after n intervals costs n visits.
+//! The `interavl` 0.6 crate is not used because its overlap query ignores a subtree's maximum end,
+//! so a key after n intervals costs n visits.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -62,7 +67,8 @@ impl<T: Ord> Intervals<T> {
         self.root = remove(self.root.take(), start, end, member);
     }
 
-    /// Calls `hit` for each member of each interval that contains the key. Returns the number of nodes visited.
+    /// Calls `hit` for each member of each interval that contains the key. Returns the number of
+    /// nodes visited.
     pub fn find(&self, key: &[u8], hit: &mut impl FnMut(&T)) -> u64 {
         find(&self.root, key, hit)
     }
@@ -139,12 +145,15 @@ fn height<T>(link: &Link<T>) -> u8 {
 fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     let (left, right) = (height(&node.left), height(&node.right));
     if left > right + 1 {
-        node.left = node.left.map(|left| if height(&left.left) < height(&left.right) { rotate_left(left) } else { left });
+        node.left = node.left.map(|left| {
+            if height(&left.left) < height(&left.right) { rotate_left(left) } else { left }
+        });
         return rotate_right(node);
     }
     if right > left + 1 {
-        node.right =
-            node.right.map(|right| if height(&right.right) < height(&right.left) { rotate_right(right) } else { right });
+        node.right = node.right.map(|right| {
+            if height(&right.right) < height(&right.left) { rotate_right(right) } else { right }
+        });
         return rotate_left(node);
     }
     node.update();

@@ -1,4 +1,5 @@
-//! The watch hub, which tracks watchers and the events delivered to each. It is a state machine without threads or clocks that turns inputs into effects.
+//! The watch hub, which tracks watchers and the events delivered to each. It is a state machine
+//! without threads or clocks that turns inputs into effects.
 //!
 //! ```text
 //!             Published: matching events are sent immediately
@@ -8,22 +9,29 @@
 //!   └───── unsynced ── ReadHistory (shared by many) ──► Send, then synced at the current revision
 //! ```
 //!
-//! An index (an ordered map and an interval tree) finds the watchers of a changed key at a cost proportional to the number of matches. History reads alternate between the longest-waiting watchers and those close to the current revision.
+//! An index (an ordered map and an interval tree) finds the watchers of a changed key at a cost
+//! proportional to the number of matches. History reads alternate between the longest-waiting
+//! watchers and those close to the current revision.
 //!
 //! Invariants:
-//! * A watcher receives every matching event at or above its start revision exactly once, in revision order. The events of one revision are never split unless it requested fragments. `next` is the first revision that it has not received.
-//! * Watchers never block a write. If an outbox is full, the watcher becomes a victim and resumes from history. If the hub's input queue is full, the hub sees a gap.
+//! * A watcher receives every matching event at or above its start revision exactly once, in
+//!   revision order. The events of one revision are never split unless it requested fragments.
+//!   `next` is the first revision that it has not received.
+//! * Watchers never block a write. If an outbox is full, the watcher becomes a victim and resumes
+//!   from history. If the hub's input queue is full, the hub sees a gap.
 //! * The `created` response precedes all events of a watcher, and nothing follows its cancellation.
-//! * A progress notification never exceeds what the stream's earlier responses have covered, and is never below a watcher's start revision.
-//! * Only responses to requests and revocations may overfill an outbox. Events, progress notifications and compaction notices wait for free space.
+//! * A progress notification never exceeds what the stream's earlier responses have covered, and is
+//!   never below a watcher's start revision.
+//! * Only responses to requests and revocations may overfill an outbox. Events, progress
+//!   notifications and compaction notices wait for free space.
 
 mod burst;
 mod history;
 mod hub;
 mod index;
 mod intervals;
-mod unsynced;
 mod stream;
+mod unsynced;
 
 #[cfg(test)]
 mod tests;
@@ -34,7 +42,9 @@ pub use burst::{Burst, Events};
 pub use history::{HistoryJob, HistoryResult};
 pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
 
-/// Capacity of a stream's outbox, in bytes of events. A full outbox gets no more events until the client reads some. One response can exceed the limit by at most one history read. The capacity is twice the read size, so that several watchers can share a read.
+/// Capacity of a stream's outbox, in bytes of events. A full outbox gets no more events until the
+/// client reads some. One response can exceed the limit by at most one history read. The capacity
+/// is twice the read size, so that several watchers can share a read.
 pub const OUTBOX_BYTES: usize = 8 << 20;
 /// Maximum number of watchers served by one history read (`maxWatchersPerSync` in Go etcd).
 const WATCHERS_PER_READ: usize = 512;

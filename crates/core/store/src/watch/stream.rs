@@ -25,7 +25,8 @@ pub(super) struct Watcher {
     pub active: bool,
 }
 
-/// The options that determine which events a watcher receives and in what form. Watchers with equal filters can share event lists.
+/// The options that determine which events a watcher receives and in what form. Watchers with equal
+/// filters can share event lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WatchFilter {
     pub key: Bytes,
@@ -57,7 +58,8 @@ impl WatchFilter {
         }
     }
 
-    /// Converts an event to its protobuf form. Returns `None` if the watcher needs a previous value that was not captured.
+    /// Converts an event to its protobuf form. Returns `None` if the watcher needs a previous value
+    /// that was not captured.
     pub fn event_to_pb(&self, event: &Event) -> Option<mvccpb::Event> {
         let prev_kv = match (self.prev_kv, event.prev()) {
             (false, _) | (true, Prev::None) => None,
@@ -71,15 +73,23 @@ impl WatchFilter {
         Some(mvccpb::Event { r#type: kind as i32, kv: Some((**event.kv()).clone()), prev_kv })
     }
 
-    /// Returns the matching events of `changes` in protobuf form, or `None` if a required previous value was not loaded.
+    /// Returns the matching events of `changes` in protobuf form, or `None` if a required previous
+    /// value was not loaded.
     pub fn matching_events(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
-        let wanted = changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.matches(event));
+        let wanted =
+            changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.matches(event));
         wanted.map(|event| self.event_to_pb(event)).collect()
     }
 }
 
 impl Watcher {
-    pub fn new(r: &pb::WatchCreateRequest, key: Bytes, end: Bytes, next: i64, synced: bool) -> Watcher {
+    pub fn new(
+        r: &pb::WatchCreateRequest,
+        key: Bytes,
+        end: Bytes,
+        next: i64,
+        synced: bool,
+    ) -> Watcher {
         use pb::watch_create_request::FilterType;
         let filter = WatchFilter {
             key,
@@ -100,12 +110,17 @@ impl Watcher {
         }
     }
 
-    /// Returns whether it is safe to report progress at `revision`: the watcher has received all events up to it and none beyond. Returns `false` if its start revision is still in the future.
+    /// Returns whether it is safe to report progress at `revision`: the watcher has received all
+    /// events up to it and none beyond. Returns `false` if its start revision is still in the
+    /// future.
     pub fn is_synced_at(&self, revision: i64) -> bool {
-        (self.synced || failpoint::mutant!("progressEarly")) && self.start <= revision && self.next <= revision + 1
+        (self.synced || failpoint::mutant!("progressEarly"))
+            && self.start <= revision
+            && self.next <= revision + 1
     }
 
-    /// Splits the response into fragments if the watcher requested that and the response reaches `limit` bytes.
+    /// Splits the response into fragments if the watcher requested that and the response reaches
+    /// `limit` bytes.
     pub fn split(&self, response: pb::WatchResponse, limit: usize) -> Vec<pb::WatchResponse> {
         if !self.fragment || response.events.len() < 2 || response.encoded_len() < limit {
             return vec![response];
@@ -133,7 +148,8 @@ impl Watcher {
     }
 }
 
-/// Returns the encoded size of an event field in a response: a one-byte tag, the length prefix and the event.
+/// Returns the encoded size of an event field in a response: a one-byte tag, the length prefix and
+/// the event.
 fn field_len(event: usize) -> usize {
     1 + prost::length_delimiter_len(event) + event
 }
@@ -151,7 +167,8 @@ struct OutboxSlot {
 #[derive(Debug)]
 pub(super) struct Stream {
     pub watchers: BTreeMap<i64, Watcher>,
-    /// IDs of watchers that the server canceled because of a compaction. They stay reserved until the client cancels them too.
+    /// IDs of watchers that the server canceled because of a compaction. They stay reserved until
+    /// the client cancels them too.
     pub compacted: BTreeSet<i64>,
     /// Slots with responses that the client has not read yet, oldest first.
     outbox: VecDeque<OutboxSlot>,
@@ -200,7 +217,8 @@ impl Stream {
             || failpoint::mutant!("outboxUnbounded")
     }
 
-    /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared with earlier responses.
+    /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared
+    /// with earlier responses.
     pub fn enqueue(&mut self, bytes: usize) {
         self.outbox.push_back(OutboxSlot { responses: 1, bytes });
         self.outbox_bytes += bytes;
@@ -225,7 +243,8 @@ impl Stream {
         }
     }
 
-    /// Advances the progress timer and returns the watchers to notify now, limited by the free outbox slots. Later calls return the rest.
+    /// Advances the progress timer and returns the watchers to notify now, limited by the free
+    /// outbox slots. Later calls return the rest.
     pub fn tick(&mut self, now_ms: u64, revision: i64) -> Vec<i64> {
         if now_ms >= self.tick_ms {
             self.tick_ms = now_ms.saturating_add(self.interval_ms);
@@ -236,12 +255,17 @@ impl Stream {
                 }
             }
         }
-        let mut free_slots = if self.has_capacity() { self.outbox_max - self.outbox.len() } else { 0 };
+        let mut free_slots =
+            if self.has_capacity() { self.outbox_max - self.outbox.len() } else { 0 };
         let mut due = Vec::new();
         while free_slots > 0
             && let Some(id) = self.pending_progress.pop_first()
         {
-            if self.watchers.get(&id).is_some_and(|w| w.progress && !w.active && w.is_synced_at(revision)) {
+            if self
+                .watchers
+                .get(&id)
+                .is_some_and(|w| w.progress && !w.active && w.is_synced_at(revision))
+            {
                 due.push(id);
                 free_slots -= 1;
             }

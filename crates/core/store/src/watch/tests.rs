@@ -19,16 +19,30 @@ struct FakeHistory {
 impl FakeHistory {
     fn put(&mut self, key: &str) -> Change {
         let revision = self.changes.len() as i64 + 2;
-        let kv = KeyValue { key: key.to_owned().into(), mod_revision: revision, version: 1, ..Default::default() };
-        let change = Change { revision, events: vec![Event::Put { kv: Arc::new(kv), prev: Prev::Unknown }].into() };
+        let kv = KeyValue {
+            key: key.to_owned().into(),
+            mod_revision: revision,
+            version: 1,
+            ..Default::default()
+        };
+        let change = Change {
+            revision,
+            events: vec![Event::Put { kv: Arc::new(kv), prev: Prev::Unknown }].into(),
+        };
         self.changes.push(change.clone());
         change
     }
 }
 
 /// Scans at most seven revisions, so that even short histories need several reads.
-pub(super) fn scan(changes: &[Change], from: i64, to: i64, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
-    let found: Vec<_> = changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
+pub(super) fn scan(
+    changes: &[Change],
+    from: i64,
+    to: i64,
+    visit: crate::EventVisitor<'_>,
+) -> Result<i64, crate::Error> {
+    let found: Vec<_> =
+        changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
     found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
     Ok(found.get(6).map_or(to, |last| last.revision))
 }
@@ -40,7 +54,14 @@ impl History for FakeHistory {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        _: usize,
+        _: usize,
+        visit: crate::EventVisitor<'_>,
+    ) -> Result<i64, crate::Error> {
         scan(&self.changes, from, to, visit)
     }
     fn value_at(&self, _key: &[u8], _revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
@@ -103,7 +124,10 @@ fn invalid_create_is_rejected_with_go_cancel_reasons() {
         assert!(response.created && response.canceled && response.watch_id == -1);
         response.cancel_reason
     };
-    assert_eq!(reason(&mut h, create("a", "", -1)), "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(
+        reason(&mut h, create("a", "", -1)),
+        "etcdserver: mvcc: required revision has been compacted"
+    );
     assert_eq!(reason(&mut h, create("b", "a", 0)), "mvcc: watcher range is empty");
     let with_id = pb::WatchCreateRequest { watch_id: 9, ..create("a", "", 0) };
     assert!(!send_request(&mut h, RequestUnion::CreateRequest(with_id.clone()))[0].canceled);
@@ -118,7 +142,10 @@ fn future_watcher_receives_nothing_before_start_revision() {
     let mut out = Vec::new();
     for _ in 0..4 {
         let change = history.put("a");
-        h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
+        h.handle(
+            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            &mut out,
+        );
     }
     let revisions: Vec<i64> = sent(out).iter().map(|r| r.header.unwrap().revision).collect();
     assert_eq!(revisions, [4, 5]);
@@ -133,15 +160,22 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
     h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [4, 5] {
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", start))) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create("a", "", start))),
+        };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
     let responses = run(&mut h, &history, out);
     assert!(responses[0].created && responses[1].created);
-    assert!(responses[2].canceled && responses[2].compact_revision == 5 && responses[2].cancel_reason.is_empty());
+    assert!(
+        responses[2].canceled
+            && responses[2].compact_revision == 5
+            && responses[2].cancel_reason.is_empty()
+    );
     assert_eq!((responses[2].watch_id, responses[2].header.unwrap().revision), (0, 0));
     assert_eq!(responses[3].events[0].kv.as_ref().unwrap().mod_revision, 5);
-    let again = send_request(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
+    let again =
+        send_request(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(again[0].canceled, "the client's cancel request must still get a response");
 }
 
@@ -151,9 +185,12 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
     ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(history.put(key)));
     let (mut h, mut out) = (hub(history.revision()), Vec::new());
     let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
+    let request =
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
+    let Some(Effect::ReadHistory { job }) = out.pop() else {
+        unreachable!("an unsynced watcher must trigger a history read")
+    };
     assert!(h.only_waits_for_history());
     send_request(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
     assert!(!h.only_waits_for_history(), "the second watcher is synced and waits for changes");
@@ -162,7 +199,8 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
     assert_eq!((history.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
     out.clear();
     h.handle(Input::HistoryRead(read), &mut out);
-    let revisions: Vec<_> = sent(out).remove(0).events.into_iter().map(|e| e.kv.unwrap().mod_revision).collect();
+    let revisions: Vec<_> =
+        sent(out).remove(0).events.into_iter().map(|e| e.kv.unwrap().mod_revision).collect();
     assert_eq!(revisions, [2, 5]);
 }
 
@@ -171,16 +209,27 @@ fn history_read_yields_only_while_outpacing_writes() {
     let mut history = FakeHistory::default();
     (0..7).for_each(|_| drop(history.put("a")));
     let (mut h, mut out) = (hub(history.revision()), Vec::new());
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
+    let request =
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
+    let Some(Effect::ReadHistory { job }) = out.pop() else {
+        unreachable!("an unsynced watcher must trigger a history read")
+    };
     // `added` is the number of revisions written each time the read yields.
-    for (uniform, added, expected) in [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)] {
+    for (uniform, added, expected) in
+        [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)]
+    {
         let yields = std::cell::Cell::new(0);
         let current_revision = || history.revision() + added * yields.get();
         let job = HistoryJob { uniform, ..job.clone() };
-        let read = job.run_throttled(&history, &|_| yields.set(yields.get() + 1), &current_revision).unwrap();
-        assert_eq!((yields.get(), read.events.len()), (expected, 7), "{added} revisions written per yield");
+        let read = job
+            .run_throttled(&history, &|_| yields.set(yields.get() + 1), &current_revision)
+            .unwrap();
+        assert_eq!(
+            (yields.get(), read.events.len()),
+            (expected, 7),
+            "{added} revisions written per yield"
+        );
     }
 }
 
@@ -191,11 +240,19 @@ fn throttling_after_history_read_is_bounded_until_caught_up() {
         let mut history = FakeHistory::default();
         (0..behind).for_each(|_| drop(history.put("a")));
         let (mut h, mut out) = (hub(history.revision()), Vec::new());
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))),
+        };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-        let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
+        let Some(Effect::ReadHistory { job }) = out.pop() else {
+            unreachable!("an unsynced watcher must trigger a history read")
+        };
         let expected = gained.map_or(i64::MAX, |gained| history.revision() + gained);
-        assert_eq!(job.run(&history).unwrap().throttle_until(), expected, "{behind} revisions behind");
+        assert_eq!(
+            job.run(&history).unwrap().throttle_until(),
+            expected,
+            "{behind} revisions behind"
+        );
     }
 }
 
@@ -206,7 +263,9 @@ fn run(h: &mut Hub, history: &FakeHistory, mut out: Vec<Effect>) -> Vec<pb::Watc
         let mut next = Vec::new();
         for effect in out {
             match effect {
-                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(history).unwrap()), &mut next),
+                Effect::ReadHistory { job } => {
+                    h.handle(Input::HistoryRead(job.run(history).unwrap()), &mut next)
+                }
                 effect => all.extend(responses(effect)),
             }
         }
@@ -218,19 +277,32 @@ fn run(h: &mut Hub, history: &FakeHistory, mut out: Vec<Effect>) -> Vec<pb::Watc
 #[test]
 fn progress_is_reported_only_when_every_watcher_is_current() {
     let mut h = hub(3);
-    let request_progress = |h: &mut Hub| send_request(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-    assert!(request_progress(&mut h).is_empty(), "a stream without watchers must get no progress response");
+    let request_progress =
+        |h: &mut Hub| send_request(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    assert!(
+        request_progress(&mut h).is_empty(),
+        "a stream without watchers must get no progress response"
+    );
     send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
     let response = request_progress(&mut h);
     assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 3));
     send_request(&mut h, RequestUnion::CreateRequest(create("a", "", 2)));
-    assert!(request_progress(&mut h).is_empty(), "a stream with an unsynced watcher must get no progress response");
+    assert!(
+        request_progress(&mut h).is_empty(),
+        "a stream with an unsynced watcher must get no progress response"
+    );
 }
 
 #[test]
 fn idle_watcher_receives_progress_notification() {
     let mut h = hub(3);
-    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..create("a", "", 0) }));
+    send_request(
+        &mut h,
+        RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            progress_notify: true,
+            ..create("a", "", 0)
+        }),
+    );
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 999 }, &mut out);
     assert!(out.is_empty());
@@ -241,14 +313,26 @@ fn idle_watcher_receives_progress_notification() {
 
 #[test]
 fn fragments_keep_events_whole_and_mark_all_but_the_last() {
-    let big = KeyValue { key: "a".into(), value: vec![b'v'; 900 << 10].into(), mod_revision: 2, ..Default::default() };
+    let big = KeyValue {
+        key: "a".into(),
+        value: vec![b'v'; 900 << 10].into(),
+        mod_revision: 2,
+        ..Default::default()
+    };
     let event = Event::Put { kv: Arc::new(big), prev: Prev::None };
     let change = Change { revision: 2, events: vec![event.clone(), event.clone(), event].into() };
     let mut h = hub(1);
-    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+    send_request(
+        &mut h,
+        RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            fragment: true,
+            ..create("a", "", 0)
+        }),
+    );
     let mut out = Vec::new();
     h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
-    let shape: Vec<(usize, bool)> = sent(out).iter().map(|r| (r.events.len(), r.fragment)).collect();
+    let shape: Vec<(usize, bool)> =
+        sent(out).iter().map(|r| (r.events.len(), r.fragment)).collect();
     assert_eq!(shape, [(1, true), (1, true), (1, false)]);
 }
 
@@ -262,10 +346,15 @@ fn event_matching_cost_is_logarithmic_in_range_watchers() {
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut Vec::new());
     }
     h.handle(Input::Credit { stream: S, n: 100_000 }, &mut Vec::new());
-    for (key, hits) in [("", 0), ("zzz", 0), ("050000", 1), ("050000x", 1), ("0500", 0), ("099999~", 0)] {
+    for (key, hits) in
+        [("", 0), ("zzz", 0), ("050000", 1), ("050000x", 1), ("0500", 0), ("099999~", 0)]
+    {
         let (before, mut out) = (h.counts(), Vec::new());
         let change = history.put(key);
-        h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
+        h.handle(
+            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            &mut out,
+        );
         assert_eq!(out.len(), hits, "{key:?}");
         assert!(h.counts().visits - before.visits <= 40, "{key:?}");
     }
@@ -292,14 +381,20 @@ fn each_revision_yields_one_ordered_response_per_watcher() {
     let change = events_of(&[("c", 1), ("b", 1), ("a", 1), ("bb", 1), ("d", 1)], 2);
     h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
     let keys = |r: &pb::WatchResponse| {
-        r.events.iter().map(|e| String::from_utf8_lossy(&e.kv.as_ref().unwrap().key).into_owned()).collect::<Vec<_>>()
+        r.events
+            .iter()
+            .map(|e| String::from_utf8_lossy(&e.kv.as_ref().unwrap().key).into_owned())
+            .collect::<Vec<_>>()
     };
-    let got: Vec<(i64, String)> = sent(out).iter().map(|r| (r.watch_id, keys(r).join(" "))).collect();
-    let expected = [(0, "b a bb"), (1, "c"), (2, "c b bb d"), (4, "b a bb")].map(|(id, keys)| (id, keys.to_owned()));
+    let got: Vec<(i64, String)> =
+        sent(out).iter().map(|r| (r.watch_id, keys(r).join(" "))).collect();
+    let expected = [(0, "b a bb"), (1, "c"), (2, "c b bb d"), (4, "b a bb")]
+        .map(|(id, keys)| (id, keys.to_owned()));
     assert_eq!(got, expected);
 }
 
-/// Both periodic and requested progress are reported only once the current revision has reached the watcher's start revision.
+/// Both periodic and requested progress are reported only once the current revision has reached the
+/// watcher's start revision.
 #[test]
 fn progress_is_never_reported_below_a_watchers_start() {
     let mut h = hub(3);
@@ -308,18 +403,32 @@ fn progress_is_never_reported_below_a_watchers_start() {
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
     assert!(out.is_empty(), "progress was reported below the start revision");
-    assert!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty());
-    h.handle(Input::Published { revision: 4, term: 3, changes: vec![events_of(&[("b", 1)], 4)] }, &mut out);
+    assert!(
+        send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty()
+    );
+    h.handle(
+        Input::Published { revision: 4, term: 3, changes: vec![events_of(&[("b", 1)], 4)] },
+        &mut out,
+    );
     h.handle(Input::Tick { now_ms: 2000 }, &mut out);
     assert_eq!(sent(out)[0].header.unwrap().revision, 4);
-    assert_eq!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).len(), 1);
+    assert_eq!(
+        send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).len(),
+        1
+    );
 }
 
 #[test]
 fn fragments_of_small_events_stay_below_limit() {
     use prost::Message as _;
     let mut h = hub(1);
-    send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+    send_request(
+        &mut h,
+        RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            fragment: true,
+            ..create("a", "", 0)
+        }),
+    );
     let mut out = Vec::new();
     let change = events_of(&[("a", 1); 200_000], 2);
     h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
@@ -333,7 +442,13 @@ fn fragmenting_watchers_respect_outbox_limit() {
     let mut h = hub(1);
     let watchers = 2 * OUTBOX_MAX;
     for _ in 0..watchers {
-        send_request(&mut h, RequestUnion::CreateRequest(pb::WatchCreateRequest { fragment: true, ..create("a", "", 0) }));
+        send_request(
+            &mut h,
+            RequestUnion::CreateRequest(pb::WatchCreateRequest {
+                fragment: true,
+                ..create("a", "", 0)
+            }),
+        );
     }
     h.handle(Input::Credit { stream: S, n: watchers }, &mut Vec::new());
     let mut history = FakeHistory::default();
@@ -359,16 +474,32 @@ fn burst_holds_one_slot_until_fully_read() {
     let mut sent_after_credit = |taken: usize| {
         let (change, mut out) = (history.put("a"), Vec::new());
         h.handle(Input::Credit { stream: S, n: taken }, &mut out);
-        h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
+        h.handle(
+            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            &mut out,
+        );
         sent(out).len()
     };
-    assert_eq!(sent_after_credit(watchers), watchers, "one burst must serve more watchers than the outbox has slots");
+    assert_eq!(
+        sent_after_credit(watchers),
+        watchers,
+        "one burst must serve more watchers than the outbox has slots"
+    );
     (2..OUTBOX_MAX).for_each(|_| assert_eq!(sent_after_credit(0), watchers));
-    assert_eq!(sent_after_credit(watchers), watchers, "reading the whole first burst must free its slot");
-    assert_eq!(sent_after_credit(watchers - 1), 1, "a partially read burst must keep its slot, so one watcher fills the outbox");
+    assert_eq!(
+        sent_after_credit(watchers),
+        watchers,
+        "reading the whole first burst must free its slot"
+    );
+    assert_eq!(
+        sent_after_credit(watchers - 1),
+        1,
+        "a partially read burst must keep its slot, so one watcher fills the outbox"
+    );
 }
 
-/// The transport closes a stream whose outbox overflows, so only responses to requests may exceed the limit.
+/// The transport closes a stream whose outbox overflows, so only responses to requests may exceed
+/// the limit.
 #[test]
 fn unsolicited_responses_wait_for_outbox_capacity() {
     let mut h = hub(9);
@@ -378,24 +509,37 @@ fn unsolicited_responses_wait_for_outbox_capacity() {
         let start = if n < 500 { 0 } else { 2 };
         send_request(
             &mut h,
-            RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify: true, ..create("a", "", start) }),
+            RequestUnion::CreateRequest(pb::WatchCreateRequest {
+                progress_notify: true,
+                ..create("a", "", start)
+            }),
         );
     }
     history.compacted = 5;
     let (mut notified, mut canceled, mut out) = (0, 0, Vec::new());
-    assert!(send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(), "a full outbox must suppress progress responses");
+    assert!(
+        send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(),
+        "a full outbox must suppress progress responses"
+    );
     let mut waiting = 1000;
     for now_ms in 1000..1020 {
         h.handle(Input::Tick { now_ms }, &mut out);
         let responses = run(&mut h, &history, std::mem::take(&mut out));
         waiting += responses.len();
-        assert!(now_ms == 1000 && responses.is_empty() || waiting <= OUTBOX_MAX, "{waiting} responses are queued, more than the outbox allows");
+        assert!(
+            now_ms == 1000 && responses.is_empty() || waiting <= OUTBOX_MAX,
+            "{waiting} responses are queued, more than the outbox allows"
+        );
         notified += responses.iter().filter(|r| !r.canceled).count();
         canceled += responses.iter().filter(|r| r.canceled).count();
         h.handle(Input::Credit { stream: S, n: waiting }, &mut out);
         waiting = 0;
     }
-    assert_eq!((notified, canceled), (500, 500), "every watcher must eventually be notified or canceled");
+    assert_eq!(
+        (notified, canceled),
+        (500, 500),
+        "every watcher must eventually be notified or canceled"
+    );
 }
 
 #[test]
@@ -406,7 +550,9 @@ fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
     let mut out = Vec::new();
     let mut got = Vec::new();
     for (n, start) in [2, 2990].into_iter().chain([2; 40]).enumerate() {
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", start))) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create("a", "", start))),
+        };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
         h.handle(Input::Credit { stream: S, n: 9999 }, &mut out);
         let mut next = Vec::new();
@@ -417,7 +563,8 @@ fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
                 }
                 Effect::ReadHistory { job } => next.push(Effect::ReadHistory { job }),
                 effect => {
-                    let mine = responses(effect).into_iter().filter(|response| response.watch_id == 1);
+                    let mine =
+                        responses(effect).into_iter().filter(|response| response.watch_id == 1);
                     got.extend(mine.flat_map(|response| response.events));
                 }
             }
@@ -427,7 +574,8 @@ fn nearly_synced_watcher_is_not_starved_by_older_watchers() {
     assert_eq!(got.len(), 12, "the watcher was starved by newly created unsynced watchers");
 }
 
-/// Every watcher receives exactly the events at or above its start revision, in order, despite stalls, gaps and delays.
+/// Every watcher receives exactly the events at or above its start revision, in order, despite
+/// stalls, gaps and delays.
 #[test]
 fn events_are_not_lost_duplicated_or_reordered() {
     for seed in 1..200_u64 {
@@ -457,12 +605,16 @@ fn events_are_not_lost_duplicated_or_reordered() {
                     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
                 }
                 1..=5 => {
-                    let changes: Vec<Change> =
-                        (0..1 + draw(4)).map(|_| history.put(["a", "b", "c"][draw(3) as usize])).collect();
+                    let changes: Vec<Change> = (0..1 + draw(4))
+                        .map(|_| history.put(["a", "b", "c"][draw(3) as usize]))
+                        .collect();
                     if draw(12) == 0 {
                         h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut out);
                     } else {
-                        h.handle(Input::Published { revision: history.revision(), term: 3, changes }, &mut out);
+                        h.handle(
+                            Input::Published { revision: history.revision(), term: 3, changes },
+                            &mut out,
+                        );
                     }
                 }
                 6 | 7 if !jobs.is_empty() => {
@@ -504,7 +656,12 @@ fn events_are_not_lost_duplicated_or_reordered() {
     }
 }
 
-fn collect_effects(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<HistoryJob>, taken: &mut usize) {
+fn collect_effects(
+    out: Vec<Effect>,
+    got: &mut [Vec<i64>],
+    jobs: &mut Vec<HistoryJob>,
+    taken: &mut usize,
+) {
     for effect in out {
         if let Effect::ReadHistory { job } = effect {
             jobs.push(job);
@@ -518,7 +675,8 @@ fn collect_effects(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<Histor
     }
 }
 
-/// After a compaction cancels a watcher, Go etcd ignores progress requests on its stream until the client also cancels it, which clients do not do. oxetcd responds (docs/COMPAT.md).
+/// After a compaction cancels a watcher, Go etcd ignores progress requests on its stream until the
+/// client also cancels it, which clients do not do. oxetcd responds (docs/COMPAT.md).
 #[test]
 fn progress_is_reported_after_compaction_cancels_a_watcher() {
     let mut h = hub(1);
@@ -528,7 +686,9 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
     h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [3, 0] {
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", start))) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create("a", "", start))),
+        };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     }
     assert!(run(&mut h, &history, out).iter().any(|r| r.canceled && r.watch_id == 0));
@@ -536,7 +696,8 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
     assert_eq!((response[0].watch_id, response[0].header.unwrap().revision), (-1, 10));
 }
 
-/// When a member fails, thousands of watchers reconnect at once and request the same events. They must share one encoded list.
+/// When a member fails, thousands of watchers reconnect at once and request the same events. They
+/// must share one encoded list.
 #[test]
 fn watchers_catching_up_together_share_event_list() {
     const STREAMS: u64 = 100;
@@ -545,20 +706,26 @@ fn watchers_catching_up_together_share_event_list() {
     let (mut h, mut out) = (hub(history.revision()), Vec::new());
     for stream in (0..STREAMS).map(StreamId) {
         h.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "b", 2))) };
+        let request = pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create("a", "b", 2))),
+        };
         h.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
     }
     let (mut lists, mut notified): (Vec<Arc<Events>>, _) = (Vec::new(), 0);
     while !out.is_empty() {
         for effect in std::mem::take(&mut out) {
             match effect {
-                Effect::ReadHistory { job } => h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut out),
+                Effect::ReadHistory { job } => {
+                    h.handle(Input::HistoryRead(job.run(&history).unwrap()), &mut out)
+                }
                 Effect::SendBurst { burst, .. } => {
                     assert!(burst.responses().all(|response| response.events.len() == 6));
                     notified += burst.count();
                     lists.push(burst.events);
                 }
-                Effect::Send { response, .. } => assert!(response.created, "events were sent outside a shared burst"),
+                Effect::Send { response, .. } => {
+                    assert!(response.created, "events were sent outside a shared burst")
+                }
                 Effect::WantPrev(_) => {}
             }
         }

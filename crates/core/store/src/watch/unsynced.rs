@@ -1,10 +1,17 @@
 //! Tracks unsynced watchers and selects those that the next history read serves.
 //!
-//! Two policies alternate, so that neither a long backlog nor a large number of watchers starves anyone:
-//! * By age: serve the watcher that has waited longest, plus those at slightly higher revisions that can share its read. A watcher that is still unsynced afterward goes to the back of the queue.
-//! * Near: serve the watchers within one read of the current revision, which usually need only that read.
+//! Two policies alternate, so that neither a long backlog nor a large number of watchers starves
+//! anyone:
+//! * By age: serve the watcher that has waited longest, plus those at slightly higher revisions
+//!   that can share its read. A watcher that is still unsynced afterward goes to the back of the
+//!   queue.
+//! * Near: serve the watchers within one read of the current revision, which usually need only that
+//!   read.
 //!
-//! Invariants: a stream is in `ready` if and only if it has unsynced watchers and is not in `full`. A stream's `by_age` and `by_next` contain the same watchers and are never empty. The cost of a selection depends on the number of ready streams and selected watchers, not on the watchers of stalled streams.
+//! Invariants: a stream is in `ready` if and only if it has unsynced watchers and is not in `full`.
+//! A stream's `by_age` and `by_next` contain the same watchers and are never empty. The cost of a
+//! selection depends on the number of ready streams and selected watchers, not on the watchers of
+//! stalled streams.
 
 use super::hub::WatcherId;
 use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
@@ -40,7 +47,8 @@ impl Unsynced {
         self.len
     }
 
-    /// Adds a watcher to the back of the queue, when it becomes unsynced or is still unsynced after a read.
+    /// Adds a watcher to the back of the queue, when it becomes unsynced or is still unsynced after
+    /// a read.
     pub fn insert(&mut self, (next, (stream, id)): UnsyncedWatcher) {
         self.age += 1;
         let queue = self.queues.entry(stream).or_default();
@@ -66,7 +74,8 @@ impl Unsynced {
 
     /// Records whether the stream's outbox has free capacity.
     pub fn set_has_capacity(&mut self, stream: StreamId, has_capacity: bool) {
-        let changed = if has_capacity { self.full.remove(&stream) } else { self.full.insert(stream) };
+        let changed =
+            if has_capacity { self.full.remove(&stream) } else { self.full.insert(stream) };
         if changed {
             self.update_ready(stream);
         }
@@ -80,10 +89,12 @@ impl Unsynced {
         }
     }
 
-    /// Selects the watchers for the next history read, ordered by next revision. `revision` is the current revision.
+    /// Selects the watchers for the next history read, ordered by next revision. `revision` is the
+    /// current revision.
     pub fn choose(&mut self, revision: i64) -> Vec<UnsyncedWatcher> {
         if std::mem::take(&mut self.near) {
-            let chosen = self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
+            let chosen =
+                self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
             if !chosen.is_empty() {
                 return chosen;
             }
@@ -92,7 +103,8 @@ impl Unsynced {
         let Some(oldest) = self.oldest() else { return Vec::new() };
         let mut chosen = self.above(oldest.0, WATCHERS_PER_READ);
         if !chosen.contains(&oldest) {
-            // More watchers share this revision than fit in one read. Make sure that the longest-waiting one is included.
+            // More watchers share this revision than fit in one read. Make sure that the
+            // longest-waiting one is included.
             chosen.pop();
             chosen.insert(0, oldest);
         }
@@ -105,14 +117,19 @@ impl Unsynced {
 
     /// Returns the longest-waiting watcher among the ready streams.
     fn oldest(&self) -> Option<UnsyncedWatcher> {
-        let heads = self.ready().filter_map(|(stream, queue)| Some((queue.by_age.first_key_value()?, stream)));
+        let heads = self
+            .ready()
+            .filter_map(|(stream, queue)| Some((queue.by_age.first_key_value()?, stream)));
         heads.min().map(|((_, (next, id)), stream)| (*next, (stream, *id)))
     }
 
-    /// Returns the first `limit` watchers of the ready streams whose next revision is at least `from`.
+    /// Returns the first `limit` watchers of the ready streams whose next revision is at least
+    /// `from`.
     fn above(&self, from: i64, limit: usize) -> Vec<UnsyncedWatcher> {
-        let mut queues: Vec<_> =
-            self.ready().map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..))).collect();
+        let mut queues: Vec<_> = self
+            .ready()
+            .map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..)))
+            .collect();
         let mut heads = BinaryHeap::new();
         for (n, (stream, queue)) in queues.iter_mut().enumerate() {
             heads.extend(queue.next().map(|((next, id), _)| Reverse((*next, (*stream, *id), n))));
@@ -179,7 +196,8 @@ mod tests {
         }
     }
 
-    /// Despite a constant influx of watchers at old revisions, a watcher in the middle of the history and one near the current revision are both served.
+    /// Despite a constant influx of watchers at old revisions, a watcher in the middle of the
+    /// history and one near the current revision are both served.
     #[test]
     fn no_watcher_starves() {
         let mut unsynced = Unsynced::default();

@@ -1,4 +1,7 @@
-//! Randomized simulation of the watch hub. Streams open, stall and close; watchers use filters, previous values and all kinds of ranges; there are gaps, compactions and delayed reads. Each watcher is checked for the guarantees of etcd's robustness tests: ordered, unique, atomic, reliable, resumable, bookmarkable, filter and prevKV.
+//! Randomized simulation of the watch hub. Streams open, stall and close; watchers use filters,
+//! previous values and all kinds of ranges; there are gaps, compactions and delayed reads. Each
+//! watcher is checked for the guarantees of etcd's robustness tests: ordered, unique, atomic,
+//! reliable, resumable, bookmarkable, filter and prevKV.
 
 use super::tests::OUTBOX_MAX;
 use super::*;
@@ -45,7 +48,8 @@ impl ModelHistory {
                 self.live.remove(key);
                 events.push(Event::Delete { kv: Arc::new(kv), prev });
             } else {
-                let kv = Arc::new(KeyValue { value: format!("{revision}").into(), version: 1, ..kv });
+                let kv =
+                    Arc::new(KeyValue { value: format!("{revision}").into(), version: 1, ..kv });
                 self.live.insert(key, Arc::clone(&kv));
                 events.push(Event::Put { kv, prev });
             }
@@ -71,16 +75,26 @@ impl History for ModelHistory {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::EventVisitor<'_>) -> Result<i64, crate::Error> {
+    fn scan(
+        &self,
+        from: i64,
+        to: i64,
+        _: usize,
+        _: usize,
+        visit: crate::EventVisitor<'_>,
+    ) -> Result<i64, crate::Error> {
         let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
         super::tests::scan(&stored, from, to, visit)
     }
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
-        let changes = self.changes.iter().filter(|c| c.revision <= revision && revision >= self.compacted);
-        Ok(changes.flat_map(|c| c.events.iter()).rfind(|e| e.kv().key == key).and_then(|e| match e {
-            Event::Put { kv, .. } => Some(Arc::clone(kv)),
-            Event::Delete { .. } => None,
-        }))
+        let changes =
+            self.changes.iter().filter(|c| c.revision <= revision && revision >= self.compacted);
+        Ok(changes.flat_map(|c| c.events.iter()).rfind(|e| e.kv().key == key).and_then(
+            |e| match e {
+                Event::Put { kv, .. } => Some(Arc::clone(kv)),
+                Event::Delete { .. } => None,
+            },
+        ))
     }
 }
 
@@ -112,7 +126,10 @@ impl Client {
 
     fn receive(&mut self, response: &pb::WatchResponse, history: &ModelHistory) {
         assert!(!self.canceled, "received a response after the watcher was canceled");
-        assert_eq!(self.created, !response.created, "the created response must come first and only once");
+        assert_eq!(
+            self.created, !response.created,
+            "the created response must come first and only once"
+        );
         self.created = true;
         self.canceled = response.canceled;
         let Some(first) = response.events.first().map(revision_of) else { return };
@@ -120,7 +137,11 @@ impl Client {
             first > self.bookmark && first > self.got.last().map_or(0, revision_of),
             "a revision was split or repeated"
         );
-        let expected: Vec<&Event> = self.expected_events(history).skip(self.got.len()).take(response.events.len()).collect();
+        let expected: Vec<&Event> = self
+            .expected_events(history)
+            .skip(self.got.len())
+            .take(response.events.len())
+            .collect();
         assert_eq!(expected.len(), response.events.len());
         for (event, expected) in response.events.iter().zip(expected) {
             assert_eq!(event.kv.as_ref(), Some(expected.kv().as_ref()));
@@ -129,7 +150,10 @@ impl Client {
                 _ => None,
             };
             let lost = event.prev_kv.is_none() && revision_of(event) - 1 < history.compacted;
-            assert!(event.prev_kv.as_ref() == prev || lost, "expected the previous value of {event:?} to be {prev:?}");
+            assert!(
+                event.prev_kv.as_ref() == prev || lost,
+                "expected the previous value of {event:?} to be {prev:?}"
+            );
         }
         self.got.extend(response.events.iter().cloned());
     }
@@ -137,7 +161,11 @@ impl Client {
     /// Asserts that the client has received exactly the expected events up to `revision`.
     fn assert_synced_at(&self, revision: i64, history: &ModelHistory) {
         let due = self.expected_events(history).filter(|e| e.kv().mod_revision <= revision).count();
-        assert_eq!(self.got.len(), due, "progress at revision {revision} does not match the events received");
+        assert_eq!(
+            self.got.len(),
+            due,
+            "progress at revision {revision} does not match the events received"
+        );
     }
 }
 
@@ -222,19 +250,31 @@ impl World {
         let progress = response.events.is_empty() && !response.created && !response.canceled;
         let all = progress && response.watch_id == -1;
         let stream_clients = self.clients.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
-        for ((_, id), client) in stream_clients.filter(|((_, id), _)| all || *id == response.watch_id) {
+        for ((_, id), client) in
+            stream_clients.filter(|((_, id), _)| all || *id == response.watch_id)
+        {
             if progress {
                 if !client.canceled {
-                    assert!(client.created && revision >= client.request.start_revision, "watcher {id} received progress before its creation or start revision");
+                    assert!(
+                        client.created && revision >= client.request.start_revision,
+                        "watcher {id} received progress before its creation or start revision"
+                    );
                     client.assert_synced_at(revision, &self.past);
                     client.bookmark = revision;
                 }
                 continue;
             }
             if response.canceled && response.compact_revision > 0 {
-                let missed = client.expected_events(&self.past).nth(client.got.len()).map(|e| e.kv().mod_revision);
+                let missed = client
+                    .expected_events(&self.past)
+                    .nth(client.got.len())
+                    .map(|e| e.kv().mod_revision);
                 let compacted = self.past.compacted;
-                assert!(client.from < compacted && response.compact_revision <= compacted, "the watcher was canceled as compacted, but revision {missed:?} was still available");
+                assert!(
+                    client.from < compacted && response.compact_revision <= compacted,
+                    "the watcher was canceled as compacted, but revision {missed:?} was still \
+                     available"
+                );
             }
             client.receive(response, &self.past);
         }
@@ -252,8 +292,10 @@ impl World {
             _ => 1 + self.random.draw(self.past.changes.len() + 4) as i64,
         };
         let (key, range_end) =
-            [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")][self.random.draw(6)];
-        // Use a client-assigned ID, so that the model knows the watcher before the response arrives.
+            [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")]
+                [self.random.draw(6)];
+        // Use a client-assigned ID, so that the model knows the watcher before the response
+        // arrives.
         let watch_id = 1 + self.random.draw(40) as i64;
         if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.canceled) {
             return;
@@ -269,11 +311,18 @@ impl World {
             ..Default::default()
         };
         self.clients.remove(&(stream, watch_id));
-        // The ID of a watcher canceled by a compaction stays reserved until the client cancels it too.
+        // The ID of a watcher canceled by a compaction stays reserved until the client cancels it
+        // too.
         self.send_request(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
         let from = if start_revision == 0 { self.published + 1 } else { start_revision };
-        let client =
-            Client { request: request.clone(), from, created: false, canceled: false, got: Vec::new(), bookmark: 0 };
+        let client = Client {
+            request: request.clone(),
+            from,
+            created: false,
+            canceled: false,
+            got: Vec::new(),
+            bookmark: 0,
+        };
         self.clients.insert((stream, watch_id), client);
         self.send_request(stream, RequestUnion::CreateRequest(request));
     }
@@ -281,14 +330,21 @@ impl World {
     fn cancel(&mut self, stream: u64) {
         let watch_id = 1 + self.random.draw(40) as i64;
         if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.canceled) {
-            self.send_request(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-            assert!(self.clients[&(stream, watch_id)].canceled, "canceling a known watcher must get an immediate response");
+            self.send_request(
+                stream,
+                RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }),
+            );
+            assert!(
+                self.clients[&(stream, watch_id)].canceled,
+                "canceling a known watcher must get an immediate response"
+            );
         }
     }
 
     fn publish(&mut self) {
         let random = &mut self.random;
-        let changes: Vec<Change> = (0..1 + random.draw(4)).map(|_| self.past.write(random)).collect();
+        let changes: Vec<Change> =
+            (0..1 + random.draw(4)).map(|_| self.past.write(random)).collect();
         self.published = self.past.revision();
         let (revision, term) = (self.published, 3);
         if self.random.draw(12) == 0 {
@@ -338,9 +394,11 @@ impl World {
             (24..28, _) => self.read(),
             (28..31, Some(stream)) => self.take(stream),
             (31, _) if self.published > 20 => {
-                self.past.compacted = self.past.compacted.max(self.published - self.random.draw(20) as i64);
+                self.past.compacted =
+                    self.past.compacted.max(self.published - self.random.draw(20) as i64);
             }
-            (32..35, Some(stream)) => self.send_request(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            (32..35, Some(stream)) => self
+                .send_request(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             _ => {
                 self.now_ms += 1;
                 self.handle(Input::Tick { now_ms: self.now_ms });
@@ -348,7 +406,8 @@ impl World {
         }
     }
 
-    /// Drains all outboxes and history reads, then checks that every remaining watcher received all of its events.
+    /// Drains all outboxes and history reads, then checks that every remaining watcher received all
+    /// of its events.
     fn drain_and_check(&mut self) {
         for _ in 0..20_000 {
             for stream in self.streams.clone() {
@@ -364,7 +423,10 @@ impl World {
             client.assert_synced_at(self.published, &self.past);
         }
         let watching = self.clients.values().filter(|c| !c.canceled).count();
-        assert_eq!((self.hub.counts().watchers, self.hub.counts().streams), (watching, self.streams.len()));
+        assert_eq!(
+            (self.hub.counts().watchers, self.hub.counts().streams),
+            (watching, self.streams.len())
+        );
         assert_eq!(self.hub.counts().events, self.events as u64);
     }
 }
@@ -379,5 +441,8 @@ fn watchers_receive_exactly_the_expected_events() {
         events += world.events;
         stalled += usize::from(world.max_slots_used >= OUTBOX_MAX);
     }
-    assert!(events > 100_000 && stalled > 30, "the simulation had too little activity: {events} events, {stalled} stalls");
+    assert!(
+        events > 100_000 && stalled > 30,
+        "the simulation had too little activity: {events} events, {stalled} stalls"
+    );
 }

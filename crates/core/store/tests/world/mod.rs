@@ -10,7 +10,7 @@ use pb::request_op::Request;
 use prost::Message as _;
 use std::path::Path;
 use std::sync::Arc;
-use store::{Applied, Change, Options, CompactionPhase, Reply, Store, SweepLimit};
+use store::{Applied, Change, CompactionPhase, Options, Reply, Store, SweepLimit};
 
 pub struct World {
     pub disk: SimDisk,
@@ -35,7 +35,10 @@ impl World {
         World { disk, options, store, index }
     }
 
-    pub fn apply(&mut self, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Result<Reply, api::Error> {
+    pub fn apply(
+        &mut self,
+        fill: impl FnOnce(&mut pb::InternalRaftRequest),
+    ) -> Result<Reply, api::Error> {
         self.apply_as("", 0, fill)
     }
 
@@ -47,7 +50,8 @@ impl World {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<Reply, api::Error> {
         self.index += 1;
-        let header = Some(pb::RequestHeader { id: self.index, username: username.into(), auth_revision });
+        let header =
+            Some(pb::RequestHeader { id: self.index, username: username.into(), auth_revision });
         let mut request = pb::InternalRaftRequest { header, ..Default::default() };
         fill(&mut request);
         let data = request.encode_to_vec().into();
@@ -56,7 +60,11 @@ impl World {
     }
 
     pub fn put(&mut self, key: &str, value: impl Into<Bytes>) -> Result<Reply, api::Error> {
-        let put = pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() };
+        let put = pb::PutRequest {
+            key: key.to_owned().into(),
+            value: value.into(),
+            ..Default::default()
+        };
         self.apply(|r| r.put = Some(put))
     }
 
@@ -81,11 +89,14 @@ impl World {
         while !self.compaction_step(1000) {}
     }
 
-    /// Compacts up to `batch` index keys or sweeps up to `batch` records. Returns whether all compactions are finished.
+    /// Compacts up to `batch` index keys or sweeps up to `batch` records. Returns whether all
+    /// compactions are finished.
     pub fn compaction_step(&mut self, batch: usize) -> bool {
         match self.store.compaction_phase() {
             Some(CompactionPhase::Index) => self.store.compact_index(batch),
-            Some(CompactionPhase::Records) => drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX })),
+            Some(CompactionPhase::Records) => {
+                drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX }))
+            }
             None => {}
         }
         self.store.compaction_phase().is_none()

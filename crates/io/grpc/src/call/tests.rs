@@ -1,8 +1,9 @@
-//! End-to-end tests of calls over in-memory HTTP/2. The expected codes and messages are those that Go etcd v3.7.1 returned for the same bytes.
+//! End-to-end tests of calls over in-memory HTTP/2. The expected codes and messages are those that
+//! Go etcd v3.7.1 returned for the same bytes.
 
 use super::*;
-use crate::member_api::{ChunkStream, WatchOutput, WatchStream};
 use crate::dispatch::{ConnectionHandler, ConnectionInfo};
+use crate::member_api::{ChunkStream, WatchOutput, WatchStream};
 use crate::methods::Access;
 use crate::plain::Protocols;
 use crate::serve::Limits;
@@ -11,9 +12,9 @@ use api::pb::etcdserverpb as pb;
 use futures_util::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use prost::Message as _;
 use member::Principal;
 use member::{Request, Response as MemberResponse};
+use prost::Message as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -23,7 +24,8 @@ const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// A fake member. Range returns the key's length as the count. LeaseKeepAlive returns the lease ID as the TTL, with a one-second delay for ID 0. Put never completes.
+/// A fake member. Range returns the key's length as the count. LeaseKeepAlive returns the lease ID
+/// as the TTL, with a one-second delay for ID 0. Put never completes.
 pub(crate) struct FakeMember {
     leader: watch::Sender<bool>,
     renewed: Arc<AtomicUsize>,
@@ -33,9 +35,10 @@ impl MemberApi for FakeMember {
     fn call(&self, _: Caller, request: Request) -> ResponseReceiver {
         let (out, receiver) = oneshot::channel();
         let result = match request {
-            Request::Range(r) => {
-                Ok(MemberResponse::Range(pb::RangeResponse { count: r.key.len() as i64, ..Default::default() }))
-            }
+            Request::Range(r) => Ok(MemberResponse::Range(pb::RangeResponse {
+                count: r.key.len() as i64,
+                ..Default::default()
+            })),
             Request::LeaseKeepAlive(r) => {
                 self.renewed.fetch_add(1, Ordering::Relaxed);
                 let response = pb::LeaseKeepAliveResponse { id: r.id, ttl: r.id, header: None };
@@ -58,7 +61,12 @@ impl MemberApi for FakeMember {
         receiver
     }
 
-    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: crate::Owner) -> ChunkStream<pb::RangeStreamResponse> {
+    fn range_stream(
+        &self,
+        _: Caller,
+        _: pb::RangeRequest,
+        _: crate::Owner,
+    ) -> ChunkStream<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::empty())
     }
 
@@ -71,7 +79,13 @@ impl MemberApi for FakeMember {
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
             while incoming.recv().await.is_some() {
-                drop(out.send(WatchOutput::Response(pb::WatchResponse { watch_id: 7, ..Default::default() })).await);
+                drop(
+                    out.send(WatchOutput::Response(pb::WatchResponse {
+                        watch_id: 7,
+                        ..Default::default()
+                    }))
+                    .await,
+                );
             }
             out.closed().await;
         });
@@ -160,10 +174,17 @@ impl Server {
             slow_call: Duration::MAX,
             election_timeout: Duration::from_secs(1),
         };
-        let services = Services(Arc::new(FakeMember { leader: watch::channel(true).0, renewed: Arc::default() }));
+        let services = Services(Arc::new(FakeMember {
+            leader: watch::channel(true).0,
+            renewed: Arc::default(),
+        }));
         let state = Arc::new(ServerState { services, limits, http: Arc::default(), stop: stopped });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        let handler = ConnectionHandler { server: state.clone(), protocols: Protocols::All, conn: ConnectionInfo::default() };
+        let handler = ConnectionHandler {
+            server: state.clone(),
+            protocols: Protocols::All,
+            conn: ConnectionInfo::default(),
+        };
         tokio::spawn(builder.serve_connection(TokioIo::new(server_io), handler));
         let (client, connection) = client.handshake(client_io).await.unwrap();
         tokio::spawn(connection);
@@ -178,7 +199,8 @@ impl Server {
         body: &[u8],
         more: bool,
     ) -> (ResponseFuture, h2::SendStream<Bytes>) {
-        let mut request = http::Request::post(format!("http://etcd{path}")).header("content-type", "application/grpc");
+        let mut request = http::Request::post(format!("http://etcd{path}"))
+            .header("content-type", "application/grpc");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -188,7 +210,12 @@ impl Server {
         (response, stream)
     }
 
-    async fn call(&self, path: &str, headers: &[(&'static str, &'static str)], body: &[u8]) -> CallResult {
+    async fn call(
+        &self,
+        path: &str,
+        headers: &[(&'static str, &'static str)],
+        body: &[u8],
+    ) -> CallResult {
         read_result(self.send(path, headers, body, false).await.0).await
     }
 
@@ -202,7 +229,8 @@ impl Server {
 async fn read_result(response: ResponseFuture) -> CallResult {
     let (head, mut body) = response.await.unwrap().into_parts();
     let mut result = CallResult::default();
-    let text = |map: &http::HeaderMap, name: &str| map.get(name).map(|v| v.to_str().unwrap().to_owned());
+    let text =
+        |map: &http::HeaderMap, name: &str| map.get(name).map(|v| v.to_str().unwrap().to_owned());
     assert_eq!(text(&head.headers, "content-type").unwrap(), "application/grpc");
     result.encoding = text(&head.headers, "grpc-encoding");
     while let Some(data) = body.data().await {
@@ -244,7 +272,8 @@ fn call_future_is_small() {
 #[tokio::test]
 async fn unary_call_responds_to_first_complete_message() {
     let server = Server::start().await;
-    let ok = |count_: i64| CallResult { data: count(count_), code: "0".into(), ..Default::default() };
+    let ok =
+        |count_: i64| CallResult { data: count(count_), code: "0".into(), ..Default::default() };
     assert_eq!(server.call(RANGE, &[], &key(3)).await, ok(3));
     // As in grpc-go, data after the first message is ignored.
     let (response, mut stream) = server.send(RANGE, &[], &key(4), true).await;
@@ -256,7 +285,8 @@ async fn unary_call_responds_to_first_complete_message() {
     assert_eq!(read_result(response).await, ok(6));
 }
 
-/// Clients send END_STREAM in a separate frame. Responding before it arrives resets the stream, and h2 closes a connection after 1024 such resets.
+/// Clients send END_STREAM in a separate frame. Responding before it arrives resets the stream, and
+/// h2 closes a connection after 1024 such resets.
 #[tokio::test]
 async fn late_half_close_does_not_hit_reset_limit() {
     let server = Server::start().await;
@@ -302,12 +332,23 @@ async fn malformed_requests_return_grpc_go_errors() {
         assert_eq!(server.call_status(path, b"\x07\0\0\0\0").await, flag, "{path}");
         assert_eq!(server.call_status(path, b"\x01\0\0\0\x01x").await, compressed, "{path}");
         let (code, text) = server.call_status(path, b"\0\0\0\0\x02\xff\xff").await;
-        let begin = if path == RANGE { "grpc: error unmarshalling request: " } else { "grpc: failed to unmarshal the" };
+        let begin = if path == RANGE {
+            "grpc: error unmarshalling request: "
+        } else {
+            "grpc: failed to unmarshal the"
+        };
         assert!(code == "13" && text.starts_with(begin), "{path}: {text}");
     }
-    assert_eq!(server.call_status(KEEP_ALIVE, b"\0\0\0\0\x64\x01").await, status("13", "unexpected EOF"));
-    let many = "cardinality violation: received multiple request messages for non-client-streaming RPC";
-    assert_eq!(server.call_status(RANGE_STREAM, &[key(1), key(1)].concat()).await, status("13", many));
+    assert_eq!(
+        server.call_status(KEEP_ALIVE, b"\0\0\0\0\x64\x01").await,
+        status("13", "unexpected EOF")
+    );
+    let many =
+        "cardinality violation: received multiple request messages for non-client-streaming RPC";
+    assert_eq!(
+        server.call_status(RANGE_STREAM, &[key(1), key(1)].concat()).await,
+        status("13", many)
+    );
     assert_eq!(server.call_status(RANGE_STREAM, &key(1)).await, status("0", ""));
 }
 
@@ -315,35 +356,52 @@ async fn malformed_requests_return_grpc_go_errors() {
 async fn compressed_request_gets_compressed_response() {
     let server = Server::start().await;
     let gzip = [("grpc-encoding", "gzip")];
-    let request = crate::response_body::frame(&pb::RangeRequest { key: vec![0; 900].into(), ..Default::default() }, true);
+    let request = crate::response_body::frame(
+        &pb::RangeRequest { key: vec![0; 900].into(), ..Default::default() },
+        true,
+    );
     for body in [&request.unwrap()[..], &key(900)] {
         let result = server.call(RANGE, &gzip, body).await;
-        assert_eq!((result.code.as_str(), result.encoding.as_deref(), result.data[0]), ("0", Some("gzip"), 1));
+        assert_eq!(
+            (result.code.as_str(), result.encoding.as_deref(), result.data[0]),
+            ("0", Some("gzip"), 1)
+        );
         let plain = crate::gzip::inflate(&result.data[5..], 100).unwrap();
         assert_eq!(pb::RangeResponse::decode(plain).unwrap().count, 900);
     }
     let result = server.call(KEEP_ALIVE, &gzip, &lease(9)).await;
-    assert_eq!((result.code.as_str(), result.encoding.as_deref(), result.data[0]), ("0", Some("gzip"), 1));
+    assert_eq!(
+        (result.code.as_str(), result.encoding.as_deref(), result.data[0]),
+        ("0", Some("gzip"), 1)
+    );
     let result = server.call(RANGE, &[("grpc-encoding", "identity")], &key(1)).await;
-    assert_eq!((result.code.as_str(), result.encoding.as_deref(), result.data), ("0", None, count(1)));
+    assert_eq!(
+        (result.code.as_str(), result.encoding.as_deref(), result.data),
+        ("0", None, count(1))
+    );
 }
 
 #[tokio::test]
 async fn keepalive_responses_are_ordered_and_precede_errors() {
     let server = Server::start().await;
     let result = server.call(KEEP_ALIVE, &[], &[lease(1), lease(2), lease(3)].concat()).await;
-    assert_eq!((result.data, result.code.as_str()), ([renewed(1), renewed(2), renewed(3)].concat(), "0"));
+    assert_eq!(
+        (result.data, result.code.as_str()),
+        ([renewed(1), renewed(2), renewed(3)].concat(), "0")
+    );
     let result = server.call(KEEP_ALIVE, &[], &[&lease(4)[..], b"\x09\0\0\0\0"].concat()).await;
     assert_eq!((result.data, result.code.as_str()), (renewed(4), "13"));
     assert_eq!(server.call(KEEP_ALIVE, &[], b"").await.code, "0");
     // Send more keepalives than the in-flight limit.
     let (ids, mut data) = (1..=3000, Vec::new());
-    let result = server.call(KEEP_ALIVE, &[], &ids.clone().flat_map(lease).collect::<Vec<u8>>()).await;
+    let result =
+        server.call(KEEP_ALIVE, &[], &ids.clone().flat_map(lease).collect::<Vec<u8>>()).await;
     ids.for_each(|id| data.extend(renewed(id)));
     assert!(result.data == data && result.code == "0");
 }
 
-/// As in grpc-go, response headers wait for the first message. An idle stream gets them immediately, because its client may wait for them before sending a request.
+/// As in grpc-go, response headers wait for the first message. An idle stream gets them
+/// immediately, because its client may wait for them before sending a request.
 #[tokio::test(start_paused = true)]
 async fn keepalive_headers_wait_only_for_pending_response() {
     let server = Server::start().await;
@@ -395,7 +453,8 @@ async fn deadline_cancels_every_call_kind() {
     let server = Server::start().await;
     let begin = tokio::time::Instant::now();
     for path in ["/etcdserverpb.KV/Put", WATCH, KEEP_ALIVE] {
-        let (response, _stream) = server.send(path, &[("grpc-timeout", "100m")], &[0; 5], true).await;
+        let (response, _stream) =
+            server.send(path, &[("grpc-timeout", "100m")], &[0; 5], true).await;
         assert_eq!(read_result(response).await.code, "4", "{path}");
     }
     assert_eq!(begin.elapsed().as_millis(), 300);
@@ -412,13 +471,19 @@ async fn shutdown_cancels_long_lived_streams_but_not_unary_calls() {
     let (put, _put) = server.send("/etcdserverpb.KV/Put", &[], &[0; 5], true).await;
     let (health, _health) = server.send("/grpc.health.v1.Health/Watch", &[], &[0; 5], false).await;
     let mut body = watching.await.unwrap().into_body();
-    assert_eq!(body.data().await.unwrap().unwrap(), framed(&pb::WatchResponse { watch_id: 7, ..Default::default() }));
+    assert_eq!(
+        body.data().await.unwrap().unwrap(),
+        framed(&pb::WatchResponse { watch_id: 7, ..Default::default() })
+    );
     // Half-closing does not end a watch stream.
     requests.send_data(Bytes::new(), true).unwrap();
     server.stop.send_replace(true);
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
     assert_eq!(read_result(health).await.code, "14");
-    assert!(tokio::time::timeout(Duration::from_secs(60), put).await.is_err(), "shutdown must not cancel a pending put");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(60), put).await.is_err(),
+        "shutdown must not cancel a pending put"
+    );
     assert_eq!(server.call(RANGE, &[], &key(1)).await.code, "0");
 }
 
@@ -456,7 +521,8 @@ async fn unknown_methods_return_grpc_go_errors() {
     }
 }
 
-/// Guards against bugs like GHSA-q8m4-xhhv-38mg, where methods were unprotected because their handlers skipped authorization.
+/// Guards against bugs like GHSA-q8m4-xhhv-38mg, where methods were unprotected because their
+/// handlers skipped authorization.
 #[test]
 fn every_method_except_health_requires_authorization() {
     for service in crate::methods::Service::<FakeMember>::ALL {

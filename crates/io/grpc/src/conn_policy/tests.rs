@@ -1,4 +1,5 @@
-//! Tests of the connection rules. The ping tests mirror grpc-go's `handlePing`. The clock is paused and moves only with `advance` or timers.
+//! Tests of the connection rules. The ping tests mirror grpc-go's `handlePing`. The clock is paused
+//! and moves only with `advance` or timers.
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -15,7 +16,13 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: usize) -> Vec<u8> {
 }
 
 fn goaway(last_stream: u32) -> Vec<u8> {
-    [&[0, 0, 22, 7, 0, 0, 0, 0, 0][..], &last_stream.to_be_bytes(), &[0, 0, 0, 11], b"too_many_pings"].concat()
+    [
+        &[0, 0, 22, 7, 0, 0, 0, 0, 0][..],
+        &last_stream.to_be_bytes(),
+        &[0, 0, 0, 11],
+        b"too_many_pings",
+    ]
+    .concat()
 }
 
 fn ping() -> Vec<u8> {
@@ -204,12 +211,17 @@ async fn incomplete_preface_times_out() {
         let begin = Instant::now();
         conn.client_sends(sent).await.unwrap();
         let end = conn.server.read(&mut [0; 64]).await.unwrap_err();
-        assert_eq!((end.kind(), begin.elapsed().as_secs()), (io::ErrorKind::TimedOut, PREFACE_TIMEOUT.as_secs()));
+        assert_eq!(
+            (end.kind(), begin.elapsed().as_secs()),
+            (io::ErrorKind::TimedOut, PREFACE_TIMEOUT.as_secs())
+        );
     }
     for sent in [&b"G"[..], PREFACE] {
         let mut conn = TestConnection::before_preface();
         conn.client_sends(sent).await.unwrap();
-        tokio::time::timeout(2 * PREFACE_TIMEOUT, conn.server.read(&mut [0; 64])).await.unwrap_err();
+        tokio::time::timeout(2 * PREFACE_TIMEOUT, conn.server.read(&mut [0; 64]))
+            .await
+            .unwrap_err();
     }
 }
 

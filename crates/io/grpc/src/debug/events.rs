@@ -1,5 +1,5 @@
-//! `/debug/events`: what happened to the gRPC server as a whole; golang.org/x/net/trace's page. As in grpc-go that is its
-//! services, and that it serves; errors of single connections are the log's.
+//! `/debug/events`: what happened to the gRPC server as a whole; golang.org/x/net/trace's page. As
+//! in grpc-go that is its services, and that it serves; errors of single connections are the log's.
 
 use super::html::{self, Asked, choice, row};
 use jiff::Timestamp;
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 const FAMILY: &str = "grpc.Server";
 /// Lists of a family: all, and those with an error not longer ago than that. There are no errors.
-const LISTS: [&str; 7] = ["total", "errs<10s", "errs<1m", "errs<10m", "errs<1h", "errs<10h", "errors"];
+const LISTS: [&str; 7] =
+    ["total", "errs<10s", "errs<1m", "errs<10m", "errs<1h", "errs<10h", "errors"];
 
 static SERVER: Mutex<Option<Server>> = Mutex::new(None);
 
@@ -54,9 +55,16 @@ impl Server {
         *out += "<table id=\"reqs\">\n<tr><th>When</th><th>Elapsed</th></tr>\n";
         row(out, true, &html::date(self.at), &html::seconds(self.begun.elapsed()), "oxetcd");
         let services = crate::metrics::calls::services();
-        let events = services.map(|service| format!("RegisterService({})", gocompat::quote(service)));
+        let events =
+            services.map(|service| format!("RegisterService({})", gocompat::quote(service)));
         for what in events.chain(["serving".to_owned()]).filter(|_| expanded) {
-            row(out, false, &html::time(self.at, self.at), &html::since(Duration::ZERO), &format!("... {what}"));
+            row(
+                out,
+                false,
+                &html::time(self.at, self.at),
+                &html::since(Duration::ZERO),
+                &format!("... {what}"),
+            );
         }
         *out += "</table>\n";
     }
@@ -72,7 +80,9 @@ mod tests {
         let summary = page(&Asked::of(""));
         assert!(summary.contains("[1 total]") && summary.contains("[0 errs&lt;10s]"), "{summary}");
         let all = page(&Asked::of("fam=grpc.Server&b=0&exp=1"));
-        for text in ["RegisterService(&#34;etcdserverpb.KV&#34;)", "... serving", "Family: grpc.Server"] {
+        for text in
+            ["RegisterService(&#34;etcdserverpb.KV&#34;)", "... serving", "Family: grpc.Server"]
+        {
             assert!(all.contains(text), "{text} in {all}");
         }
     }

@@ -1,4 +1,5 @@
-//! Prints HTTP/2 request headers to stderr in the format of Go's `GODEBUG=http2debug=2`. Scripts use this output to check the `:authority` that a client sent.
+//! Prints HTTP/2 request headers to stderr in the format of Go's `GODEBUG=http2debug=2`. Scripts
+//! use this output to check the `:authority` that a client sent.
 
 use http::{HeaderName, Request};
 use std::io::Write as _;
@@ -14,7 +15,10 @@ pub(crate) fn print<B>(request: &Request<B>) {
     for (name, value) in fields(request) {
         let (name, value) = (gocompat::quote(&name), gocompat::quote(&value));
         // Ignore errors, because stderr may be closed.
-        let _ = writeln!(std::io::stderr(), "{time} http2: decoded hpack field header field {name} = {value}");
+        let _ = writeln!(
+            std::io::stderr(),
+            "{time} http2: decoded hpack field header field {name} = {value}"
+        );
     }
 }
 
@@ -26,13 +30,17 @@ fn fields<B>(request: &Request<B>) -> Vec<(String, String)> {
         (":path", uri.path_and_query().map_or("", |path| path.as_str())),
         (":authority", uri.authority().map_or("", |authority| authority.as_str())),
     ];
-    let is_secret = |name: &HeaderName| SECRET.contains(&name.as_str().strip_prefix(GATEWAY_PREFIX).unwrap_or(name.as_str()));
+    let is_secret = |name: &HeaderName| {
+        SECRET.contains(&name.as_str().strip_prefix(GATEWAY_PREFIX).unwrap_or(name.as_str()))
+    };
     let text = |name: &HeaderName, value: &http::HeaderValue| match is_secret(name) {
         true => "…".to_owned(),
         false => String::from_utf8_lossy(value.as_bytes()).into_owned(),
     };
     let pseudo = pseudo.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter();
-    pseudo.chain(request.headers().iter().map(|(name, value)| (name.to_string(), text(name, value)))).collect()
+    pseudo
+        .chain(request.headers().iter().map(|(name, value)| (name.to_string(), text(name, value))))
+        .collect()
 }
 
 #[cfg(test)]
@@ -47,8 +55,13 @@ mod tests {
             .header("Grpc-Metadata-Token", "c")
             .body(());
         let fields = fields(&request.expect("the test request is valid"));
-        let printed: Vec<_> = fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", "/b"), (":authority", "a:1")];
-        assert_eq!(printed, [&pseudo[..], &[("token", "…"), ("te", "b"), ("grpc-metadata-token", "…")]].concat());
+        let printed: Vec<_> =
+            fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        let pseudo =
+            [(":method", "POST"), (":scheme", "http"), (":path", "/b"), (":authority", "a:1")];
+        assert_eq!(
+            printed,
+            [&pseudo[..], &[("token", "…"), ("te", "b"), ("grpc-metadata-token", "…")]].concat()
+        );
     }
 }

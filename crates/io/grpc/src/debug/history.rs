@@ -40,7 +40,8 @@ impl Spread {
         self.counts.iter().sum()
     }
 
-    /// As far as it can be told from powers of two: half way into the bucket where the middle call lies.
+    /// As far as it can be told from powers of two: half way into the bucket where the middle call
+    /// lies.
     fn median(&self) -> u64 {
         let (count, half) = (self.count(), (self.count() as f64 / 2.0).round() as u64);
         if count <= 1 {
@@ -67,7 +68,8 @@ impl Spread {
     pub fn html(&self) -> String {
         let count = self.count() as f64;
         let mean = if count > 0.0 { self.sum / count } else { 0.0 };
-        let deviation = if count > 0.0 { (self.squares / count - mean * mean).max(0.0).sqrt() } else { 0.0 };
+        let deviation =
+            if count > 0.0 { (self.squares / count - mean * mean).max(0.0).sqrt() } else { 0.0 };
         let mut out = String::from("<table>\n<tr>");
         for text in [
             format!("Count: {count}"),
@@ -82,14 +84,16 @@ impl Spread {
         let mut so_far = 0.0;
         for (bucket, n) in self.counts.iter().enumerate().filter(|(_, n)| **n > 0) {
             so_far += *n as f64;
-            let upper = if bucket + 1 < BUCKETS { boundary(bucket + 1) } else { i64::MAX.unsigned_abs() };
+            let upper =
+                if bucket + 1 < BUCKETS { boundary(bucket + 1) } else { i64::MAX.unsigned_abs() };
             let cell = "<td style=\"text-align:right;padding:0 0.25em\">";
             // Writing to a String can't fail.
             let _ = writeln!(
                 out,
-                "<tr><td style=\"padding:0 0 0 0.25em\">[</td>{cell}{},</td>{cell}{upper})</td>{cell}{n}</td>\
-                 {cell}{:.3}%</td>{cell}{:.3}%</td>\
-                 <td><div style=\"background-color: blue; height: 1em; width: {:.0};\"></div></td></tr>",
+                "<tr><td style=\"padding:0 0 0 \
+                 0.25em\">[</td>{cell}{},</td>{cell}{upper})</td>{cell}{n}</td>{cell}{:.3}%</\
+                 td>{cell}{:.3}%</td><td><div style=\"background-color: blue; height: 1em; width: \
+                 {:.0};\"></div></td></tr>",
                 boundary(bucket),
                 *n as f64 * 100.0 / count,
                 so_far * 100.0 / count,
@@ -129,7 +133,10 @@ impl Ring {
 
     fn sum(&self, second: u64) -> Spread {
         let recent = |of: &&(u64, Spread)| of.0 + 60 > second / self.span;
-        self.slots.iter().filter(recent).fold(Spread::default(), |sum, (_, spread)| sum.join(spread))
+        self.slots
+            .iter()
+            .filter(recent)
+            .fold(Spread::default(), |sum, (_, spread)| sum.join(spread))
     }
 }
 
@@ -178,7 +185,14 @@ mod tests {
             latency.add(7, Duration::from_micros(micros));
         }
         let page = latency.column(2, 7).unwrap().1.html();
-        for text in ["Count: 4<", "Mean: 2904<", "StdDev: 1175<", "Median: 3072<", "width: 175;", "width: 350;"] {
+        for text in [
+            "Count: 4<",
+            "Mean: 2904<",
+            "StdDev: 1175<",
+            "Median: 3072<",
+            "width: 175;",
+            "width: 350;",
+        ] {
             assert!(page.contains(text), "{text} in {page}");
         }
     }

@@ -1,8 +1,9 @@
-//! What both pages of golang.org/x/net/trace have in common: their arguments, the look of tables, times.
+//! What both pages of golang.org/x/net/trace have in common: their arguments, the look of tables,
+//! times.
 
-use crate::response_body::Body;
 use crate::health::query_pairs;
 use crate::plain::build_response;
+use crate::response_body::Body;
 use http::{HeaderValue, Response, StatusCode};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -23,11 +24,17 @@ pub(super) struct Asked {
 impl Asked {
     pub fn of(query: &str) -> Asked {
         let given = query_pairs(query);
-        let first = |name: &str| given.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
+        let first =
+            |name: &str| given.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         let family = first("fam").filter(|family| !family.is_empty());
-        let column = first("b").and_then(|column| column.parse().ok()).filter(|column| *column >= -1);
+        let column =
+            first("b").and_then(|column| column.parse().ok()).filter(|column| *column >= -1);
         let flag = |name| first(name).is_some_and(|value| gocompat::parse_bool(value) == Ok(true));
-        Asked { list: family.map(str::to_owned).zip(column), expanded: flag("exp"), traced: flag("rtraced") }
+        Asked {
+            list: family.map(str::to_owned).zip(column),
+            expanded: flag("exp"),
+            traced: flag("rtraced"),
+        }
     }
 }
 
@@ -39,23 +46,26 @@ pub(super) fn page(text: String) -> Response<Body> {
 pub(super) fn head(title: &str, name: &str, table: &str, expanded: bool) -> String {
     let bold = if expanded { "font-weight: bold;" } else { "" };
     format!(
-        "<html>\n<head>\n<title>{title}</title>\n<style type=\"text/css\">\n\
-         body {{ font-family: sans-serif; }}\n\
-         table#{table} td.family {{ padding-right: 2em; }}\n\
-         table#{table} td.active {{ padding-right: 1em; }}\n\
-         table#{table} td.latency-first {{ padding-left: 1em; }}\n\
-         table#{table} td.empty {{ color: #aaa; }}\n\
-         table#reqs {{ margin-top: 1em; }}\n\
-         table#reqs tr.first {{ {bold} }}\n\
-         table#reqs td {{ font-family: monospace; }}\n\
-         table#reqs td.when {{ text-align: right; white-space: nowrap; }}\n\
-         table#reqs td.elapsed {{ padding: 0 0.5em; text-align: right; white-space: pre; width: 10em; }}\n\
-         </style>\n</head>\n<body>\n<h1>{name}</h1>\n"
+        "<html>\n<head>\n<title>{title}</title>\n<style type=\"text/css\">\nbody {{ font-family: \
+         sans-serif; }}\ntable#{table} td.family {{ padding-right: 2em; }}\ntable#{table} \
+         td.active {{ padding-right: 1em; }}\ntable#{table} td.latency-first {{ padding-left: \
+         1em; }}\ntable#{table} td.empty {{ color: #aaa; }}\ntable#reqs {{ margin-top: 1em; \
+         }}\ntable#reqs tr.first {{ {bold} }}\ntable#reqs td {{ font-family: monospace; \
+         }}\ntable#reqs td.when {{ text-align: right; white-space: nowrap; }}\ntable#reqs \
+         td.elapsed {{ padding: 0 0.5em; text-align: right; white-space: pre; width: 10em; \
+         }}\n</style>\n</head>\n<body>\n<h1>{name}</h1>\n"
     )
 }
 
 /// A cell that leads to a list, where there is something in it.
-pub(super) fn cell(out: &mut String, class: &str, list: (&str, i64), expanded: bool, text: &str, empty: bool) {
+pub(super) fn cell(
+    out: &mut String,
+    class: &str,
+    list: (&str, i64),
+    expanded: bool,
+    text: &str,
+    empty: bool,
+) {
     let (family, column) = list;
     let class = [class, if empty { "empty" } else { "" }].join(" ");
     // Writing to a String can't fail.
@@ -75,7 +85,8 @@ pub(super) fn row(out: &mut String, first: bool, when: &str, elapsed: &str, what
     // Writing to a String can't fail.
     let _ = writeln!(
         out,
-        "<tr{class}><td class=\"when\">{when}</td><td class=\"elapsed\">{elapsed}</td><td>{}</td></tr>",
+        "<tr{class}><td class=\"when\">{when}</td><td \
+         class=\"elapsed\">{elapsed}</td><td>{}</td></tr>",
         escaped(what)
     );
 }
@@ -147,7 +158,9 @@ mod tests {
 
     #[test]
     fn times_are_shown_as_in_go() {
-        for (micros, text) in [(10, " .    10"), (1358, " .  1358"), (100_000, " .100000"), (1_500_000, "1.500000")] {
+        for (micros, text) in
+            [(10, " .    10"), (1358, " .  1358"), (100_000, " .100000"), (1_500_000, "1.500000")]
+        {
             assert_eq!(since(Duration::from_micros(micros)), text);
         }
         assert_eq!(since(Duration::ZERO), " .      ");

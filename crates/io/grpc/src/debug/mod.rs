@@ -1,4 +1,6 @@
-//! Debug endpoints: profiles (with `--enable-pprof` or the debug log level), and recent calls and events (debug log level only). As in Go etcd, any client with HTTP access to the client port can read them.
+//! Debug endpoints: profiles (with `--enable-pprof` or the debug log level), and recent calls and
+//! events (debug log level only). As in Go etcd, any client with HTTP access to the client port can
+//! read them.
 
 mod events;
 pub(crate) mod header_log;
@@ -7,8 +9,8 @@ mod html;
 mod pprof;
 pub(crate) mod requests;
 
-use crate::response_body::Body;
 use crate::plain::{self, HttpConfig};
+use crate::response_body::Body;
 use http::Response;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
@@ -34,12 +36,18 @@ pub async fn profiles(
 }
 
 /// Serves the paths under `/debug/`, except `/debug/vars`.
-pub(crate) async fn serve(config: &HttpConfig, path: &str, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn serve(
+    config: &HttpConfig,
+    path: &str,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     match path {
         "/debug/requests" if config.traces => html::page(requests::page(&html::Asked::of(&query))),
         "/debug/events" if config.traces => html::page(events::page(&html::Asked::of(&query))),
-        "/debug/pprof" if config.profiles => plain::redirect_to_directory(request.method(), "/debug/pprof/"),
+        "/debug/pprof" if config.profiles => {
+            plain::redirect_to_directory(request.method(), "/debug/pprof/")
+        }
         _ => match path.strip_prefix("/debug/pprof/").filter(|_| config.profiles) {
             Some(name) => pprof::serve(name, &query, request.into_body()).await,
             None => plain::error(StatusCode::NOT_FOUND, "404 page not found"),

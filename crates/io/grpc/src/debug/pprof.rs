@@ -1,11 +1,13 @@
 //! Serves `/debug/pprof/` like Go's net/http/pprof, with profiles that `go tool pprof` can read.
 //!
-//! Profiles of the Go runtime map to their closest equivalent: threads for goroutines, and jemalloc samples for the heap. Contention is not sampled, so the block and mutex profiles are empty. A Go program that does not enable sampling behaves the same, apart from runtime-internal locks.
+//! Profiles of the Go runtime map to their closest equivalent: threads for goroutines, and jemalloc
+//! samples for the heap. Contention is not sampled, so the block and mutex profiles are empty. A Go
+//! program that does not enable sampling behaves the same, apart from runtime-internal locks.
 
-use crate::response_body::Body;
 use crate::gateway::run_blocking;
 use crate::health::query_pairs;
 use crate::plain::{build_response, error, text_response};
+use crate::response_body::Body;
 use bytes::Bytes;
 use http::header::{CONTENT_DISPOSITION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
@@ -26,13 +28,20 @@ const ADDRESSES_MAX: usize = 1 << 20;
 /// Profile names and their descriptions for the index page.
 const PROFILES: [(&str, &str); 9] = [
     ("allocs", "A sampling of all past memory allocations"),
-    ("block", "Blocking on synchronization primitives. Always empty, because oxetcd does not sample it"),
+    (
+        "block",
+        "Blocking on synchronization primitives. Always empty, because oxetcd does not sample it",
+    ),
     ("cmdline", "The command line invocation of the current program"),
     ("goroutine", "All current threads, without stack traces"),
     ("heap", "A sampling of memory allocations of live objects"),
     ("mutex", "Holders of contended mutexes. Always empty, because oxetcd does not sample them"),
     ("profile", "CPU profile. You can specify the duration in the seconds GET parameter"),
-    ("symbol", "Maps given program counters to function names. Counters can be specified in a GET raw query or POST body, multiple counters are separated by '+'"),
+    (
+        "symbol",
+        "Maps given program counters to function names. Counters can be specified in a GET raw \
+         query or POST body, multiple counters are separated by '+'",
+    ),
     ("threadcreate", "All current threads, without stack traces"),
 ];
 
@@ -63,8 +72,9 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
 
 fn index() -> Response<Body> {
     let mut page = String::from(
-        "<html>\n<head><title>/debug/pprof/</title></head>\n<body>\n/debug/pprof/\n<br>\n\
-         <p>Set debug=1 as a query parameter to read a profile as text</p>\n<br>\nTypes of profiles available:\n<ul>\n",
+        "<html>\n<head><title>/debug/pprof/</title></head>\n<body>\n/debug/pprof/\n<br>\n<p>Set \
+         debug=1 as a query parameter to read a profile as text</p>\n<br>\nTypes of profiles \
+         available:\n<ul>\n",
     );
     for (name, description) in PROFILES {
         // Writing to a String can't fail.
@@ -81,7 +91,11 @@ fn numeric_param(query: &str, name: &str) -> u64 {
 }
 
 fn download(name: &'static str, profile: Vec<u8>) -> Response<Body> {
-    let mut response = build_response(StatusCode::OK, HeaderValue::from_static("application/octet-stream"), profile);
+    let mut response = build_response(
+        StatusCode::OK,
+        HeaderValue::from_static("application/octet-stream"),
+        profile,
+    );
     let file = match name {
         "allocs" => "attachment; filename=\"allocs\"",
         "block" => "attachment; filename=\"block\"",
@@ -100,15 +114,23 @@ async fn cpu_profile(query: &str) -> HandlerResult {
     let seconds = match numeric_param(query, "seconds") {
         0 => DEFAULT_SECONDS,
         seconds if seconds > MAX_SECONDS => {
-            return Err((StatusCode::BAD_REQUEST, format!("invalid seconds={seconds}: the maximum profile duration is {MAX_SECONDS} s")));
+            return Err((
+                StatusCode::BAD_REQUEST,
+                format!(
+                    "invalid seconds={seconds}: the maximum profile duration is {MAX_SECONDS} s"
+                ),
+            ));
         }
         seconds => seconds,
     };
-    let failed = |err: String| (StatusCode::INTERNAL_SERVER_ERROR, format!("Could not enable CPU profiling: {err}"));
+    let failed = |err: String| {
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("Could not enable CPU profiling: {err}"))
+    };
     let profiler = CpuProfiler::start().map_err(failed)?;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let samples = profiler.finish().map_err(failed)?;
-    let profile = run_blocking(move || Ok(samples.into_profile().into_bytes())).await.map_err(failed)?;
+    let profile =
+        run_blocking(move || Ok(samples.into_profile().into_bytes())).await.map_err(failed)?;
     Ok(download("profile", profile))
 }
 
@@ -118,7 +140,13 @@ async fn heap(default_type: DefaultSampleType, query: &str) -> HandlerResult {
     if let Some(duration) = delta_duration(query)? {
         let before = run_blocking(Heap::now).await.map_err(failed)?;
         tokio::time::sleep(duration).await;
-        let delta = move || Ok(Heap::now()?.since(before).profile(default_type).with_duration(duration).into_bytes());
+        let delta = move || {
+            Ok(Heap::now()?
+                .since(before)
+                .profile(default_type)
+                .with_duration(duration)
+                .into_bytes())
+        };
         return Ok(download(name, run_blocking(delta).await.map_err(failed)?));
     }
     let as_text = numeric_param(query, "debug") > 0;
@@ -131,7 +159,9 @@ async fn heap(default_type: DefaultSampleType, query: &str) -> HandlerResult {
 }
 
 async fn thread_profile(name: &str, query: &str) -> HandlerResult {
-    let failed = |e: std::io::Error| (StatusCode::INTERNAL_SERVER_ERROR, format!("/proc: {}", gocompat::format_os_error(&e)));
+    let failed = |e: std::io::Error| {
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("/proc: {}", gocompat::format_os_error(&e)))
+    };
     let threads = threads::all().map_err(failed)?;
     let name = if name == "goroutine" { "goroutine" } else { "threadcreate" };
     if let Some(duration) = delta_duration(query)? {
@@ -150,14 +180,22 @@ async fn contention(name: &'static str, query: &str) -> HandlerResult {
     let duration = delta_duration(query)?.unwrap_or_default();
     tokio::time::sleep(duration).await;
     if numeric_param(query, "debug") > 0 {
-        let (title, more) = if name == "mutex" { (name, "sampling period=0\n") } else { ("contention", "") };
-        return Ok(text_response(StatusCode::OK, format!("--- {title}:\ncycles/second=1000000000\n{more}")));
+        let (title, more) =
+            if name == "mutex" { (name, "sampling period=0\n") } else { ("contention", "") };
+        return Ok(text_response(
+            StatusCode::OK,
+            format!("--- {title}:\ncycles/second=1000000000\n{more}"),
+        ));
     }
     let types = [("contentions", "count"), ("delay", "nanoseconds")];
-    Ok(download(name, Profile::new(&types).with_period(types[0], 1).with_duration(duration).into_bytes()))
+    Ok(download(
+        name,
+        Profile::new(&types).with_period(types[0], 1).with_duration(duration).into_bytes(),
+    ))
 }
 
-/// Returns the duration of the delta profile requested with the `seconds` parameter, if any. The error messages match Go's.
+/// Returns the duration of the delta profile requested with the `seconds` parameter, if any. The
+/// error messages match Go's.
 fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)> {
     if !query_pairs(query).iter().any(|(key, value)| key == "seconds" && !value.is_empty()) {
         return Ok(None);
@@ -189,7 +227,8 @@ async fn symbol(query: &str, body: Incoming) -> HandlerResult {
     Ok(text_response(StatusCode::OK, text))
 }
 
-/// Parses a list of decimal or hexadecimal addresses such as `0x55d0+0x55e8`. As in Go, invalid entries are skipped.
+/// Parses a list of decimal or hexadecimal addresses such as `0x55d0+0x55e8`. As in Go, invalid
+/// entries are skipped.
 pub(crate) fn addresses(text: &str) -> impl Iterator<Item = usize> {
     text.split('+').filter_map(|word| {
         let word = word.trim();
@@ -206,7 +245,10 @@ async fn read_body(body: Incoming) -> Result<Bytes, (StatusCode, String)> {
     let mut collected = Vec::new();
     while let Some(chunk) = source.next().await {
         if collected.len() + chunk.len() > ADDRESSES_MAX {
-            return Err((StatusCode::PAYLOAD_TOO_LARGE, format!("address list exceeds the limit of {ADDRESSES_MAX} bytes")));
+            return Err((
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!("address list exceeds the limit of {ADDRESSES_MAX} bytes"),
+            ));
         }
         collected.extend_from_slice(&chunk);
     }
@@ -219,7 +261,8 @@ mod tests {
 
     #[test]
     fn invalid_addresses_are_skipped() {
-        let collected: Vec<_> = addresses("0x10+17+x+0xfg+0+ 0x20\n+99999999999999999999").collect();
+        let collected: Vec<_> =
+            addresses("0x10+17+x+0xfg+0+ 0x20\n+99999999999999999999").collect();
         assert_eq!(collected, [16, 17, 32]);
     }
 

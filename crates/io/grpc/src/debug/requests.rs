@@ -1,7 +1,9 @@
-//! `/debug/requests`: gRPC calls that go on, the last ten of each service that took at least so long, and the last ten that
-//! failed; golang.org/x/net/trace's page. Remembered at debug level only.
+//! `/debug/requests`: gRPC calls that go on, the last ten of each service that took at least so
+//! long, and the last ten that failed; golang.org/x/net/trace's page. Remembered at debug level
+//! only.
 //!
-//! Unlike Go's, it shows no values, no passwords and no tokens: of a request what the log shows of it, of an answer its size.
+//! Unlike Go's, it shows no values, no passwords and no tokens: of a request what the log shows of
+//! it, of an answer its size.
 
 use super::history::Latency;
 use super::html::{self, Asked, choice, row};
@@ -169,7 +171,11 @@ impl Trace {
 
     fn add(&mut self, what: String) {
         let before = self.events.last().map_or(self.at, |event| event.at);
-        let what = if what.chars().count() > TEXT_MAX { what.chars().take(TEXT_MAX).collect() } else { what };
+        let what = if what.chars().count() > TEXT_MAX {
+            what.chars().take(TEXT_MAX).collect()
+        } else {
+            what
+        };
         if self.events.len() == EVENTS_MAX {
             // Two the first time: the one that is taken out, and the one that tells of it.
             self.forgotten += if self.forgotten == 0 { 2 } else { 1 };
@@ -184,7 +190,8 @@ impl Trace {
         let took = self.took.unwrap_or_else(|| self.begun.elapsed());
         row(out, true, &html::date(self.at), &html::seconds(took), &self.title);
         for Event { at, before, what } in self.events.iter().filter(|_| expanded) {
-            let elapsed = html::since(Duration::try_from(at.duration_since(*before)).unwrap_or_default());
+            let elapsed =
+                html::since(Duration::try_from(at.duration_since(*before)).unwrap_or_default());
             row(out, false, &html::time(*at, *before), &elapsed, &format!("... {what}"));
         }
     }
@@ -231,7 +238,9 @@ fn status(service: &str, family: &Family, expanded: bool, out: &mut String) {
     for ((column, list), text) in (0..).zip(&family.lists).zip(shown) {
         html::cell(out, "", (&name, column), expanded, text, list.is_empty());
     }
-    for (column, (text, class)) in (LISTS..).zip([("minute", "latency-first"), ("hour", ""), ("total", "")]) {
+    for (column, (text, class)) in
+        (LISTS..).zip([("minute", "latency-first"), ("hour", ""), ("total", "")])
+    {
         html::cell(out, class, (&name, column as i64), false, text, false);
     }
     *out += "</tr>\n";
@@ -251,14 +260,24 @@ impl Family {
             }
             None => {
                 if let Some((over, spread)) = self.latency.column(at - LISTS, second()) {
-                    *out += &format!("<h4>Latency (&micro;s) of {name} over {over}</h4>\n{}", spread.html());
+                    *out += &format!(
+                        "<h4>Latency (&micro;s) of {name} over {over}</h4>\n{}",
+                        spread.html()
+                    );
                 }
             }
         }
     }
 }
 
-fn traces(name: &str, column: i64, asked: &Asked, list: &[&Arc<Mutex<Trace>>], all: usize, out: &mut String) {
+fn traces(
+    name: &str,
+    column: i64,
+    asked: &Asked,
+    list: &[&Arc<Mutex<Trace>>],
+    all: usize,
+    out: &mut String,
+) {
     if list.is_empty() {
         return;
     }
@@ -290,12 +309,17 @@ mod tests {
         remember();
         const NAME: &str = "grpc.Recv.tests.Listed";
         let asked = |query: &str| page(&Asked::of(query));
-        let call = Active::begin("tests.Listed", "Get", None, Some(Duration::from_secs(5))).unwrap();
+        let call =
+            Active::begin("tests.Listed", "Get", None, Some(Duration::from_secs(5))).unwrap();
         call.note(|| "recv: <key>".to_owned());
         let going = asked(&format!("fam={NAME}&b=-1&exp=1"));
-        for text in
-            ["[1 active]", "Active Requests", "/tests.Listed/Get", "RPC: from @ deadline:5s", "recv: &lt;key&gt;"]
-        {
+        for text in [
+            "[1 active]",
+            "Active Requests",
+            "/tests.Listed/Get",
+            "RPC: from @ deadline:5s",
+            "recv: &lt;key&gt;",
+        ] {
             assert!(going.contains(text), "{text} in {going}");
         }
         call.fail(&Status::not_found("no such key"));
@@ -303,12 +327,19 @@ mod tests {
         drop(call);
         for column in [0, FAILED] {
             let over = asked(&format!("fam={NAME}&b={column}&exp=1"));
-            for text in ["[0 active]", "Completed Requests", "rpc error: code = NotFound desc = no such key"] {
+            for text in [
+                "[0 active]",
+                "Completed Requests",
+                "rpc error: code = NotFound desc = no such key",
+            ] {
                 assert!(over.contains(text), "{text} in {over}");
             }
         }
         assert!(!asked(&format!("fam={NAME}&b=5")).contains("Completed"), "it took no second");
-        assert!(!asked(&format!("fam={NAME}&b=0&rtraced=1")).contains("Completed"), "nobody traced it");
+        assert!(
+            !asked(&format!("fam={NAME}&b=0&rtraced=1")).contains("Completed"),
+            "nobody traced it"
+        );
         assert!(asked(&format!("fam={NAME}&b=11")).contains("Count: 1<"));
         assert!(!asked("fam=<script>&b=0").contains("<script>"));
     }
@@ -322,12 +353,17 @@ mod tests {
         }
         let page = page(&Asked::of("fam=grpc.Recv.tests.Limits&b=0&exp=1"));
         assert_eq!(page.matches("/tests.Limits/Get").count(), LIST_MAX);
-        // The first that is still there: of 21 events, 4 and 5 with the word for the others between them.
+        // The first that is still there: of 21 events, 4 and 5 with the word for the others between
+        // them.
         let shown: Vec<_> = ["event 5.2.", "(12 events discarded)", "event 5.15.", "event 5.19."]
             .iter()
             .map(|text| page.contains(text))
             .collect();
         assert_eq!(shown, [true; 4], "{page}");
-        assert!(!page.contains("event 5.3.") && !page.contains("event 5.14.") && !page.contains("event 4."));
+        assert!(
+            !page.contains("event 5.3.")
+                && !page.contains("event 5.14.")
+                && !page.contains("event 4.")
+        );
     }
 }

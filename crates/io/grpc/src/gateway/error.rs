@@ -1,4 +1,5 @@
-//! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and `google.rpc.Status`.
+//! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and
+//! `google.rpc.Status`.
 
 use crate::response_body::Body;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
@@ -14,9 +15,13 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 pub(crate) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or(StatusCode::BAD_REQUEST),
+        Code::Cancelled => {
+            StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or(StatusCode::BAD_REQUEST)
+        }
         Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
@@ -47,7 +52,8 @@ pub(crate) fn error_response(err: &Status) -> Response<Body> {
     response
 }
 
-/// Builds grpc-gateway's response to a request that matches no route. `code` is the gRPC equivalent of `status`.
+/// Builds grpc-gateway's response to a request that matches no route. `code` is the gRPC equivalent
+/// of `status`.
 pub(crate) fn no_route(status: StatusCode, code: Code, message: &str) -> Response<Body> {
     json_response(status, status_json(&Status::new(code, message)).to_string())
 }
@@ -78,7 +84,10 @@ mod tests {
 
     #[test]
     fn errors_have_code_and_message_and_no_details() {
-        assert_eq!(error_line(&Status::out_of_range("a < b")), "{\"error\":{\"code\":11,\"message\":\"a \\u003c b\"}}\n");
+        assert_eq!(
+            error_line(&Status::out_of_range("a < b")),
+            "{\"error\":{\"code\":11,\"message\":\"a \\u003c b\"}}\n"
+        );
         assert_eq!(status_json(&Status::unknown("")).to_string(), r#"{"code":2}"#);
         assert_eq!(http_status(Code::Cancelled).as_u16(), 499);
         let response = error_response(&Status::unauthenticated("etcdserver: invalid auth token"));

@@ -5,29 +5,30 @@
 //! websocket ─┘      (once per message)      (same checks, limits and metrics as any other call)
 //! ```
 //!
-//! Go etcd's gateway connects to its own gRPC server. This one dispatches the call directly, with the same metadata.
+//! Go etcd's gateway connects to its own gRPC server. This one dispatches the call directly, with
+//! the same metadata.
 
-mod response;
 mod error;
 mod json;
+mod normalize;
+mod response;
 mod routes;
 mod source;
-mod normalize;
 mod values;
 mod websocket;
 
-pub(crate) use response::run_blocking;
 pub(crate) use json::{decode_request, encode_response, method_descriptors};
+pub(crate) use response::run_blocking;
 pub(crate) use source::{RequestBody, Source};
 pub(crate) use websocket::{is_upgrade, upgrade};
 
-use crate::response_body::Body;
-use crate::member_api::MemberApi;
 use crate::budget::{claimed, guarded};
-use crate::dispatch::{self, ServerState, ConnectionInfo};
+use crate::dispatch::{self, ConnectionInfo, ServerState};
+use crate::member_api::MemberApi;
 use crate::methods::Kind;
+use crate::response_body::Body;
 use bytes::Bytes;
-use error::{no_route, error_response};
+use error::{error_response, no_route};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use prost_reflect::MessageDescriptor;
@@ -48,12 +49,17 @@ pub(crate) struct GatewayRequest {
     /// The percent-decoded request path.
     pub path: String,
     pub headers: HeaderMap,
-    /// The connection, without its TLS identity: a client certificate does not authenticate a gateway request.
+    /// The connection, without its TLS identity: a client certificate does not authenticate a
+    /// gateway request.
     pub conn: ConnectionInfo,
 }
 
 /// Serves a gateway request whose JSON body is read from `source`.
-pub(crate) async fn serve<M: MemberApi>(server: Arc<ServerState<M>>, request: GatewayRequest, mut source: Source) -> Response<Body> {
+pub(crate) async fn serve<M: MemberApi>(
+    server: Arc<ServerState<M>>,
+    request: GatewayRequest,
+    mut source: Source,
+) -> Response<Body> {
     let Some(path) = routes::method_of(&request.path) else {
         source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
@@ -90,10 +96,12 @@ pub(crate) async fn serve<M: MemberApi>(server: Arc<ServerState<M>>, request: Ga
             tokio::spawn(forward_requests(values, input, out));
             RequestBody::Many(requests)
         }
-        Kind::Unary(_) | Kind::UnaryService(_) | Kind::ServerStreaming(_) => match read_single_request(&mut values, input).await {
-            Ok(message) => RequestBody::One(Some(message)),
-            Err(err) => return error_response(&err),
-        },
+        Kind::Unary(_) | Kind::UnaryService(_) | Kind::ServerStreaming(_) => {
+            match read_single_request(&mut values, input).await {
+                Ok(message) => RequestBody::One(Some(message)),
+                Err(err) => return error_response(&err),
+            }
+        }
     };
     let call = dispatch::grpc(&server, &request.conn, head, |()| requests);
     let response = match call.await {
@@ -106,25 +114,33 @@ pub(crate) async fn serve<M: MemberApi>(server: Arc<ServerState<M>>, request: Ga
     }
 }
 
-/// Returns the bytes of memory that converting one request may take. The request budget does not bound this, because it
-/// never refuses a single claim for its size.
+/// Returns the bytes of memory that converting one request may take. The request budget does not
+/// bound this, because it never refuses a single claim for its size.
 fn memory_limit(max_message: usize) -> usize {
-    // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three times the JSON.
+    // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three
+    // times the JSON.
     max_message.saturating_mul(32).max(512 << 20)
 }
 
-/// Returns the method from `X-HTTP-Method-Override`. As in grpc-gateway, the header only applies to a form POST.
+/// Returns the method from `X-HTTP-Method-Override`. As in grpc-gateway, the header only applies to
+/// a form POST.
 fn method_override(request: &GatewayRequest) -> Option<Method> {
-    let form = request.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
+    let form =
+        request.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
     let header = request.headers.get("x-http-method-override").filter(|v| !v.is_empty())?;
     let method = || Method::from_bytes(header.to_str().ok()?.to_ascii_uppercase().as_bytes()).ok();
     (form && request.method == Method::POST).then(method).flatten()
 }
 
-/// Reads and converts the only request of a unary or server-streaming call. An empty body is an empty message.
-async fn read_single_request(values: &mut ValueReader, descriptor: MessageDescriptor) -> Result<Bytes, Status> {
+/// Reads and converts the only request of a unary or server-streaming call. An empty body is an
+/// empty message.
+async fn read_single_request(
+    values: &mut ValueReader,
+    descriptor: MessageDescriptor,
+) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-    // The conversion continues on another thread if the client cancels, so the claim goes with the value.
+    // The conversion continues on another thread if the client cancels, so the claim goes with the
+    // value.
     let message = decode_json(descriptor, guarded(value, values.release())).await;
     message.map_err(Status::invalid_argument)
 }
@@ -136,8 +152,14 @@ async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Byte
     }
 }
 
-/// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, invalid JSON silently ends the input while responses continue. Exceeding a memory limit fails the call, because valid requests would otherwise be lost silently.
-async fn forward_requests(mut values: ValueReader, descriptor: MessageDescriptor, out: mpsc::Sender<Result<Bytes, Status>>) {
+/// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, invalid
+/// JSON silently ends the input while responses continue. Exceeding a memory limit fails the call,
+/// because valid requests would otherwise be lost silently.
+async fn forward_requests(
+    mut values: ValueReader,
+    descriptor: MessageDescriptor,
+    out: mpsc::Sender<Result<Bytes, Status>>,
+) {
     loop {
         let value = tokio::select! {
             value = values.next() => value,
@@ -168,7 +190,15 @@ fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<
     }
     for (name, value) in headers {
         let known = |name: &&str| {
-            ["token", "authorization", "hasleader", "client-api-version", "traceparent", "tracestate"].contains(name)
+            [
+                "token",
+                "authorization",
+                "hasleader",
+                "client-api-version",
+                "traceparent",
+                "tracestate",
+            ]
+            .contains(name)
         };
         let name = name.as_str().strip_prefix(METADATA_PREFIX).filter(known);
         if let Some(name) = name.and_then(|name| HeaderName::from_bytes(name.as_bytes()).ok()) {
@@ -177,7 +207,8 @@ fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<
     }
     if let Some(timeout) = headers.get("grpc-timeout") {
         let known = dispatch::parse_grpc_timeout(Some(timeout));
-        let text = || format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout.as_bytes()));
+        let text =
+            || format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout.as_bytes()));
         known.map_err(|_| Status::invalid_argument(text()))?;
         metadata.insert("grpc-timeout", timeout.clone());
     }

@@ -1,11 +1,14 @@
-//! Rewrites JSON values that Go's protojson accepts and prost-reflect does not: base64 with line breaks (Ruby's
-//! `Base64.encode64`, Python's `encodebytes`), and integers that have a fraction or an exponent (`"1.0"`, `1e18`).
+//! Rewrites JSON values that Go's protojson accepts and prost-reflect does not: base64 with line
+//! breaks (Ruby's `Base64.encode64`, Python's `encodebytes`), and integers that have a fraction or
+//! an exponent (`"1.0"`, `1e18`).
 //!
-//! This runs only for a request that has failed to parse or has such a number. It does not validate the JSON.
+//! This runs only for a request that has failed to parse or has such a number. It does not validate
+//! the JSON.
 
 use prost_reflect::{Kind, MessageDescriptor};
 
-/// Returns `json`, a request of type `request`, with its base64 and integer values in canonical form, or `None` if nothing changes.
+/// Returns `json`, a request of type `request`, with its base64 and integer values in canonical
+/// form, or `None` if nothing changes.
 pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<u8>> {
     // The type of each open object, and of the next value. `None` stands for an unknown field.
     let mut objects: Vec<Option<Kind>> = Vec::new();
@@ -16,7 +19,9 @@ pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<
         let token;
         (token, rest) = rest.split_at(match first {
             b'"' => string_length(rest)?,
-            b'-' | b'0'..=b'9' => rest.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count(),
+            b'-' | b'0'..=b'9' => {
+                rest.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count()
+            }
             _ => 1,
         });
         let mut replacement = None;
@@ -24,8 +29,12 @@ pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<
             b'{' => objects.push(expected.take()),
             // The next element of a list has the same type as the one that ends here.
             b'}' => expected = objects.pop()?,
-            b'"' if rest.trim_ascii_start().starts_with(b":") => expected = field_kind(objects.last()?.as_ref(), token),
-            b'"' | b'-' | b'0'..=b'9' => replacement = expected.as_ref().and_then(|kind| normalize_value(kind, token)),
+            b'"' if rest.trim_ascii_start().starts_with(b":") => {
+                expected = field_kind(objects.last()?.as_ref(), token)
+            }
+            b'"' | b'-' | b'0'..=b'9' => {
+                replacement = expected.as_ref().and_then(|kind| normalize_value(kind, token))
+            }
             _ => {}
         }
         out.extend_from_slice(replacement.as_deref().unwrap_or(token));
@@ -47,7 +56,10 @@ fn string_length(json: &[u8]) -> Option<usize> {
 
 fn field_kind(object: Option<&Kind>, key: &[u8]) -> Option<Kind> {
     let (message, name) = (object?.as_message()?, str::from_utf8(key).ok()?.trim_matches('"'));
-    message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name)).map(|field| field.kind())
+    message
+        .get_field_by_name(name)
+        .or_else(|| message.get_field_by_json_name(name))
+        .map(|field| field.kind())
 }
 
 fn normalize_value(kind: &Kind, token: &[u8]) -> Option<Vec<u8>> {
@@ -63,7 +75,8 @@ fn normalize_value(kind: &Kind, token: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Returns the value of a JSON number without rounding, or `None` if it is malformed, fractional or too large.
+/// Returns the value of a JSON number without rounding, or `None` if it is malformed, fractional or
+/// too large.
 fn exact_integer(text: &str) -> Option<i128> {
     text.parse::<serde_json::Number>().ok()?;
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));

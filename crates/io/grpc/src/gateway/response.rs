@@ -1,10 +1,11 @@
-//! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of JSON per message for a stream.
+//! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of
+//! JSON per message for a stream.
 
 use super::error::{JSON, error_line, error_response, stream_error_response};
 use super::json::{encode_response, escape_html};
-use crate::response_body::{Body, StreamingBody};
 use crate::budget::{Owner, guarded};
 use crate::messages::PREFIX_LEN;
+use crate::response_body::{Body, StreamingBody};
 use crate::responses::{self, Unsent};
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
@@ -15,7 +16,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tonic::{Code, Status};
 
-/// Maximum size in bytes of a message that is converted on the network thread, which takes about 1 ms. Larger messages use the blocking pool.
+/// Maximum size in bytes of a message that is converted on the network thread, which takes about 1
+/// ms. Larger messages use the blocking pool.
 pub(crate) const INLINE_MAX: usize = 64 << 10;
 
 /// The header in which grpc-gateway forwards the content type of the gRPC response.
@@ -34,7 +36,8 @@ impl ResponseReader {
         ResponseReader { body: response.into_body(), buffer: BytesMut::new(), end }
     }
 
-    /// Polls for the next message or error. Returns `None` after the last message of a successful call.
+    /// Polls for the next message or error. Returns `None` after the last message of a successful
+    /// call.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(message) = self.split() {
@@ -48,7 +51,10 @@ impl ResponseReader {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.buffer.extend_from_slice(&data),
-                    Err(frame) => self.end = frame.into_trailers().ok().and_then(|t| Status::from_header_map(&t)),
+                    Err(frame) => {
+                        self.end =
+                            frame.into_trailers().ok().and_then(|t| Status::from_header_map(&t))
+                    }
                 },
                 None => self.end = Some(Status::internal("gRPC response ended without a status")),
                 Some(Err(never)) => match never {},
@@ -69,7 +75,11 @@ impl ResponseReader {
 }
 
 /// Converts a unary gRPC response to a JSON response.
-pub(crate) async fn unary(owner: &Owner, descriptor: MessageDescriptor, response: Response<Body>) -> Response<Body> {
+pub(crate) async fn unary(
+    owner: &Owner,
+    descriptor: MessageDescriptor,
+    response: Response<Body>,
+) -> Response<Body> {
     let mut reader = ResponseReader::new(response);
     let mut message = Bytes::new();
     while let Some(reply) = reader.next().await {
@@ -99,14 +109,25 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(e.to_string()))
 }
 
-/// Converts a streaming gRPC response to newline-delimited JSON. As in grpc-gateway, the headers wait for the first message.
-pub(crate) async fn stream(owner: &Owner, descriptor: MessageDescriptor, response: Response<Body>) -> Response<Body> {
+/// Converts a streaming gRPC response to newline-delimited JSON. As in grpc-gateway, the headers
+/// wait for the first message.
+pub(crate) async fn stream(
+    owner: &Owner,
+    descriptor: MessageDescriptor,
+    response: Response<Body>,
+) -> Response<Body> {
     let mut reader = ResponseReader::new(response);
     match reader.next().await {
         None => Response::new(Body::Empty),
         Some(Err(err)) => stream_error_response(&err),
         Some(Ok(first)) => {
-            let lines = JsonLines { first: Some(first), reader, descriptor, owner: owner.clone(), finished: false };
+            let lines = JsonLines {
+                first: Some(first),
+                reader,
+                descriptor,
+                owner: owner.clone(),
+                finished: false,
+            };
             with_metadata(json_response(Body::Stream(Box::new(lines))))
         }
     }

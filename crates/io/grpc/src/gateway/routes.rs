@@ -1,4 +1,5 @@
-//! The gateway's routing table. Every method except `KV.RangeStream` has a route, and some have two.
+//! The gateway's routing table. Every method except `KV.RangeStream` has a route, and some have
+//! two.
 
 /// Maps each HTTP path, relative to `/v3/`, to its gRPC method.
 const ROUTES: &[(&str, &str)] = &[

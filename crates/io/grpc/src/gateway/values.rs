@@ -1,4 +1,5 @@
-//! Splits a byte stream into consecutive JSON values. As in grpc-gateway, streaming requests are concatenated values, and a unary call uses only the first value of its body.
+//! Splits a byte stream into consecutive JSON values. As in grpc-gateway, streaming requests are
+//! concatenated values, and a unary call uses only the first value of its body.
 //!
 //! This module only finds where each value ends. The JSON parser validates it later.
 
@@ -39,7 +40,8 @@ impl ValueReader {
         self.claim.owner()
     }
 
-    /// Returns the next JSON value, or `None` at the end of the body. The last value may be truncated.
+    /// Returns the next JSON value, or `None` at the end of the body. The last value may be
+    /// truncated.
     ///
     /// # Errors
     /// Fails if the value is too large or the [budget](crate::budget) is exhausted.
@@ -52,8 +54,10 @@ impl ValueReader {
             self.footprint += json_footprint(&self.buffer[start..self.scanner.pos]);
             if self.footprint > self.limit {
                 let limit = self.limit;
-                let text =
-                    format!("oxetcd: the JSON of this request needs more than {limit} bytes of memory; split it");
+                let text = format!(
+                    "oxetcd: the JSON of this request needs more than {limit} bytes of memory; \
+                     split it"
+                );
                 return Err(Status::resource_exhausted(text));
             }
             if let Some(end) = end {
@@ -77,14 +81,15 @@ impl ValueReader {
         }
     }
 
-    /// Frees the buffer when no more values are wanted, and returns the claim of the last value. The body is left unread.
+    /// Frees the buffer when no more values are wanted, and returns the claim of the last value.
+    /// The body is left unread.
     pub fn release(&mut self) -> Claim {
         self.buffer = BytesMut::new();
         self.claim.take()
     }
 
-    /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is copied, because it would
-    /// keep the whole buffer alive.
+    /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is
+    /// copied, because it would keep the whole buffer alive.
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
         self.claim.hold(std::mem::take(&mut self.footprint) + (self.buffer.len() - n))?;
         let value = self.buffer.split_to(n).freeze();
@@ -120,7 +125,8 @@ enum ScanState {
 }
 
 impl Scanner {
-    /// Resumes scanning, and returns the end offset of the value once it is complete. `bytes` must start with the input of the previous call.
+    /// Resumes scanning, and returns the end offset of the value once it is complete. `bytes` must
+    /// start with the input of the previous call.
     pub fn scan(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(byte) = bytes.get(self.pos) {
             if self.state == ScanState::Literal && !is_literal_byte(*byte) {
@@ -173,8 +179,11 @@ mod tests {
     use super::*;
 
     async fn read_all(body: &[u8], chunk_len: usize, limit: usize) -> Result<Vec<String>, Status> {
-        let mut values =
-            ValueReader::new(&Owner::default(), Source::from_chunks(body.chunks(chunk_len).map(Bytes::copy_from_slice)), limit);
+        let mut values = ValueReader::new(
+            &Owner::default(),
+            Source::from_chunks(body.chunks(chunk_len).map(Bytes::copy_from_slice)),
+            limit,
+        );
         let mut collected = Vec::new();
         while let Some(value) = values.next().await? {
             collected.push(String::from_utf8_lossy(value.trim_ascii()).into_owned());
@@ -185,10 +194,22 @@ mod tests {
     #[tokio::test]
     async fn values_are_found_at_any_chunk_size() {
         let body = br#" {"a":"}\"]{"} {} [1,{"b":[]}]"x\\" 12 null{"c":1}{"cut":"#;
-        let expected =
-            [r#"{"a":"}\"]{"}"#, "{}", r#"[1,{"b":[]}]"#, r#""x\\""#, "12", "null", r#"{"c":1}"#, r#"{"cut":"#];
+        let expected = [
+            r#"{"a":"}\"]{"}"#,
+            "{}",
+            r#"[1,{"b":[]}]"#,
+            r#""x\\""#,
+            "12",
+            "null",
+            r#"{"c":1}"#,
+            r#"{"cut":"#,
+        ];
         for chunk_len in 1..=body.len() {
-            assert_eq!(read_all(body, chunk_len, 10_000).await.unwrap(), expected, "chunk size {chunk_len}");
+            assert_eq!(
+                read_all(body, chunk_len, 10_000).await.unwrap(),
+                expected,
+                "chunk size {chunk_len}"
+            );
         }
         assert_eq!(read_all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
         assert_eq!(read_all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);

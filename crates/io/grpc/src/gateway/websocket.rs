@@ -1,16 +1,18 @@
-//! Serves the gateway over a websocket, for browsers that cannot stream request bodies. Each client message is a part of the request body, and each response line is sent as a text message. Errors are also sent as messages, because there is no HTTP status.
+//! Serves the gateway over a websocket, for browsers that cannot stream request bodies. Each client
+//! message is a part of the request body, and each response line is sent as a text message. Errors
+//! are also sent as messages, because there is no HTTP status.
 
 use super::{GatewayRequest, Source};
-use crate::response_body::Body;
-use crate::member_api::MemberApi;
 use crate::budget::{CONNECTIONS, Claim, claimed};
-use crate::dispatch::{ServerState, ConnectionInfo};
+use crate::dispatch::{ConnectionInfo, ServerState};
+use crate::member_api::MemberApi;
+use crate::response_body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
 use http::header::{
-    AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
-    SEC_WEBSOCKET_VERSION, UPGRADE,
+    AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
@@ -33,14 +35,16 @@ const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Number of websocket messages buffered in each direction.
 const CHANNEL_CAPACITY: usize = 4;
 
-/// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64 needs 8. There has to
-/// be a limit because tungstenite allocates a frame's announced length before its payload arrives.
+/// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64
+/// needs 8. There has to be a limit because tungstenite allocates a frame's announced length before
+/// its payload arrives.
 const MESSAGE_FACTOR: usize = 16;
 
 /// Bytes that precede the payload of a client's control frame (RFC 6455, section 5.2).
 const CONTROL_HEADER: usize = 6;
 
-/// Counts the read buffer of a websocket against [`CONNECTIONS`]. The buffer grows to the largest message and never shrinks.
+/// Counts the read buffer of a websocket against [`CONNECTIONS`]. The buffer grows to the largest
+/// message and never shrinks.
 struct Buffered<S> {
     stream: S,
     /// Bytes read since the last complete message.
@@ -50,18 +54,28 @@ struct Buffered<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         self.unparsed += buf.filled().len() - start;
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
-        Poll::Ready(self.claim.hold_in(&CONNECTIONS, peak).map_err(|_| io::ErrorKind::OutOfMemory.into()))
+        Poll::Ready(
+            self.claim.hold_in(&CONNECTIONS, peak).map_err(|_| io::ErrorKind::OutOfMemory.into()),
+        )
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -84,7 +98,8 @@ fn has_token(headers: &HeaderMap, name: &http::HeaderName, word: &str) -> bool {
     texts.flat_map(|text| text.split(',')).any(|given| given.trim().eq_ignore_ascii_case(word))
 }
 
-/// Returns the response to a websocket handshake, and spawns a task that serves the call on the upgraded connection.
+/// Returns the response to a websocket handshake, and spawns a task that serves the call on the
+/// upgraded connection.
 ///
 /// # Errors
 /// Returns an HTTP status if the handshake violates RFC 6455, section 4.2.1.
@@ -101,16 +116,20 @@ pub(crate) fn upgrade<M: MemberApi>(
     if !has_token(headers, &SEC_WEBSOCKET_VERSION, "13") {
         return Err(StatusCode::BAD_REQUEST);
     }
-    let key = headers.get(SEC_WEBSOCKET_KEY).filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
+    let key = headers
+        .get(SEC_WEBSOCKET_KEY)
+        .filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
     let bearer = has_token(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
-    let gateway_request = GatewayRequest { method: Method::POST, path, headers: credentials(headers), conn };
+    let gateway_request =
+        GatewayRequest { method: Method::POST, path, headers: credentials(headers), conn };
     let connection = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(connection) = connection.await else { return };
         let limit = server.limits.max_message().saturating_mul(MESSAGE_FACTOR);
-        let settings = WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
+        let settings =
+            WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
         let stream = Buffered {
             stream: TokioIo::new(connection),
             unparsed: 0,
@@ -134,26 +153,35 @@ pub(crate) fn upgrade<M: MemberApi>(
     Ok(response)
 }
 
-/// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers cannot set headers on a websocket.
+/// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers
+/// cannot set headers on a websocket.
 fn credentials(headers: &HeaderMap) -> HeaderMap {
     let mut forwarded = HeaderMap::new();
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
-    let token = protocol.and_then(|text| text.split_once(',')).filter(|(word, _)| word.trim() == "Bearer");
+    let token =
+        protocol.and_then(|text| text.split_once(',')).filter(|(word, _)| word.trim() == "Bearer");
     let cookies = headers.get_all(COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-    let mut cookies = cookies.flat_map(|text| text.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
+    let mut cookies =
+        cookies.flat_map(|text| text.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
     let token = match token {
         Some((_, token)) => Some(token.trim()),
         None => cookies.find(|(name, _)| *name == "token").map(|(_, token)| token),
     };
-    if let Some(value) = token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok()) {
+    if let Some(value) =
+        token.and_then(|token| HeaderValue::from_str(&format!("Bearer {token}")).ok())
+    {
         forwarded.insert(AUTHORIZATION, value);
     }
     forwarded
 }
 
-/// Serves one call over `socket`. When either side finishes, the socket is dropped without a closing handshake, as in Go etcd.
-async fn serve_socket<M: MemberApi, S>(server: Arc<ServerState<M>>, gateway_request: GatewayRequest, mut socket: WebSocketStream<Buffered<S>>)
-where
+/// Serves one call over `socket`. When either side finishes, the socket is dropped without a
+/// closing handshake, as in Go etcd.
+async fn serve_socket<M: MemberApi, S>(
+    server: Arc<ServerState<M>>,
+    gateway_request: GatewayRequest,
+    mut socket: WebSocketStream<Buffered<S>>,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (requests, source) = mpsc::channel(CHANNEL_CAPACITY);
@@ -161,13 +189,16 @@ where
     let owner = gateway_request.conn.owner.clone();
     let mut stop = server.stop.clone();
     let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
-    let call =
-        tokio::spawn(async move { forward_lines(super::serve(server, gateway_request, Source::WebSocket(source)).await, lines).await });
+    let call = tokio::spawn(async move {
+        forward_lines(super::serve(server, gateway_request, Source::WebSocket(source)).await, lines)
+            .await
+    });
     loop {
         let capacity = async {
             match &requests {
                 Some(requests) => requests.reserve().await.is_ok(),
-                // The call no longer reads requests, but keep reading the socket to detect a disconnect.
+                // The call no longer reads requests, but keep reading the socket to detect a
+                // disconnect.
                 None => true,
             }
         };
@@ -180,7 +211,8 @@ where
                 Received::Text(mut text) => {
                     text.push(b'\n');
                     let Ok(text) = claimed(&owner, text.into()) else { break };
-                    // The channel cannot be full: this task waited for capacity and is the only sender.
+                    // The channel cannot be full: this task waited for capacity and is the only
+                    // sender.
                     if let Some(requests) = &requests { drop(requests.try_send(text)) }
                 }
                 Received::Control => {}
@@ -202,7 +234,10 @@ enum Received {
 }
 
 /// Waits for capacity in the request channel, then reads the next websocket message.
-async fn receive<S>(capacity: impl Future<Output = bool>, socket: &mut WebSocketStream<Buffered<S>>) -> Received
+async fn receive<S>(
+    capacity: impl Future<Output = bool>,
+    socket: &mut WebSocketStream<Buffered<S>>,
+) -> Received
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -239,7 +274,8 @@ where
 async fn forward_lines(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
     let mut body = response.into_body();
     let mut buffer: Vec<u8> = Vec::new();
-    while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+    while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
+    {
         let Ok(data) = frame.into_data() else { break };
         buffer.extend_from_slice(&data);
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {

@@ -23,11 +23,13 @@ enum Kind {
     NonLearner,
 }
 
-const SERIALIZABLE_READ: Check = Check { name: "serializable_read", kind: Kind::Read { serializable: true } };
+const SERIALIZABLE_READ: Check =
+    Check { name: "serializable_read", kind: Kind::Read { serializable: true } };
 
 /// The checks of `/livez`. A member that fails them should be restarted.
 pub(crate) const LIVE: &[Check] = &[SERIALIZABLE_READ];
-/// The checks of `/readyz`. A member that fails them should not receive traffic. A NOSPACE alarm is not a failure, because the member still serves reads.
+/// The checks of `/readyz`. A member that fails them should not receive traffic. A NOSPACE alarm is
+/// not a failure, because the member still serves reads.
 pub(crate) const READY: &[Check] = &[
     Check { name: "data_corruption", kind: Kind::Corruption },
     SERIALIZABLE_READ,
@@ -54,14 +56,16 @@ impl Check {
     pub async fn run<M: MemberApi>(&self, member: &M, endpoint: &'static str) -> CheckResult {
         let result = match self.kind {
             Kind::Corruption => {
-                let corrupt = member.alarms().iter().any(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
+                let corrupt =
+                    member.alarms().iter().any(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
                 if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
             Kind::Read { serializable } => read(member, serializable).await,
             Kind::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
             Kind::NonLearner => Ok(()),
         };
-        metrics::HEALTHCHECK.with(&[endpoint, self.name], |gauge| gauge.set(i64::from(result.is_ok())));
+        metrics::HEALTHCHECK
+            .with(&[endpoint, self.name], |gauge| gauge.set(i64::from(result.is_ok())));
         let status = if result.is_ok() { "success" } else { "error" };
         metrics::HEALTHCHECKS.with(&[endpoint, self.name, status], metrics::Counter::inc);
         CheckResult { name: self.name, result }

@@ -2,17 +2,18 @@
 
 mod checks;
 
-use crate::response_body::Body;
 use crate::member_api::MemberApi;
 use crate::metrics;
 use crate::plain::{TEXT, build_response, error, text_response, unescape};
+use crate::response_body::Body;
 use api::pb::etcdserverpb::AlarmType;
 use checks::{Check, CheckResult};
 use http::{Response, StatusCode};
 use member::Response as MemberResponse;
 use std::time::Duration;
 
-/// How long `/health` waits for its read (etcd `ServerConfig.ReqTimeout` with the default election timeout).
+/// How long `/health` waits for its read (etcd `ServerConfig.ReqTimeout` with the default election
+/// timeout).
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A parsed request to one of the health endpoints.
@@ -26,11 +27,19 @@ impl Probe {
     /// Parses a health request. Returns `None` if `path` is not a health endpoint.
     pub fn parse(path: &str, query: &str) -> Option<Probe> {
         let params = query_pairs(query);
-        let excluded = |name: &str| params.iter().any(|(key, value)| key == "exclude" && value == name);
+        let excluded =
+            |name: &str| params.iter().any(|(key, value)| key == "exclude" && value == name);
         if path == "/health" {
-            let exclude = params.iter().filter(|(key, _)| key == "exclude").map(|(_, value)| value.clone()).collect();
+            let exclude = params
+                .iter()
+                .filter(|(key, _)| key == "exclude")
+                .map(|(_, value)| value.clone())
+                .collect();
             let first = params.iter().find(|(key, _)| key == "serializable");
-            return Some(Probe::Health { exclude, serializable: first.is_some_and(|(_, value)| value == "true") });
+            return Some(Probe::Health {
+                exclude,
+                serializable: first.is_some_and(|(_, value)| value == "true"),
+            });
         }
         let (endpoint, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
             (Some(rest), _) => ("livez", rest),
@@ -43,7 +52,11 @@ impl Probe {
             None => return None,
             Some(name) => vec![known.iter().find(|check| check.name == name)?],
         };
-        Some(Probe::Checks { checks, endpoint, verbose: params.iter().any(|(key, _)| key == "verbose") })
+        Some(Probe::Checks {
+            checks,
+            endpoint,
+            verbose: params.iter().any(|(key, _)| key == "verbose"),
+        })
     }
 
     pub async fn run<M: MemberApi>(self, member: &M) -> Response<Body> {
@@ -64,7 +77,12 @@ fn checks_response(results: &[CheckResult], endpoint: &str, verbose: bool) -> Re
     let lines: String = results.iter().map(ToString::to_string).collect();
     match results.iter().all(|checked| checked.result.is_ok()) {
         false => {
-            tracing::error!(path = format!("/{endpoint}"), reason = lines, status_code = 503, "Health check error");
+            tracing::error!(
+                path = format!("/{endpoint}"),
+                reason = lines,
+                status_code = 503,
+                "Health check error"
+            );
             error(StatusCode::SERVICE_UNAVAILABLE, lines)
         }
         true if verbose => text_response(StatusCode::OK, lines + "ok\n"),
@@ -72,7 +90,11 @@ fn checks_response(results: &[CheckResult], endpoint: &str, verbose: bool) -> Re
     }
 }
 
-async fn health<M: MemberApi>(member: &M, exclude: &[String], serializable: bool) -> Response<Body> {
+async fn health<M: MemberApi>(
+    member: &M,
+    exclude: &[String],
+    serializable: bool,
+) -> Response<Body> {
     match unhealthy_reason(member, exclude, serializable).await {
         None => {
             metrics::HEALTH_SUCCESS.inc();
@@ -89,10 +111,16 @@ async fn health<M: MemberApi>(member: &M, exclude: &[String], serializable: bool
 }
 
 /// Returns the reason why the member is unhealthy, or `None` if it is healthy.
-async fn unhealthy_reason<M: MemberApi>(member: &M, exclude: &[String], serializable: bool) -> Option<String> {
+async fn unhealthy_reason<M: MemberApi>(
+    member: &M,
+    exclude: &[String],
+    serializable: bool,
+) -> Option<String> {
     let kinds = member.alarms().into_iter().map(|alarm| AlarmType::try_from(alarm.alarm));
     let name = |kind: Result<AlarmType, _>| kind.map_or("UNKNOWN", |kind| kind.as_str_name());
-    if let Some(name) = kinds.map(name).find(|name| !exclude.iter().any(|excluded| excluded == name)) {
+    if let Some(name) =
+        kinds.map(name).find(|name| !exclude.iter().any(|excluded| excluded == name))
+    {
         tracing::warn!(alarm = name, "serving /health false due to an alarm");
         return Some(match name {
             "NOSPACE" | "CORRUPT" => format!("ALARM {name}"),
@@ -125,7 +153,11 @@ pub(crate) fn query_pairs(query: &str) -> Vec<(String, String)> {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         Some((unescape(key, true)?, unescape(value, true)?))
     };
-    query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')).filter_map(pair).collect()
+    query
+        .split('&')
+        .filter(|pair| !pair.is_empty() && !pair.contains(';'))
+        .filter_map(pair)
+        .collect()
 }
 
 #[cfg(test)]
@@ -134,7 +166,9 @@ mod tests {
 
     fn names(path: &str, query: &str) -> Option<(Vec<&'static str>, bool)> {
         match Probe::parse(path, query)? {
-            Probe::Checks { checks, verbose, .. } => Some((checks.iter().map(|c| c.name).collect(), verbose)),
+            Probe::Checks { checks, verbose, .. } => {
+                Some((checks.iter().map(|c| c.name).collect(), verbose))
+            }
             Probe::Health { .. } => None,
         }
     }
@@ -143,13 +177,20 @@ mod tests {
     fn path_and_query_select_checks() {
         assert_eq!(names("/livez", ""), Some((vec!["serializable_read"], false)));
         assert_eq!(names("/readyz/non_learner", "verbose"), Some((vec!["non_learner"], true)));
-        let (ready, verbose) = names("/readyz", "exclude=non_learner&exclude=linearizable_read&verbose=0").unwrap();
+        let (ready, verbose) =
+            names("/readyz", "exclude=non_learner&exclude=linearizable_read&verbose=0").unwrap();
         assert_eq!((ready, verbose), (vec!["data_corruption", "serializable_read"], true));
-        assert_eq!(names("/readyz/serializable_read", "exclude=serializable_read").unwrap().0.len(), 1);
+        assert_eq!(
+            names("/readyz/serializable_read", "exclude=serializable_read").unwrap().0.len(),
+            1
+        );
         for unknown in ["/livez/", "/livezz", "/livez/non_learner", "/readyz/x", "/healthz", "/"] {
             assert_eq!(Probe::parse(unknown, ""), None, "{unknown}");
         }
-        let health = Probe::parse("/health", "exclude=NO%53PACE&exclude=X&serializable=true&serializable=false&bad=%");
+        let health = Probe::parse(
+            "/health",
+            "exclude=NO%53PACE&exclude=X&serializable=true&serializable=false&bad=%",
+        );
         let exclude = vec!["NOSPACE".to_owned(), "X".to_owned()];
         assert_eq!(health, Some(Probe::Health { exclude, serializable: true }));
     }

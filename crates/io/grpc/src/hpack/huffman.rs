@@ -1,22 +1,23 @@
 //! Decoder for HPACK's Huffman code (RFC 7541, appendix B).
 //!
-//! The code is canonical: codes of equal length are consecutive and ordered by symbol. The code lengths therefore
-//! determine it completely.
+//! The code is canonical: codes of equal length are consecutive and ordered by symbol. The code
+//! lengths therefore determine it completely.
 
 const SHORTEST: usize = 5;
 const LONGEST: usize = 30;
 
 /// Code length in bits of each byte value, followed by that of the end-of-string symbol.
 const LENGTHS: [u8; 257] = [
-    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
-    28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,
-    10, 13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6, 15, 5, 6,
-    5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6, 6, 5, 6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7, 15, 11, 14, 13, 28, 20, 22, 20, 20, 22, 22,
-    22, 23, 22, 23, 23, 23, 23, 23, 24, 23, 24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, 22, 21, 20,
-    22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23, 23, 21, 21, 22, 21, 23, 22, 23, 23, 20, 22, 22, 22, 23, 22, 22, 23,
-    26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24, 25, 19, 21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28,
-    27, 27, 27, 20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28,
-    27, 27, 27, 27, 27, 26, 30,
+    13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28,
+    28, 28, 28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5,
+    5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12, 10, 13, 6, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7,
+    7, 7, 7, 7, 7, 7, 7, 7, 8, 7, 8, 13, 19, 13, 14, 6, 15, 5, 6, 5, 6, 5, 6, 6, 6, 5, 7, 7, 6, 6,
+    6, 5, 6, 7, 6, 5, 5, 6, 7, 7, 7, 7, 7, 15, 11, 14, 13, 28, 20, 22, 20, 20, 22, 22, 22, 23, 22,
+    23, 23, 23, 23, 23, 24, 23, 24, 24, 22, 23, 24, 23, 23, 23, 23, 21, 22, 23, 22, 23, 23, 24, 22,
+    21, 20, 22, 22, 23, 23, 21, 23, 22, 22, 24, 21, 22, 23, 23, 21, 21, 22, 21, 23, 22, 23, 23, 20,
+    22, 22, 22, 23, 22, 22, 23, 26, 26, 20, 19, 22, 23, 22, 25, 26, 26, 26, 27, 27, 26, 24, 25, 19,
+    21, 26, 27, 27, 26, 27, 24, 21, 21, 26, 26, 28, 27, 27, 27, 20, 24, 20, 21, 22, 21, 21, 23, 22,
+    22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 ];
 
 struct Tables {
@@ -29,7 +30,8 @@ struct Tables {
 }
 
 static TABLES: Tables = {
-    let mut tables = Tables { symbols: [0; 257], end_code: [0; LONGEST + 1], end_index: [0; LONGEST + 1] };
+    let mut tables =
+        Tables { symbols: [0; 257], end_code: [0; LONGEST + 1], end_index: [0; LONGEST + 1] };
     let (mut length, mut code, mut index) = (SHORTEST, 0, 0);
     while length <= LONGEST {
         let mut symbol = 0;
@@ -51,7 +53,8 @@ static TABLES: Tables = {
 
 /// Appends the decoded form of `encoded` to `out`.
 ///
-/// Returns `None` if the input contains the end-of-string symbol or has invalid padding (RFC 7541, section 5.2).
+/// Returns `None` if the input contains the end-of-string symbol or has invalid padding (RFC 7541,
+/// section 5.2).
 pub(super) fn decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut bytes = encoded.iter();
     // The `available` most significant bits of `window` are undecoded input.
@@ -72,7 +75,8 @@ pub(super) fn decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
             let is_padding = available < 8 && window.leading_ones() as usize == available;
             return is_padding.then_some(());
         }
-        let symbol = TABLES.symbols[TABLES.end_index[length] - (TABLES.end_code[length] - code(length)) as usize];
+        let symbol = TABLES.symbols
+            [TABLES.end_index[length] - (TABLES.end_code[length] - code(length)) as usize];
         out.push(u8::try_from(symbol).ok()?);
         window <<= length;
         available -= length;

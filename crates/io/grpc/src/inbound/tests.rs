@@ -12,7 +12,8 @@ const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 /// `:method: POST`, `:scheme: http` and `:path: /`, as indexes into the HPACK static table.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
 
-/// Returns the frames that h2's client sends for requests with these fields. It uses Huffman coding and the dynamic table.
+/// Returns the frames that h2's client sends for requests with these fields. It uses Huffman coding
+/// and the dynamic table.
 async fn encoded_by_h2(requests: &[HeaderMap]) -> Vec<u8> {
     let (ours, mut theirs) = duplex(1 << 24);
     let (mut client, mut connection) = h2::client::handshake(ours).await.unwrap();
@@ -36,7 +37,9 @@ async fn decoded_by_h2(frames: &[u8]) -> Vec<HeaderMap> {
     theirs.write_all(&[PREFACE, frames].concat()).await.unwrap();
     let mut server = h2::server::handshake(ours).await.unwrap();
     let mut requests = Vec::new();
-    while let Ok(accepted) = tokio::time::timeout(std::time::Duration::from_secs(1), server.accept()).await {
+    while let Ok(accepted) =
+        tokio::time::timeout(std::time::Duration::from_secs(1), server.accept()).await
+    {
         requests.push(accepted.unwrap().unwrap().0.headers().clone());
     }
     requests
@@ -49,21 +52,30 @@ fn headers(stream: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 fn fields() -> impl Strategy<Value = HeaderMap> {
-    let name = prop::sample::select(vec!["a", "token", "grpc-timeout", "user-agent", "accept", "authorization"]);
+    let name = prop::sample::select(vec![
+        "a",
+        "token",
+        "grpc-timeout",
+        "user-agent",
+        "accept",
+        "authorization",
+    ]);
     let byte = prop_oneof![0x20..0x7f_u8, 0x80..=0xff_u8];
     let value = prop_oneof![
         8 => prop::sample::select(vec![b"x".to_vec(), b"repeated".to_vec(), vec![]]),
         8 => prop::collection::vec(byte, 0..600),
         1 => Just(vec![b'~'; 20_000]),
     ];
-    let field = (name, value).prop_map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_bytes(&v).unwrap()));
+    let field = (name, value)
+        .prop_map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_bytes(&v).unwrap()));
     prop::collection::vec(field, 0..6).prop_map(HeaderMap::from_iter)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// The request at `odd` has a field that h2 rejects, so later requests are rewritten from our copy of the table.
+    /// The request at `odd` has a field that h2 rejects, so later requests are rewritten from our
+    /// copy of the table.
     #[test]
     fn other_fields_survive_rewriting(requests in prop::collection::vec(fields(), 1..16), odd in 0..16_usize, chunk in 1..3000_usize) {
         let mut sent = requests.clone();
@@ -82,7 +94,8 @@ proptest! {
 
 #[tokio::test(start_paused = true)]
 async fn ordinary_requests_are_not_copied() {
-    let timeout = |n| HeaderMap::from_iter([(HeaderName::from_static("grpc-timeout"), HeaderValue::from(n))]);
+    let timeout =
+        |n| HeaderMap::from_iter([(HeaderName::from_static("grpc-timeout"), HeaderValue::from(n))]);
     let frames = encoded_by_h2(&(0..300).map(timeout).collect::<Vec<_>>()).await;
     let (mut rest, mut requests) = (Vec::new(), 0);
     let count = |frame: Frame, _| requests += usize::from(frame.kind == Kind::Headers);
@@ -92,11 +105,15 @@ async fn ordinary_requests_are_not_copied() {
 
 #[tokio::test(start_paused = true)]
 async fn rewriting_handles_padding_priority_and_table_size_updates() {
-    // Padding length, priority, a table size update, `:method` and `:path` without `:scheme`, `a: b`, padding.
-    let first = [&[2, 0, 0, 0, 0, 9, 0x3f, 0x20, 0x83, 0x84][..], b"\x40\x01a\x01b", &[0, 0]].concat();
+    // Padding length, priority, a table size update, `:method` and `:path` without `:scheme`,
+    // `a: b`, padding.
+    let first =
+        [&[2, 0, 0, 0, 0, 9, 0x3f, 0x20, 0x83, 0x84][..], b"\x40\x01a\x01b", &[0, 0]].concat();
     let second = [&[0x3f, 0x21], POST, b"\x01\x01#", &[0xbe], b"\x0f\x0d\x010"].concat();
     let end = END_HEADERS | END_STREAM;
-    let frames = [SETTINGS, &headers(1, end | PADDED | PRIORITY, &first), &headers(3, end, &second)].concat();
+    let frames =
+        [SETTINGS, &headers(1, end | PADDED | PRIORITY, &first), &headers(3, end, &second)]
+            .concat();
     let requests = decoded_by_h2(&filtered_frames(&frames, usize::MAX).unwrap()).await;
     assert_eq!(requests.iter().map(|fields| &fields["a"]).collect::<Vec<_>>(), ["b", "b"]);
     assert_eq!(requests[1]["content-length"], "0", "requests other than gRPC keep their length");
@@ -114,8 +131,11 @@ fn an_unfinished_header_block_is_withheld_and_counted() {
 fn undecodable_and_hugely_expanding_blocks_end_the_connection() {
     let large_entry = [&b"\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat();
     let expanding = [large_entry, vec![0xbe; 10_000]].concat();
-    for block in [&[0x80][..], &[0xbe], &[0x83, 0x20], &[0x3f, 0xff, 0x7f], b"\x00\x05a", &expanding] {
-        let result = Inbound::default().filter(&headers(1, END_HEADERS, block), &mut Vec::new(), |_, _| {});
+    for block in
+        [&[0x80][..], &[0xbe], &[0x83, 0x20], &[0x3f, 0xff, 0x7f], b"\x00\x05a", &expanding]
+    {
+        let result =
+            Inbound::default().filter(&headers(1, END_HEADERS, block), &mut Vec::new(), |_, _| {});
         assert_eq!(result, Err(GoAway::BAD_HEADER_BLOCK), "{:?}", &block[..block.len().min(8)]);
     }
 }
@@ -127,9 +147,12 @@ fn rewriting_cannot_amplify_the_input_without_bound() {
         frames::write_frame(&mut frame, frames::HEADERS, frames::END_HEADERS, 1, block);
         frame
     };
-    // `te: x` starts the rewriting. The second field, with a value of 4,000 bytes, enters the dynamic table.
+    // `te: x` starts the rewriting. The second field, with a value of 4,000 bytes, enters the
+    // dynamic table.
     let first = headers(&[&b"\x00\x02te\x01x\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat());
-    let filter = |more: Vec<u8>| Inbound::default().filter(&[first.clone(), more].concat(), &mut Vec::new(), |_, _| ());
+    let filter = |more: Vec<u8>| {
+        Inbound::default().filter(&[first.clone(), more].concat(), &mut Vec::new(), |_, _| ())
+    };
     // Each 0xbe byte refers to the 4,000-byte entry of the dynamic table.
     assert!(filter(headers(&[0xbe; 10]).repeat(100)).is_ok());
     assert!(filter(headers(&[0xbe; 1000])).is_err());

@@ -15,7 +15,10 @@ impl Body for FrameBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         Poll::Ready(self.0.pop_front().map(|bytes| Ok(Frame::data(bytes))))
     }
 }
@@ -67,7 +70,8 @@ fn messages_are_decoded_at_any_frame_size() {
 #[test]
 fn single_frame_message_is_not_copied() {
     let frame = Bytes::from_static(b"\0\0\0\0\x03one\0\0\0\0\x03two");
-    let mut messages = MessageReader::new(FrameBody([frame.clone()].into()), &Owner::default(), LIMIT, false);
+    let mut messages =
+        MessageReader::new(FrameBody([frame.clone()].into()), &Owner::default(), LIMIT, false);
     for at in [5, 13] {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => assert_eq!(message.as_ptr(), frame[at..].as_ptr()),
@@ -91,7 +95,10 @@ fn body_ending_mid_message_is_truncated() {
 fn oversized_message_is_rejected_from_its_prefix() {
     let text = |found: u32| format!("grpc: received message larger than max ({found} vs. 20)");
     assert_eq!(rejection(&[b"\0\0\0\0\x15"], false), (Code::ResourceExhausted, text(21)));
-    assert_eq!(rejection(&[b"\x09\xff\xff\xff\xff"], false), (Code::ResourceExhausted, text(u32::MAX)));
+    assert_eq!(
+        rejection(&[b"\x09\xff\xff\xff\xff"], false),
+        (Code::ResourceExhausted, text(u32::MAX))
+    );
     let whole = [b"\0\0\0\0\x14", &[7; 20][..]].concat();
     assert_eq!(read(&[&whole], false).0, [&[7; 20][..]]);
 }
@@ -103,7 +110,11 @@ fn invalid_compressed_flag_is_rejected() {
     let text = "grpc: received unexpected payload format 255";
     assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
     assert_eq!(rejection(&[b"\xff\0\0\0\x01x"], true), (Code::Internal, text.to_owned()));
-    assert_eq!(read(&[b"\0\0\0\0\x01x"], true).0, [&b"x"[..]], "uncompressed messages are allowed on a gzip stream");
+    assert_eq!(
+        read(&[b"\0\0\0\0\x01x"], true).0,
+        [&b"x"[..]],
+        "uncompressed messages are allowed on a gzip stream"
+    );
 }
 
 /// Returns a compressed, length-prefixed message of `count` zero bytes.
@@ -118,11 +129,17 @@ fn compressed(count: usize) -> Vec<u8> {
 #[test]
 fn decompression_enforces_limit_and_reports_errors() {
     let read = |bytes: &[u8], limit| {
-        let mut messages =
-            MessageReader::new(FrameBody([Bytes::copy_from_slice(bytes)].into()), &Owner::default(), limit, true);
+        let mut messages = MessageReader::new(
+            FrameBody([Bytes::copy_from_slice(bytes)].into()),
+            &Owner::default(),
+            limit,
+            true,
+        );
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(message)) => Ok(message.unwrap()),
-            Poll::Ready(Err(ReadError::Rejected(err))) => Err((err.code(), err.message().to_owned())),
+            Poll::Ready(Err(ReadError::Rejected(err))) => {
+                Err((err.code(), err.message().to_owned()))
+            }
             other => panic!("{other:?}"),
         }
     };

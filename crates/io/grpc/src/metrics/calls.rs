@@ -1,10 +1,14 @@
-//! The `grpc_server_*` metrics of go-grpc-middleware. The counters of every method exist from startup. A call costs six additions to thread-local counters, two of them for byte counts. Latency is measured only with `--metrics=extensive`.
+//! The `grpc_server_*` metrics of go-grpc-middleware. The counters of every method exist from
+//! startup. A call costs six additions to thread-local counters, two of them for byte counts.
+//! Latency is measured only with `--metrics=extensive`.
 
 use super::Families;
-use super::instrument::{Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric};
-use super::shards::{self, CODES, METHODS, MethodCounters, LocalCounter};
+use super::instrument::{
+    Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric,
+};
+use super::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
 use crate::debug::requests::Active;
-use crate::spans::{SpanOrigin, Span, CallTracer};
+use crate::spans::{CallTracer, Span, SpanOrigin};
 use prometheus::proto::MetricType;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,8 +41,10 @@ const CODE_NAMES: [&str; CODES] = [
 /// Upper bounds of the latency histogram buckets, in seconds.
 const LATENCIES: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// Counts of unary and streaming calls per client API version. Looking up a known version only compares strings.
-static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] = [const { OnceLock::new() }; SETS_MAX];
+/// Counts of unary and streaming calls per client API version. Looking up a known version only
+/// compares strings.
+static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] =
+    [const { OnceLock::new() }; SETS_MAX];
 /// Counts of unary and streaming calls for client versions that do not fit in `VERSIONS`.
 static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 
@@ -46,16 +52,21 @@ static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 pub(crate) fn count_client_version(stream: bool, version: Option<&str>) {
     let version = version.unwrap_or("unknown");
     let new = || (version.into(), [Counter::new(), Counter::new()]);
-    let known = VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
+    let known =
+        VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
     known.map_or(&OTHER_VERSIONS, |(_, counts)| counts)[usize::from(stream)].inc();
 }
 
 fn gather_versions(families: &mut Families) {
-    let others = OTHER_VERSIONS.iter().any(|count| count.read() > 0).then_some((OTHERS, &OTHER_VERSIONS));
-    let known = VERSIONS.iter().filter_map(OnceLock::get).map(|(version, counts)| (&**version, counts));
+    let others =
+        OTHER_VERSIONS.iter().any(|count| count.read() > 0).then_some((OTHERS, &OTHER_VERSIONS));
+    let known =
+        VERSIONS.iter().filter_map(OnceLock::get).map(|(version, counts)| (&**version, counts));
     let metrics = known.chain(others).flat_map(|(version, counts)| {
         let kinds = counts.iter().zip(["unary", "stream"]).filter(|(count, _)| count.read() > 0);
-        kinds.map(move |(count, kind)| counter_metric(&[("type", kind), ("client_api_version", version)], count.read() as f64))
+        kinds.map(move |(count, kind)| {
+            counter_metric(&[("type", kind), ("client_api_version", version)], count.read() as f64)
+        })
     });
     let help = "The total number of client requests per client version.";
     families.add("etcd_server_client_requests_total", help, MetricType::COUNTER, metrics.collect());
@@ -78,7 +89,8 @@ struct MethodLabels {
 }
 
 impl MethodLabels {
-    /// Returns whether the method's series appear only after its first call. In Go etcd, this applies to Lock and Election, which are registered late.
+    /// Returns whether the method's series appear only after its first call. In Go etcd, this
+    /// applies to Lock and Election, which are registered late.
     fn is_lazily_exported(&self) -> bool {
         self.service.starts_with("v3")
     }
@@ -88,7 +100,8 @@ impl MethodLabels {
     }
 }
 
-static LATENCY: [Histogram; METHODS] = [const { Histogram::new(Bounds::Listed(LATENCIES)) }; METHODS];
+static LATENCY: [Histogram; METHODS] =
+    [const { Histogram::new(Bounds::Listed(LATENCIES)) }; METHODS];
 
 /// A handle to the counters of a method, holding its index in the method table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +155,8 @@ meters! {
     in "grpc.health.v1.Health": "Check" "unary", "List" "unary", "Watch" "server_stream",
 }
 
-/// Records the metrics of one call. The call counts as started on creation, as handled when it ends, and as canceled if it is dropped before that.
+/// Records the metrics of one call. The call counts as started on creation, as handled when it
+/// ends, and as canceled if it is dropped before that.
 #[derive(Debug)]
 pub(crate) struct CallMetrics {
     meter: Meter,
@@ -171,7 +185,8 @@ impl CallTracing {
 }
 
 impl CallMetrics {
-    /// Records the start of a call to the method at `index` in the method table. Returns `None` if the index is out of range.
+    /// Records the start of a call to the method at `index` in the method table. Returns `None` if
+    /// the index is out of range.
     pub fn begin(index: usize) -> Option<CallMetrics> {
         let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(Meter)?;
         shards::with_local(|shard| shard.methods[index].started.add(1));
@@ -199,7 +214,8 @@ impl CallMetrics {
         let MethodLabels { service, method, .. } = NAMES[self.meter.index()];
         let span = tracer.and_then(|tracer| tracer.begin(service, method, origin));
         let trace = Active::begin(service, method, remote, timeout);
-        self.tracing = (span.is_some() || trace.is_some()).then(|| Box::new(CallTracing { span, trace }));
+        self.tracing =
+            (span.is_some() || trace.is_some()).then(|| Box::new(CallTracing { span, trace }));
     }
 
     /// Returns the span of the call, if it is sampled.
@@ -245,7 +261,9 @@ impl CallMetrics {
 
     fn finish(&mut self, code: Code, message: &str) {
         if !std::mem::replace(&mut self.ended, true) {
-            shards::with_local(|shard| shard.methods[self.meter.index()].handled[code as usize].add(1));
+            shards::with_local(|shard| {
+                shard.methods[self.meter.index()].handled[code as usize].add(1)
+            });
             if EXTENSIVE.load(Ordering::Relaxed) {
                 LATENCY[self.meter.index()].observe_seconds(self.started_at.elapsed());
             }
@@ -261,10 +279,12 @@ impl CallMetrics {
 pub struct ProxyCallMetrics(CallMetrics);
 
 impl ProxyCallMetrics {
-    /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an etcd method.
+    /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an
+    /// etcd method.
     pub fn begin(path: &str) -> Option<ProxyCallMetrics> {
         let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
-        let index = NAMES.iter().position(|name| name.service == service && name.method == method)?;
+        let index =
+            NAMES.iter().position(|name| name.service == service && name.method == method)?;
         CallMetrics::begin(index).map(ProxyCallMetrics)
     }
 
@@ -318,19 +338,45 @@ type Row = (&'static str, &'static str, fn(&MethodCounters) -> &LocalCounter);
 pub(super) fn gather(families: &mut Families, extensive: bool) {
     gather_versions(families);
     let bytes = shards::sum(|shard| &shard.sent_bytes) as f64;
-    families.counter("etcd_network_client_grpc_sent_bytes_total", "The total number of bytes sent to grpc clients.", bytes);
+    families.counter(
+        "etcd_network_client_grpc_sent_bytes_total",
+        "The total number of bytes sent to grpc clients.",
+        bytes,
+    );
     let bytes = shards::sum(|shard| &shard.received_bytes) as f64;
-    families.counter("etcd_network_client_grpc_received_bytes_total", "The total number of bytes received from grpc clients.", bytes);
-    let total = |index: usize, counter: fn(&MethodCounters) -> &LocalCounter| shards::sum(|shard| counter(&shard.methods[index]));
+    families.counter(
+        "etcd_network_client_grpc_received_bytes_total",
+        "The total number of bytes received from grpc clients.",
+        bytes,
+    );
+    let total = |index: usize, counter: fn(&MethodCounters) -> &LocalCounter| {
+        shards::sum(|shard| counter(&shard.methods[index]))
+    };
     let called = |index: usize| total(index, |method| &method.started) > 0;
-    let shown: Vec<_> = NAMES.iter().enumerate().filter(|(n, name)| !name.is_lazily_exported() || called(*n)).collect();
+    let shown: Vec<_> = NAMES
+        .iter()
+        .enumerate()
+        .filter(|(n, name)| !name.is_lazily_exported() || called(*n))
+        .collect();
     let simple: [Row; 3] = [
-        ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| &method.started),
-        ("grpc_server_msg_received_total", "Total number of RPC stream messages received on the server.", |method| &method.received),
-        ("grpc_server_msg_sent_total", "Total number of gRPC stream messages sent by the server.", |method| &method.sent),
+        ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| {
+            &method.started
+        }),
+        (
+            "grpc_server_msg_received_total",
+            "Total number of RPC stream messages received on the server.",
+            |method| &method.received,
+        ),
+        (
+            "grpc_server_msg_sent_total",
+            "Total number of gRPC stream messages sent by the server.",
+            |method| &method.sent,
+        ),
     ];
     for (name, help, counter) in simple {
-        let metrics = shown.iter().map(|(n, method)| counter_metric(&method.labels(), total(*n, counter) as f64));
+        let metrics = shown
+            .iter()
+            .map(|(n, method)| counter_metric(&method.labels(), total(*n, counter) as f64));
         families.add(name, help, MetricType::COUNTER, metrics.collect());
     }
     let mut handled = Vec::new();
@@ -339,15 +385,30 @@ pub(super) fn gather(families: &mut Families, extensive: bool) {
             let count = shards::sum(|shard| &shard.methods[*n].handled[code]);
             if count > 0 || !method.is_lazily_exported() {
                 let [kind, service, name] = method.labels();
-                handled.push(counter_metric(&[kind, service, name, ("grpc_code", *shown)], count as f64));
+                handled.push(counter_metric(
+                    &[kind, service, name, ("grpc_code", *shown)],
+                    count as f64,
+                ));
             }
         }
     }
-    families.add("grpc_server_handled_total", "Total number of RPCs completed on the server, regardless of success or failure.", MetricType::COUNTER, handled);
+    families.add(
+        "grpc_server_handled_total",
+        "Total number of RPCs completed on the server, regardless of success or failure.",
+        MetricType::COUNTER,
+        handled,
+    );
     if extensive {
-        let latencies = shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].proto()));
-        let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
-        families.add("grpc_server_handling_seconds", help, MetricType::HISTOGRAM, latencies.collect());
+        let latencies =
+            shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].proto()));
+        let help = "Histogram of response latency (seconds) of gRPC that had been \
+                    application-level handled by the server.";
+        families.add(
+            "grpc_server_handling_seconds",
+            help,
+            MetricType::HISTOGRAM,
+            latencies.collect(),
+        );
     }
 }
 

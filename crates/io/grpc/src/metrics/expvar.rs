@@ -2,8 +2,8 @@
 
 use super::RaftStats;
 use super::process::Process;
-use crate::response_body::Body;
 use crate::plain::build_response;
+use crate::response_body::Body;
 use http::{HeaderValue, Response, StatusCode};
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
@@ -20,7 +20,8 @@ pub(crate) fn debug_vars(raft: &RaftStats) -> Response<Body> {
         ("memstats", memory(resident).to_string()),
         ("raft.status", status(raft)),
     ];
-    let lines: Vec<_> = variables.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
+    let lines: Vec<_> =
+        variables.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     build_response(StatusCode::OK, JSON, format!("{{\n{}\n}}\n", lines.join(",\n")))
 }
 
@@ -48,7 +49,8 @@ fn memory(resident: f64) -> Value {
         "NumForcedGC",
         "GCCPUFraction",
     ];
-    let mut stats = json!({"PauseNs": [], "PauseEnd": [], "BySize": [], "EnableGC": false, "DebugGC": false});
+    let mut stats =
+        json!({"PauseNs": [], "PauseEnd": [], "BySize": [], "EnableGC": false, "DebugGC": false});
     NUMBERS.iter().for_each(|name| stats[*name] = 0.into());
     stats["Sys"] = (resident as u64).into();
     super::go::memory().into_iter().for_each(|(_, name, value)| stats[name] = value.into());
@@ -58,7 +60,10 @@ fn memory(resident: f64) -> Value {
 /// Formats the raft status like the JSON encoding of etcd's `raft.Status`.
 fn status(raft: &RaftStats) -> String {
     let progress = raft.progress.iter().map(|peer| {
-        format!(r#""{:x}":{{"match":{},"next":{},"state":"{}"}}"#, peer.id, peer.match_index, peer.next, peer.state)
+        format!(
+            r#""{:x}":{{"match":{},"next":{},"state":"{}"}}"#,
+            peer.id, peer.match_index, peer.next, peer.state
+        )
     });
     let progress: Vec<_> = progress.collect();
     format!(

@@ -1,4 +1,5 @@
-//! Go runtime metrics, which dashboards and etcd's tests expect. Memory metrics come from the allocator where it has an equivalent. The rest, such as garbage collection metrics, are 0.
+//! Go runtime metrics, which dashboards and etcd's tests expect. Memory metrics come from the
+//! allocator where it has an equivalent. The rest, such as garbage collection metrics, are 0.
 
 use super::Families;
 use oxetcd_pprof::memory::Memory;
@@ -25,27 +26,62 @@ const ZERO_GAUGES: [&str; 15] = [
     "go_goroutines",
     "go_gc_gomemlimit_bytes",
 ];
-const ZERO_COUNTERS: [&str; 3] = ["go_memstats_alloc_bytes_total", "go_memstats_frees_total", "go_memstats_mallocs_total"];
+const ZERO_COUNTERS: [&str; 3] =
+    ["go_memstats_alloc_bytes_total", "go_memstats_frees_total", "go_memstats_mallocs_total"];
 const QUANTILES: [f64; 5] = [0.0, 0.25, 0.5, 0.75, 1.0];
 
 pub(super) fn gather(families: &mut Families) {
     for name in ZERO_GAUGES {
-        families.gauge(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
+        families.gauge(
+            name,
+            "Go runtime metric, exported for compatibility. Always 0 in oxetcd.",
+            0.0,
+        );
     }
     for name in ZERO_COUNTERS {
-        families.counter(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
+        families.counter(
+            name,
+            "Go runtime metric, exported for compatibility. Always 0 in oxetcd.",
+            0.0,
+        );
     }
     for (name, _, bytes) in memory() {
-        families.gauge(name, "The memory allocator's equivalent of this Go runtime metric, in bytes.", bytes as f64);
+        families.gauge(
+            name,
+            "The memory allocator's equivalent of this Go runtime metric, in bytes.",
+            bytes as f64,
+        );
     }
     let version = super::gauge_metric(&[("version", VERSION)], 1.0);
-    families.add("go_info", "Information about the Go environment. oxetcd reports its own version.", MetricType::GAUGE, vec![version]);
+    families.add(
+        "go_info",
+        "Information about the Go environment. oxetcd reports its own version.",
+        MetricType::GAUGE,
+        vec![version],
+    );
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    families.gauge("go_sched_gomaxprocs_threads", "Number of CPUs available to the process.", cpus as f64);
+    families.gauge(
+        "go_sched_gomaxprocs_threads",
+        "Number of CPUs available to the process.",
+        cpus as f64,
+    );
     let process = super::process::Process::read();
-    families.gauge("go_threads", "Number of OS threads created. oxetcd reports the current number.", process.threads);
-    families.gauge("go_memstats_sys_bytes", "Number of bytes obtained from system. oxetcd reports its resident memory size.", process.resident);
-    families.add("go_gc_duration_seconds", "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", MetricType::SUMMARY, vec![pauses()]);
+    families.gauge(
+        "go_threads",
+        "Number of OS threads created. oxetcd reports the current number.",
+        process.threads,
+    );
+    families.gauge(
+        "go_memstats_sys_bytes",
+        "Number of bytes obtained from system. oxetcd reports its resident memory size.",
+        process.resident,
+    );
+    families.add(
+        "go_gc_duration_seconds",
+        "Go runtime metric, exported for compatibility. Always 0 in oxetcd.",
+        MetricType::SUMMARY,
+        vec![pauses()],
+    );
 }
 
 /// Returns the allocator statistics as (metric name, field name in Go's `runtime.MemStats`, bytes).

@@ -1,4 +1,5 @@
-//! Counters, gauges and histograms built from static atomics, so that an update is one addition and needs no handle. They are converted to the `prometheus` crate's types at scrape time.
+//! Counters, gauges and histograms built from static atomics, so that an update is one addition and
+//! needs no handle. They are converted to the `prometheus` crate's types at scrape time.
 
 use parking_lot::Mutex;
 use prometheus::proto;
@@ -7,7 +8,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// Maximum number of buckets in a histogram, including the `+Inf` bucket.
 const BUCKETS_MAX: usize = 26;
-/// Maximum number of label sets per metric, because clients can control label values. Further sets are merged into one series.
+/// Maximum number of label sets per metric, because clients can control label values. Further sets
+/// are merged into one series.
 pub(super) const SETS_MAX: usize = 64;
 /// The label value of the series that aggregates all label sets beyond the limit.
 pub(super) const OTHERS: &str = "others";
@@ -85,7 +87,8 @@ pub struct Histogram {
 /// The upper bounds of buckets.
 #[derive(Clone, Copy, Debug)]
 pub enum Bounds {
-    /// The first bound, the growth factor and the number of bounds, as in Prometheus' `ExponentialBuckets`.
+    /// The first bound, the growth factor and the number of bounds, as in Prometheus'
+    /// `ExponentialBuckets`.
     Exponential(f64, f64, usize),
     /// An explicit list of bounds.
     Listed(&'static [f64]),
@@ -97,14 +100,19 @@ impl Bounds {
             Bounds::Exponential(first, factor, count) => (first, factor, count, &[][..]),
             Bounds::Listed(listed) => (0.0, 1.0, 0, listed),
         };
-        let doubled = std::iter::successors(Some(first), move |bound| Some(bound * factor)).take(count);
+        let doubled =
+            std::iter::successors(Some(first), move |bound| Some(bound * factor)).take(count);
         doubled.chain(listed.iter().copied())
     }
 }
 
 impl Histogram {
     pub const fn new(bounds: Bounds) -> Histogram {
-        Histogram { bounds, counts: [const { Counter::new() }; BUCKETS_MAX], sum: AtomicU64::new(0) }
+        Histogram {
+            bounds,
+            counts: [const { Counter::new() }; BUCKETS_MAX],
+            sum: AtomicU64::new(0),
+        }
     }
 
     pub const fn exponential(first: f64, factor: f64, count: usize) -> Histogram {
@@ -120,7 +128,8 @@ impl Histogram {
         self.observe(duration.as_secs_f64());
     }
 
-    /// Adds `count` observations to the bucket of `value` without updating the sum. Use `set_sum` for that.
+    /// Adds `count` observations to the bucket of `value` without updating the sum. Use `set_sum`
+    /// for that.
     pub fn count_many(&self, value: f64, count: u64) {
         let bucket = self.bounds.iter().take_while(|bound| value > *bound).count();
         self.counts[bucket.min(BUCKETS_MAX - 1)].add(count);
@@ -156,7 +165,8 @@ impl Histogram {
     }
 }
 
-/// Builds a Prometheus histogram. `counts` is not cumulative, and has one entry per bound followed by the `+Inf` bucket.
+/// Builds a Prometheus histogram. `counts` is not cumulative, and has one entry per bound followed
+/// by the `+Inf` bucket.
 pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram {
     let mut cumulative = 0;
     let buckets = bounds.into_iter().zip(counts).map(|(bound, count)| {
@@ -177,7 +187,8 @@ pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram
 #[derive(Debug)]
 pub struct Labeled<T> {
     names: &'static [&'static str],
-    /// The instruments by label values. The lock is rarely taken, because per-call metrics do not use this type.
+    /// The instruments by label values. The lock is rarely taken, because per-call metrics do not
+    /// use this type.
     sets: Mutex<BTreeMap<Vec<String>, T>>,
 }
 
@@ -226,7 +237,8 @@ impl<T: Instrument + Default> Instrument for Labeled<T> {
         let kind = T::default().metrics().0;
         let sets = self.sets.lock();
         let metrics = sets.iter().flat_map(|(values, instrument)| {
-            let labels: Vec<_> = self.names.iter().copied().zip(values.iter().map(String::as_str)).collect();
+            let labels: Vec<_> =
+                self.names.iter().copied().zip(values.iter().map(String::as_str)).collect();
             instrument.metrics().1.into_iter().map(move |mut metric| {
                 metric.set_label(label_pairs(&labels));
                 metric
@@ -279,7 +291,8 @@ mod tests {
     #[test]
     fn observations_are_counted_in_correct_buckets() {
         let histogram = Histogram::exponential(0.001, 2.0, 3);
-        for (value, count) in [(0.0, 1), (0.001, 2), (0.0011, 1), (0.004, 1), (0.0041, 3), (9.0, 1)] {
+        for (value, count) in [(0.0, 1), (0.001, 2), (0.0011, 1), (0.004, 1), (0.0041, 3), (9.0, 1)]
+        {
             histogram.observe_many(value, count);
         }
         let proto = histogram.proto();

@@ -1,27 +1,30 @@
 //! The `/metrics` endpoint, with Go etcd's metric names, types, labels and buckets.
 //!
-//! Metrics have three sources: instruments that are updated as events occur ([`mod@table`], [`calls`]), member state that is read at scrape time ([`MemberStats`]), and the operating system ([`process`]). Go runtime metrics are exported too, because dashboards and etcd's tests expect them. Those without an equivalent are 0.
+//! Metrics have three sources: instruments that are updated as events occur ([`mod@table`],
+//! [`calls`]), member state that is read at scrape time ([`MemberStats`]), and the operating system
+//! ([`process`]). Go runtime metrics are exported too, because dashboards and etcd's tests expect
+//! them. Those without an equivalent are 0.
 
 pub(crate) mod calls;
-mod stats;
+mod expvar;
 mod go;
 mod instrument;
 mod process;
 mod protobuf;
 mod shards;
+mod stats;
 mod table;
-mod expvar;
 
-pub use calls::{RequestMeter, ProxyCallMetrics};
-pub use stats::{MemberStats, KeyFileStats, Progress, RaftStats};
+pub use calls::{ProxyCallMetrics, RequestMeter};
+pub(crate) use expvar::debug_vars;
 pub use instrument::{Counter, Gauge, Histogram, Labeled};
 pub(crate) use process::parses_proc_file;
+pub use stats::{KeyFileStats, MemberStats, Progress, RaftStats};
 pub use table::*;
-pub(crate) use expvar::debug_vars;
 
-use crate::response_body::Body;
 use crate::member_api::MemberApi;
 use crate::plain::error;
+use crate::response_body::Body;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -38,7 +41,8 @@ pub(crate) fn measure_latencies() {
     calls::measure_latencies();
 }
 
-const CONTENT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
+const CONTENT: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
 
 /// Number of scrapes currently being served.
 static IN_FLIGHT: Gauge = Gauge::new();
@@ -82,7 +86,11 @@ impl Families {
 }
 
 /// Serves a member's `/metrics` request.
-pub(crate) fn scrape<M: MemberApi>(member: &M, extensive: bool, headers: &HeaderMap) -> Response<Body> {
+pub(crate) fn scrape<M: MemberApi>(
+    member: &M,
+    extensive: bool,
+    headers: &HeaderMap,
+) -> Response<Body> {
     serve_scrape(headers, |families| {
         calls::gather(families, extensive);
         stats::gather(families, &member.stats());
@@ -90,7 +98,9 @@ pub(crate) fn scrape<M: MemberApi>(member: &M, extensive: bool, headers: &Header
 }
 
 /// Serves a proxy's `/metrics` request, which omits the gauges of member state.
-pub fn scrape_proxy(headers: &HeaderMap) -> Response<impl http_body::Body<Data = Bytes, Error = Infallible> + use<>> {
+pub fn scrape_proxy(
+    headers: &HeaderMap,
+) -> Response<impl http_body::Body<Data = Bytes, Error = Infallible> + use<>> {
     serve_scrape(headers, |families| calls::gather(families, false))
 }
 
@@ -105,7 +115,10 @@ fn serve_scrape(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Resp
         }
         Err(err) => {
             SCRAPES_FAILED.inc();
-            error(StatusCode::INTERNAL_SERVER_ERROR, format!("An error has occurred while serving metrics:\n\n{err}"))
+            error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("An error has occurred while serving metrics:\n\n{err}"),
+            )
         }
     }
 }
@@ -122,9 +135,15 @@ fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
         IN_FLIGHT.read() as f64,
     );
     let scrapes = [("200", &SCRAPES), ("500", &SCRAPES_FAILED), ("503", &Counter::new())];
-    let scrapes = scrapes.iter().map(|(code, count)| counter_metric(&[("code", *code)], count.read() as f64));
+    let scrapes =
+        scrapes.iter().map(|(code, count)| counter_metric(&[("code", *code)], count.read() as f64));
     let help = "Total number of scrapes by HTTP status code.";
-    families.add("promhttp_metric_handler_requests_total", help, MetricType::COUNTER, scrapes.collect());
+    families.add(
+        "promhttp_metric_handler_requests_total",
+        help,
+        MetricType::COUNTER,
+        scrapes.collect(),
+    );
     families.0.sort_by(|a, b| a.name().cmp(b.name()));
     families.0
 }
@@ -133,10 +152,16 @@ fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
 fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Body>, String> {
     let (content_type, page) = match protobuf::is_preferred(headers) {
         true => (protobuf::CONTENT, protobuf::encode(families)),
-        false => (CONTENT, TextEncoder::new().encode_to_string(families).map_err(|e| e.to_string())?.into_bytes()),
+        false => (
+            CONTENT,
+            TextEncoder::new().encode_to_string(families).map_err(|e| e.to_string())?.into_bytes(),
+        ),
     };
-    let accepted = headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let gzip = accepted.split(',').any(|given| given.split(';').next().is_some_and(|name| name.trim() == "gzip"));
+    let accepted =
+        headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let gzip = accepted
+        .split(',')
+        .any(|given| given.split(';').next().is_some_and(|name| name.trim() == "gzip"));
     let body = match gzip {
         true => {
             let mut zip = GzEncoder::new(Vec::new(), Compression::fast());

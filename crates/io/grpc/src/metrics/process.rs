@@ -1,4 +1,5 @@
-//! Process metrics from `/proc/self` and resource limits. Metrics that cannot be read are omitted or 0.
+//! Process metrics from `/proc/self` and resource limits. Metrics that cannot be read are omitted
+//! or 0.
 
 use super::Families;
 use rustix::process::{Resource, getrlimit};
@@ -24,10 +25,12 @@ impl Process {
     }
 }
 
-/// Parses `/proc/self/stat` (see proc(5)). Fields are counted from the end of the command name, which may contain any character.
+/// Parses `/proc/self/stat` (see proc(5)). Fields are counted from the end of the command name,
+/// which may contain any character.
 fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
     let (_, fields) = text.rsplit_once(')')?;
-    let fields: Vec<f64> = fields.split_whitespace().skip(1).map(|field| field.parse().unwrap_or(0.0)).collect();
+    let fields: Vec<f64> =
+        fields.split_whitespace().skip(1).map(|field| field.parse().unwrap_or(0.0)).collect();
     // `fields` starts at field 4 of proc(5), the parent PID.
     let field = |number: usize| fields.get(number - 4).copied();
     Some(Process {
@@ -39,7 +42,8 @@ fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
     })
 }
 
-/// Returns the bytes received and sent in the network namespace, as Prometheus' client_golang counts them.
+/// Returns the bytes received and sent in the network namespace, as Prometheus' client_golang
+/// counts them.
 fn parse_netstat(text: &str) -> Option<(f64, f64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (lines.next()?, lines.next()?);
@@ -56,16 +60,34 @@ fn parse_boot_time(text: &str) -> Option<f64> {
 
 /// Fuzzing entry point that returns whether any of the `/proc` parsers accepts `text`.
 pub(crate) fn parses_proc_file(text: &str) -> bool {
-    parse_stat(text, 100.0, 4096.0).is_some() || parse_netstat(text).is_some() || parse_boot_time(text).is_some()
+    parse_stat(text, 100.0, 4096.0).is_some()
+        || parse_netstat(text).is_some()
+        || parse_boot_time(text).is_some()
 }
 
 pub(super) fn gather(families: &mut Families) {
     let process = Process::read();
-    families.counter("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", process.cpu);
-    families.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.", process.virtual_memory);
-    families.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process.resident);
+    families.counter(
+        "process_cpu_seconds_total",
+        "Total user and system CPU time spent in seconds.",
+        process.cpu,
+    );
+    families.gauge(
+        "process_virtual_memory_bytes",
+        "Virtual memory size in bytes.",
+        process.virtual_memory,
+    );
+    families.gauge(
+        "process_resident_memory_bytes",
+        "Resident memory size in bytes.",
+        process.resident,
+    );
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
-    families.gauge("process_virtual_memory_max_bytes", "Maximum amount of virtual memory available in bytes.", limit(Resource::As));
+    families.gauge(
+        "process_virtual_memory_max_bytes",
+        "Maximum amount of virtual memory available in bytes.",
+        limit(Resource::As),
+    );
     let files = limit(Resource::Nofile);
     families.gauge("process_max_fds", "Maximum number of open file descriptors.", files);
     families.gauge("os_fd_limit", "The file descriptor limit.", files);
@@ -75,13 +97,29 @@ pub(super) fn gather(families: &mut Families) {
         families.gauge("process_open_fds", "Number of open file descriptors.", open);
         families.gauge("os_fd_used", "The number of used file descriptors.", open);
     }
-    if let Some(boot) = std::fs::read_to_string("/proc/stat").ok().and_then(|text| parse_boot_time(&text)) {
-        families.gauge("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", boot + process.start);
+    if let Some(boot) =
+        std::fs::read_to_string("/proc/stat").ok().and_then(|text| parse_boot_time(&text))
+    {
+        families.gauge(
+            "process_start_time_seconds",
+            "Start time of the process since unix epoch in seconds.",
+            boot + process.start,
+        );
     }
-    let octets = std::fs::read_to_string("/proc/self/net/netstat").ok().and_then(|text| parse_netstat(&text));
+    let octets = std::fs::read_to_string("/proc/self/net/netstat")
+        .ok()
+        .and_then(|text| parse_netstat(&text));
     if let Some((received, sent)) = octets {
-        families.counter("process_network_receive_bytes_total", "Number of bytes received by the process over the network.", received);
-        families.counter("process_network_transmit_bytes_total", "Number of bytes sent by the process over the network.", sent);
+        families.counter(
+            "process_network_receive_bytes_total",
+            "Number of bytes received by the process over the network.",
+            received,
+        );
+        families.counter(
+            "process_network_transmit_bytes_total",
+            "Number of bytes sent by the process over the network.",
+            sent,
+        );
     }
 }
 
@@ -93,7 +131,13 @@ mod tests {
     fn proc_files_are_parsed() {
         let text = "7 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 13 14 15 16 12 18 4200 8192 3 22";
         let process = parse_stat(text, 100.0, 4096.0).unwrap();
-        let expected = Process { cpu: 3.0, threads: 12.0, start: 42.0, virtual_memory: 8192.0, resident: 3.0 * 4096.0 };
+        let expected = Process {
+            cpu: 3.0,
+            threads: 12.0,
+            start: 42.0,
+            virtual_memory: 8192.0,
+            resident: 3.0 * 4096.0,
+        };
         assert_eq!(process, expected);
         assert_eq!(parse_stat("7 (a) S 1", 100.0, 4096.0), None);
         let netstat = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 9 10 20\n";

@@ -1,4 +1,5 @@
-//! Prometheus' length-delimited protobuf exposition format. Field numbers are those of `io/prometheus/client/metrics.proto`.
+//! Prometheus' length-delimited protobuf exposition format. Field numbers are those of
+//! `io/prometheus/client/metrics.proto`.
 //!
 //! The `prometheus` crate has such an encoder too, but it depends on a second protobuf runtime.
 
@@ -8,25 +9,35 @@ use prometheus::proto::{Metric, MetricFamily, MetricType};
 use prost::encoding::{bytes, double, encode_varint, string, uint64};
 
 pub(super) const CONTENT: HeaderValue = HeaderValue::from_static(
-    "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited; escaping=underscores",
+    "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; \
+     encoding=delimited; escaping=underscores",
 );
 
-/// Returns whether `Accept` ranks this format above the text format, as Go's `expfmt.Negotiate` does.
+/// Returns whether `Accept` ranks this format above the text format, as Go's `expfmt.Negotiate`
+/// does.
 pub(super) fn is_preferred(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let supported = accept.split(',').filter_map(|clause| {
         let parameter = |name| {
-            let mut parameters = clause.split(';').filter_map(|parameter| parameter.split_once('='));
+            let mut parameters =
+                clause.split(';').filter_map(|parameter| parameter.split_once('='));
             parameters.find(|(key, _)| key.trim() == name).map(|(_, value)| value.trim())
         };
-        let is_protobuf = match (clause.split(';').next()?.trim(), parameter("proto"), parameter("encoding")) {
-            ("application/vnd.google.protobuf", Some("io.prometheus.client.MetricFamily"), Some("delimited")) => true,
-            ("text/plain", ..) if matches!(parameter("version"), None | Some("0.0.4")) => false,
-            _ => return None,
-        };
+        let is_protobuf =
+            match (clause.split(';').next()?.trim(), parameter("proto"), parameter("encoding")) {
+                (
+                    "application/vnd.google.protobuf",
+                    Some("io.prometheus.client.MetricFamily"),
+                    Some("delimited"),
+                ) => true,
+                ("text/plain", ..) if matches!(parameter("version"), None | Some("0.0.4")) => false,
+                _ => return None,
+            };
         Some((parameter("q").map_or(1.0_f32, |q| q.parse().unwrap_or(0.0)), is_protobuf))
     });
-    supported.reduce(|best, next| if next.0 > best.0 { next } else { best }).is_some_and(|(_, is_protobuf)| is_protobuf)
+    supported
+        .reduce(|best, next| if next.0 > best.0 { next } else { best })
+        .is_some_and(|(_, is_protobuf)| is_protobuf)
 }
 
 /// Encodes each family, preceded by its length.
@@ -53,8 +64,12 @@ fn encode_metric(kind: MetricType, metric: &Metric, out: &mut Vec<u8>) {
         });
     }
     match kind {
-        MetricType::GAUGE => nested(2, out, |out| double::encode(1, &metric.get_gauge().get_value(), out)),
-        MetricType::COUNTER => nested(3, out, |out| double::encode(1, &metric.get_counter().get_value(), out)),
+        MetricType::GAUGE => {
+            nested(2, out, |out| double::encode(1, &metric.get_gauge().get_value(), out))
+        }
+        MetricType::COUNTER => {
+            nested(3, out, |out| double::encode(1, &metric.get_counter().get_value(), out))
+        }
         MetricType::SUMMARY => nested(4, out, |out| {
             let summary = metric.get_summary();
             uint64::encode(1, &summary.sample_count(), out);

@@ -1,6 +1,8 @@
-//! Per-thread counters for gRPC calls. Each thread updates only its own shard, which avoids cache line contention between CPUs. A scrape sums all shards.
+//! Per-thread counters for gRPC calls. Each thread updates only its own shard, which avoids cache
+//! line contention between CPUs. A scrape sums all shards.
 //!
-//! Shards are never freed. This is acceptable because the few threads that serve calls live as long as the process.
+//! Shards are never freed. This is acceptable because the few threads that serve calls live as long
+//! as the process.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +48,11 @@ thread_local! {
 
 fn register() -> &'static Shard {
     let methods = std::array::from_fn(|_| MethodCounters::default());
-    let shard = Shard { methods, received_bytes: LocalCounter::default(), sent_bytes: LocalCounter::default() };
+    let shard = Shard {
+        methods,
+        received_bytes: LocalCounter::default(),
+        sent_bytes: LocalCounter::default(),
+    };
     let shard: &'static Shard = Box::leak(Box::new(shard));
     SHARDS.lock().push(shard);
     shard
@@ -59,7 +65,11 @@ pub(super) fn with_local<T>(count: impl FnOnce(&Shard) -> T) -> T {
 
 /// Returns the sum of a counter over all threads.
 pub(super) fn sum(counter: impl Fn(&Shard) -> &LocalCounter) -> u64 {
-    SHARDS.lock().iter().map(|shard| counter(shard).0.load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
+    SHARDS
+        .lock()
+        .iter()
+        .map(|shard| counter(shard).0.load(Ordering::Relaxed))
+        .fold(0, u64::wrapping_add)
 }
 
 #[cfg(test)]

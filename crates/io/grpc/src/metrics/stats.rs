@@ -83,19 +83,67 @@ pub(super) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
     let raft = &stats.raft;
     for (name, help, value) in [
-        ("etcd_debugging_auth_revision", "The current revision of auth store.", stats.auth_revision as f64),
-        ("etcd_debugging_mvcc_compact_revision", "The revision of the last compaction in store.", stats.compact_revision as f64),
-        ("etcd_debugging_mvcc_current_revision", "The current revision of store.", stats.revision as f64),
+        (
+            "etcd_debugging_auth_revision",
+            "The current revision of auth store.",
+            stats.auth_revision as f64,
+        ),
+        (
+            "etcd_debugging_mvcc_compact_revision",
+            "The revision of the last compaction in store.",
+            stats.compact_revision as f64,
+        ),
+        (
+            "etcd_debugging_mvcc_current_revision",
+            "The current revision of store.",
+            stats.revision as f64,
+        ),
         ("etcd_debugging_mvcc_keys_total", "Total number of keys.", stats.keys as f64),
-        ("etcd_mvcc_db_total_size_in_bytes", "Total size of the underlying database physically allocated in bytes.", stats.db_size as f64),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", "Total size of the underlying database logically in use in bytes.", stats.db_in_use as f64),
-        ("etcd_server_quota_backend_bytes", "Current backend storage quota size in bytes.", stats.quota as f64),
-        ("etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.", flag(raft.lead != 0)),
-        ("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.", flag(raft.lead == raft.id)),
-        ("etcd_server_is_learner", "Whether or not this member is a learner. 1 if is, 0 otherwise.", flag(stats.is_learner)),
-        ("etcd_server_proposals_applied_total", "The total number of consensus proposals applied.", raft.applied as f64),
-        ("etcd_server_proposals_committed_total", "The total number of consensus proposals committed.", raft.commit as f64),
-        ("etcd_server_proposals_pending", "The current number of pending proposals to commit.", stats.pending as f64),
+        (
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Total size of the underlying database physically allocated in bytes.",
+            stats.db_size as f64,
+        ),
+        (
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Total size of the underlying database logically in use in bytes.",
+            stats.db_in_use as f64,
+        ),
+        (
+            "etcd_server_quota_backend_bytes",
+            "Current backend storage quota size in bytes.",
+            stats.quota as f64,
+        ),
+        (
+            "etcd_server_has_leader",
+            "Whether or not a leader exists. 1 is existence, 0 is not.",
+            flag(raft.lead != 0),
+        ),
+        (
+            "etcd_server_is_leader",
+            "Whether or not this member is a leader. 1 if is, 0 otherwise.",
+            flag(raft.lead == raft.id),
+        ),
+        (
+            "etcd_server_is_learner",
+            "Whether or not this member is a learner. 1 if is, 0 otherwise.",
+            flag(stats.is_learner),
+        ),
+        (
+            "etcd_server_proposals_applied_total",
+            "The total number of consensus proposals applied.",
+            raft.applied as f64,
+        ),
+        (
+            "etcd_server_proposals_committed_total",
+            "The total number of consensus proposals committed.",
+            raft.commit as f64,
+        ),
+        (
+            "etcd_server_proposals_pending",
+            "The current number of pending proposals to commit.",
+            stats.pending as f64,
+        ),
     ] {
         families.gauge(name, help, value);
     }
@@ -103,19 +151,26 @@ pub(super) fn gather(families: &mut Families, stats: &MemberStats) {
     files(families, &stats.files);
 }
 
-/// Adds the metrics of certificate and key files, if any are configured. Go etcd does not have these metrics.
+/// Adds the metrics of certificate and key files, if any are configured. Go etcd does not have
+/// these metrics.
 fn files(families: &mut Families, sets: &[KeyFileStats]) {
     let days = sets.iter().flat_map(|set| {
-        set.days.iter().map(|(file, days)| gauge_metric(&[("side", set.side), ("file", file)], *days as f64))
+        set.days
+            .iter()
+            .map(|(file, days)| gauge_metric(&[("side", set.side), ("file", file)], *days as f64))
     });
-    let help = "Days until the first certificate of a TLS file expires. Negative if it has expired.";
+    let help =
+        "Days until the first certificate of a TLS file expires. Negative if it has expired.";
     families.add("oxetcd_tls_certificate_expiry_days", help, MetricType::GAUGE, days.collect());
     let stale = sets.iter().map(|set| gauge_metric(&[("side", set.side)], flag(set.stale)));
-    let help = "1 if changed certificate or key files are inconsistent and the previous ones remain in use, 0 otherwise.";
+    let help = "1 if changed certificate or key files are inconsistent and the previous ones \
+                remain in use, 0 otherwise.";
     families.add("oxetcd_tls_files_stale", help, MetricType::GAUGE, stale.collect());
     let reloads = sets.iter().flat_map(|set| {
         let outcomes = [("true", set.reloads), ("false", set.failures)];
-        outcomes.map(|(success, count)| counter_metric(&[("side", set.side), ("success", success)], count as f64))
+        outcomes.map(|(success, count)| {
+            counter_metric(&[("side", set.side), ("success", success)], count as f64)
+        })
     });
     let help =
         "The total number of attempts to reload changed certificate or key files, by result.";
@@ -126,18 +181,54 @@ fn identity(families: &mut Families, stats: &MemberStats) {
     let mut add_info = |name: &str, help: &str, label: &str, value: &str| {
         families.add(name, help, MetricType::GAUGE, vec![gauge_metric(&[(label, value)], 1.0)]);
     };
-    add_info("etcd_server_version", "Which version is running. 1 for 'server_version' label with current version.", "server_version", api::version::SERVER);
-    add_info("etcd_server_go_version", "Which Go version server is running with. 1 for 'server_go_version' label with current version. oxetcd reports its own version.", "server_go_version", super::go::VERSION);
-    add_info("etcd_server_id", "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.", "server_id", &format!("{:x}", stats.raft.id));
+    add_info(
+        "etcd_server_version",
+        "Which version is running. 1 for 'server_version' label with current version.",
+        "server_version",
+        api::version::SERVER,
+    );
+    add_info(
+        "etcd_server_go_version",
+        "Which Go version server is running with. 1 for 'server_go_version' label with current \
+         version. oxetcd reports its own version.",
+        "server_go_version",
+        super::go::VERSION,
+    );
+    add_info(
+        "etcd_server_id",
+        "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
+        "server_id",
+        &format!("{:x}", stats.raft.id),
+    );
     if let Some(version) = &stats.cluster_version {
         let short = version.rsplit_once('.').map_or(version.as_str(), |(short, _)| short);
-        add_info("etcd_cluster_version", "Which version is running. 1 for 'cluster_version' label with current cluster version", "cluster_version", short);
+        add_info(
+            "etcd_cluster_version",
+            "Which version is running. 1 for 'cluster_version' label with current cluster version",
+            "cluster_version",
+            short,
+        );
     }
-    let features = stats.features.iter().map(|(name, stage, on)| gauge_metric(&[("name", name), ("stage", stage)], flag(*on)));
-    families.add("etcd_server_feature_enabled", "Whether or not a feature is enabled. 1 is enabled, 0 is not.", MetricType::GAUGE, features.collect());
-    let alarms =
-        stats.alarms.iter().map(|(id, kind)| gauge_metric(&[("server_id", &format!("{id:x}")), ("alarm_type", kind)], 1.0));
-    families.add("etcd_debugging_server_alarms", "Alarms for every member in cluster. 1 for 'server_id' label with current ID. 2 for 'alarm_type' label with type of this alarm", MetricType::GAUGE, alarms.collect());
+    let features = stats
+        .features
+        .iter()
+        .map(|(name, stage, on)| gauge_metric(&[("name", name), ("stage", stage)], flag(*on)));
+    families.add(
+        "etcd_server_feature_enabled",
+        "Whether or not a feature is enabled. 1 is enabled, 0 is not.",
+        MetricType::GAUGE,
+        features.collect(),
+    );
+    let alarms = stats.alarms.iter().map(|(id, kind)| {
+        gauge_metric(&[("server_id", &format!("{id:x}")), ("alarm_type", kind)], 1.0)
+    });
+    families.add(
+        "etcd_debugging_server_alarms",
+        "Alarms for every member in cluster. 1 for 'server_id' label with current ID. 2 for \
+         'alarm_type' label with type of this alarm",
+        MetricType::GAUGE,
+        alarms.collect(),
+    );
 }
 
 /// A per-peer metric: its name, its type, and an accessor for its value.
@@ -156,58 +247,106 @@ const TO: [Row; 5] = [
     ("etcd_network_peer_sent_bytes_total", MetricType::COUNTER, |stats| stats.sent_bytes),
     ("etcd_network_peer_sent_failures_total", MetricType::COUNTER, |stats| stats.sent_failures),
     ("etcd_network_snapshot_send_success", MetricType::COUNTER, |stats| stats.snapshot_sent),
-    ("etcd_network_snapshot_send_failures", MetricType::COUNTER, |stats| stats.snapshot_send_failures),
-    ("etcd_network_snapshot_send_inflights_total", MetricType::GAUGE, |stats| stats.snapshot_sending),
+    ("etcd_network_snapshot_send_failures", MetricType::COUNTER, |stats| {
+        stats.snapshot_send_failures
+    }),
+    ("etcd_network_snapshot_send_inflights_total", MetricType::GAUGE, |stats| {
+        stats.snapshot_sending
+    }),
 ];
 /// Peer metrics labeled with the sender's ID.
 const FROM: [Row; 5] = [
     ("etcd_network_peer_received_bytes_total", MetricType::COUNTER, |stats| stats.received_bytes),
-    ("etcd_network_peer_received_failures_total", MetricType::COUNTER, |stats| stats.received_failures),
+    ("etcd_network_peer_received_failures_total", MetricType::COUNTER, |stats| {
+        stats.received_failures
+    }),
     ("etcd_network_snapshot_receive_success", MetricType::COUNTER, |stats| stats.snapshot_received),
-    ("etcd_network_snapshot_receive_failures", MetricType::COUNTER, |stats| stats.snapshot_receive_failures),
-    ("etcd_network_snapshot_receive_inflights_total", MetricType::GAUGE, |stats| stats.snapshot_receiving),
+    ("etcd_network_snapshot_receive_failures", MetricType::COUNTER, |stats| {
+        stats.snapshot_receive_failures
+    }),
+    ("etcd_network_snapshot_receive_inflights_total", MetricType::GAUGE, |stats| {
+        stats.snapshot_receiving
+    }),
 ];
 
 fn peers(families: &mut Families, stats: &MemberStats) {
     let local = format!("{:x}", stats.raft.id);
-    let known = stats.members.iter().map(|id| gauge_metric(&[("Local", &local), ("Remote", &format!("{id:x}"))], 1.0));
-    families.add("etcd_network_known_peers", "The current number of known peers.", MetricType::GAUGE, known.collect());
+    let known = stats
+        .members
+        .iter()
+        .map(|id| gauge_metric(&[("Local", &local), ("Remote", &format!("{id:x}"))], 1.0));
+    families.add(
+        "etcd_network_known_peers",
+        "The current number of known peers.",
+        MetricType::GAUGE,
+        known.collect(),
+    );
     let rows = LINKS.iter().map(|row| (row, true, "Remote"));
-    let rows = rows.chain(TO.iter().map(|row| (row, false, "To"))).chain(FROM.iter().map(|row| (row, false, "From")));
+    let rows = rows
+        .chain(TO.iter().map(|row| (row, false, "To")))
+        .chain(FROM.iter().map(|row| (row, false, "From")));
     for ((name, kind, value_of), has_local_label, peer_label) in rows {
-        // As in Go etcd, a series appears once it is nonzero. A gauge remains after it returns to 0.
-        let seen = |peer: &&PeerMetrics| value_of(peer) > 0 || *kind == MetricType::GAUGE && was_nonzero(name, peer);
+        // As in Go etcd, a series appears once it is nonzero. A gauge remains after it returns
+        // to 0.
+        let seen = |peer: &&PeerMetrics| {
+            value_of(peer) > 0 || *kind == MetricType::GAUGE && was_nonzero(name, peer)
+        };
         let metrics = stats.peers.iter().filter(seen).map(|peer| {
             let id = format!("{:x}", peer.id);
             let labels = [("Local", local.as_str()), (peer_label, id.as_str())];
             let labels = if has_local_label { &labels[..] } else { &labels[1..] };
             let value = value_of(peer) as f64;
-            if *kind == MetricType::GAUGE { gauge_metric(labels, value) } else { counter_metric(labels, value) }
+            if *kind == MetricType::GAUGE {
+                gauge_metric(labels, value)
+            } else {
+                counter_metric(labels, value)
+            }
         });
-        families.add(name, "Statistic of the peer transport, per remote member.", *kind, metrics.collect());
+        families.add(
+            name,
+            "Statistic of the peer transport, per remote member.",
+            *kind,
+            metrics.collect(),
+        );
     }
     let times: [HistogramRow; 3] = [
-        ("etcd_network_snapshot_send_total_duration_seconds", "To", |stats| &stats.snapshot_send_time),
-        ("etcd_network_snapshot_receive_total_duration_seconds", "From", |stats| &stats.snapshot_receive_time),
+        ("etcd_network_snapshot_send_total_duration_seconds", "To", |stats| {
+            &stats.snapshot_send_time
+        }),
+        ("etcd_network_snapshot_receive_total_duration_seconds", "From", |stats| {
+            &stats.snapshot_receive_time
+        }),
         ("etcd_network_peer_round_trip_time_seconds", "To", |stats| &stats.round_trip_time),
     ];
     for (name, peer_label, time) in times {
-        let seen = stats.peers.iter().filter(|peer| time(peer).counts.iter().any(|count| *count > 0));
+        let seen =
+            stats.peers.iter().filter(|peer| time(peer).counts.iter().any(|count| *count > 0));
         let metrics = seen.map(|peer| peer_histogram(peer_label, peer.id, time(peer)));
-        families.add(name, "Latency distribution of the peer transport in seconds, per remote member.", MetricType::HISTOGRAM, metrics.collect());
+        families.add(
+            name,
+            "Latency distribution of the peer transport in seconds, per remote member.",
+            MetricType::HISTOGRAM,
+            metrics.collect(),
+        );
     }
 }
 
-/// Returns whether the gauge `name` has ever been nonzero, inferred from the number of finished connections or transfers.
+/// Returns whether the gauge `name` has ever been nonzero, inferred from the number of finished
+/// connections or transfers.
 fn was_nonzero(name: &str, stats: &PeerMetrics) -> bool {
     match name {
         "etcd_network_active_peers" => stats.disconnected > 0,
-        "etcd_network_snapshot_send_inflights_total" => stats.snapshot_sent + stats.snapshot_send_failures > 0,
+        "etcd_network_snapshot_send_inflights_total" => {
+            stats.snapshot_sent + stats.snapshot_send_failures > 0
+        }
         _ => stats.snapshot_received + stats.snapshot_receive_failures > 0,
     }
 }
 
 fn peer_histogram(peer_label: &str, id: u64, times: &Distribution) -> Metric {
     let bounds = times.bounds.iter().map(|bound| bound.as_secs_f64()).collect();
-    histogram_metric(&[(peer_label, &format!("{id:x}"))], histogram(bounds, &times.counts, times.sum.as_secs_f64()))
+    histogram_metric(
+        &[(peer_label, &format!("{id:x}"))],
+        histogram(bounds, &times.counts, times.sum.as_secs_f64()),
+    )
 }

@@ -1,4 +1,5 @@
-//! Metrics that are updated as events occur. Each row gives the static, its type, its constructor, the metric name and the help text.
+//! Metrics that are updated as events occur. Each row gives the static, its type, its constructor,
+//! the metric name and the help text.
 
 use super::Families;
 use super::instrument::{Counter, Gauge, Histogram, Instrument, Labeled, histogram_metric};
@@ -26,7 +27,8 @@ const fn from_100us() -> Histogram {
     Histogram::exponential(0.0001, 2.0, 20)
 }
 
-/// Returns a histogram for operations that copy the whole database, with `count` buckets that double from 0.1 s.
+/// Returns a histogram for operations that copy the whole database, with `count` buckets that
+/// double from 0.1 s.
 const fn from_100ms(count: usize) -> Histogram {
     Histogram::exponential(0.1, 2.0, count)
 }
@@ -109,7 +111,9 @@ table! {
     PROXY_MISSES: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_misses_total", "Total number of cache misses";
 }
 
-/// One preallocated histogram per request type and outcome, so that an observation needs no label lookup. Buckets start at 1 ms if `SLOW` is set, and at 0.1 ms otherwise. As in Go etcd, empty histograms are not exported.
+/// One preallocated histogram per request type and outcome, so that an observation needs no label
+/// lookup. Buckets start at 1 ms if `SLOW` is set, and at 0.1 ms otherwise. As in Go etcd, empty
+/// histograms are not exported.
 #[derive(Debug)]
 pub struct RequestHistograms<const SLOW: bool> {
     fixed: &'static [(&'static str, &'static str)],
@@ -136,7 +140,8 @@ impl<const SLOW: bool> RequestHistograms<SLOW> {
         &self.outcomes[kind as usize][usize::from(!success)]
     }
 
-    /// Returns the histogram for a request type index and an outcome index (0 for success, 1 for failure).
+    /// Returns the histogram for a request type index and an outcome index (0 for success, 1 for
+    /// failure).
     pub fn get_by_index(&self, kind: usize, outcome: usize) -> Option<&Histogram> {
         self.outcomes.get(kind)?.get(outcome)
     }
@@ -149,7 +154,13 @@ impl<const SLOW: bool> Instrument for RequestHistograms<SLOW> {
             for (histogram, success) in outcomes.iter().zip(["true", "false"]) {
                 if histogram.count() > 0 {
                     let kind = (!self.label.is_empty()).then_some((self.label, *name));
-                    let labels: Vec<_> = self.fixed.iter().copied().chain(kind).chain([("success", success)]).collect();
+                    let labels: Vec<_> = self
+                        .fixed
+                        .iter()
+                        .copied()
+                        .chain(kind)
+                        .chain([("success", success)])
+                        .collect();
                     metrics.push(histogram_metric(&labels, histogram.proto()));
                 }
             }

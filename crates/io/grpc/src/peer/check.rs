@@ -1,6 +1,8 @@
-//! Checks that a peer request has a compatible version and the local cluster ID (rafthttp's `http.go` and `util.go`).
+//! Checks that a peer request has a compatible version and the local cluster ID (rafthttp's
+//! `http.go` and `util.go`).
 //!
-//! The order of the checks and the error messages match Go etcd, because Go members compare the messages.
+//! The order of the checks and the error messages match Go etcd, because Go members compare the
+//! messages.
 
 use api::version::{MIN_CLUSTER, SERVER, Version};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -25,15 +27,19 @@ const DEFAULT_VERSION: Version = Version { major: 2, minor: 0, patch: 0 };
 pub(crate) enum CheckError {
     /// Respond with status 412 and this message.
     Precondition(&'static str),
-    /// A version header is malformed. Go etcd's handler panics on this, which closes the connection.
+    /// A version header is malformed. Go etcd's handler panics on this, which closes the
+    /// connection.
     InvalidVersion,
 }
 
-/// Checks the version headers and then the cluster ID of a peer request. `cluster` is the local cluster ID in hex.
+/// Checks the version headers and then the cluster ID of a peer request. `cluster` is the local
+/// cluster ID in hex.
 pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(), CheckError> {
     let server = version(headers, &SERVER_VERSION).ok_or(CheckError::InvalidVersion)?;
     let min_cluster = version(headers, &MIN_CLUSTER_VERSION).ok_or(CheckError::InvalidVersion)?;
-    if minor(server) < minor(builtin_version(MIN_CLUSTER)) || minor(min_cluster) > minor(builtin_version(SERVER)) {
+    if minor(server) < minor(builtin_version(MIN_CLUSTER))
+        || minor(min_cluster) > minor(builtin_version(SERVER))
+    {
         return Err(CheckError::Precondition(INCOMPATIBLE_VERSION));
     }
     match headers.get(CLUSTER_ID) == Some(cluster) {
@@ -42,7 +48,9 @@ pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(
     }
 }
 
-/// Returns whether the peer version in the response `headers` supports streams (Go etcd's `checkStreamSupport`). Unknown older versions do not. Returns `None` if the version is malformed.
+/// Returns whether the peer version in the response `headers` supports streams (Go etcd's
+/// `checkStreamSupport`). Unknown older versions do not. Returns `None` if the version is
+/// malformed.
 pub(crate) fn supports_streams(headers: &HeaderMap) -> Option<bool> {
     const FIRST: (u64, u64) = (2, 1);
     let theirs = minor(version(headers, &SERVER_VERSION)?);
@@ -83,7 +91,9 @@ mod tests {
 
     fn headers(server: Option<&str>, min: Option<&str>, cluster: Option<&str>) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        for (name, value) in [(SERVER_VERSION, server), (MIN_CLUSTER_VERSION, min), (CLUSTER_ID, cluster)] {
+        for (name, value) in
+            [(SERVER_VERSION, server), (MIN_CLUSTER_VERSION, min), (CLUSTER_ID, cluster)]
+        {
             if let Some(value) = value {
                 headers.insert(name, HeaderValue::from_str(value).unwrap());
             }
@@ -113,7 +123,8 @@ mod tests {
             (Some("new"), Some("3.0.0"), Some("ab"), Err(CheckError::InvalidVersion)),
             (Some("3.7.5"), Some("3.x"), Some("ab"), Err(CheckError::InvalidVersion)),
         ] {
-            let outcome = compatible(&headers(server, min, cluster), &HeaderValue::from_static("ab"));
+            let outcome =
+                compatible(&headers(server, min, cluster), &HeaderValue::from_static("ab"));
             assert_eq!(outcome, expected, "{server:?} {min:?} {cluster:?}");
         }
     }

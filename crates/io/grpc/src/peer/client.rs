@@ -1,10 +1,12 @@
-//! Client for the non-raft endpoints of other members: the member list, versions, and requests forwarded to the leader (Go etcd's `cluster_util.go`, `leasehttp` and `corrupt.go`).
+//! Client for the non-raft endpoints of other members: the member list, versions, and requests
+//! forwarded to the leader (Go etcd's `cluster_util.go`, `leasehttp` and `corrupt.go`).
 //!
-//! Each function sends one request to one URL, with a timeout. The caller chooses the URLs and handles retries.
+//! Each function sends one request to one URL, with a timeout. The caller chooses the URLs and
+//! handles retries.
 
 use super::check::{CLUSTER_ID_MISMATCH, parse_hex};
 use super::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
-use super::http::{RESPONSE_MAX, Dialer, HttpClient, OutgoingBody, read_body};
+use super::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use super::io::Connector;
 use super::local::{HashKv, LeaseInfo, MemberInfo};
 use super::url::Url;
@@ -20,9 +22,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Maximum size in bytes of a lease response, which may list many keys (Go etcd's `maxLeaseHTTPResponseSize`).
+/// Maximum size in bytes of a lease response, which may list many keys (Go etcd's
+/// `maxLeaseHTTPResponseSize`).
 const LEASE_RESPONSE_MAX: usize = 100 << 20;
-/// Maximum number of idle connections kept for reuse (`MaxIdleConnsPerHost` of Go etcd's peer transport).
+/// Maximum number of idle connections kept for reuse (`MaxIdleConnsPerHost` of Go etcd's peer
+/// transport).
 const IDLE_MAX: usize = 1024;
 /// Maximum size in bytes of a member list response.
 const MEMBERS_MAX: usize = 16 << 20;
@@ -54,7 +58,8 @@ impl From<String> for PeerError {
 
 /// An HTTP client for requests to other members.
 ///
-/// Clones share a connection pool. With one connection per request, a follower that forwards a few hundred lease renewals per second would run out of ephemeral ports.
+/// Clones share a connection pool. With one connection per request, a follower that forwards a few
+/// hundred lease renewals per second would run out of ephemeral ports.
 #[derive(Clone)]
 pub struct PeerClient {
     dialer: Dialer,
@@ -87,9 +92,18 @@ impl BufferedResponse {
 }
 
 impl PeerClient {
-    /// Creates a client. `dial_timeout` limits connecting, and `timeout` limits each request as a whole.
-    pub fn new(connector: Arc<dyn Connector>, dial_timeout: Duration, timeout: Duration) -> PeerClient {
-        PeerClient { dialer: Dialer { connector, timeout: dial_timeout }, timeout, idle: Arc::default() }
+    /// Creates a client. `dial_timeout` limits connecting, and `timeout` limits each request as a
+    /// whole.
+    pub fn new(
+        connector: Arc<dyn Connector>,
+        dial_timeout: Duration,
+        timeout: Duration,
+    ) -> PeerClient {
+        PeerClient {
+            dialer: Dialer { connector, timeout: dial_timeout },
+            timeout,
+            idle: Arc::default(),
+        }
     }
 
     /// Returns a client that shares this one's connections but has a different request timeout.
@@ -97,7 +111,12 @@ impl PeerClient {
         PeerClient { timeout, ..self.clone() }
     }
 
-    async fn send(&self, url: &Url, request: Request<OutgoingBody>, max: usize) -> Result<BufferedResponse, PeerError> {
+    async fn send(
+        &self,
+        url: &Url,
+        request: Request<OutgoingBody>,
+        max: usize,
+    ) -> Result<BufferedResponse, PeerError> {
         let exchange = async {
             let mut conn = self.checkout(url);
             let (head, body) = conn.send(url, request).await?.into_parts();
@@ -105,7 +124,9 @@ impl PeerClient {
             self.checkin(conn);
             Ok(BufferedResponse { status: head.status, headers: head.headers, body })
         };
-        timeout(self.timeout, exchange).await.unwrap_or_else(|_| Err(format!("{url}: request timed out").into()))
+        timeout(self.timeout, exchange)
+            .await
+            .unwrap_or_else(|_| Err(format!("{url}: request timed out").into()))
     }
 }
 
@@ -114,7 +135,10 @@ impl PeerClient {
     fn checkout(&self, url: &Url) -> HttpClient {
         let mut idle = self.idle.lock();
         let found = idle.iter().rposition(|conn| conn.is_open_to(url));
-        found.map_or_else(|| HttpClient::new(self.dialer.clone(), None, None), |index| idle.remove(index))
+        found.map_or_else(
+            || HttpClient::new(self.dialer.clone(), None, None),
+            |index| idle.remove(index),
+        )
     }
 
     fn checkin(&self, conn: HttpClient) {
@@ -126,14 +150,22 @@ impl PeerClient {
     }
 }
 
-fn request(method: Method, path: &str, body: OutgoingBody) -> Result<Request<OutgoingBody>, PeerError> {
+fn request(
+    method: Method,
+    path: &str,
+    body: OutgoingBody,
+) -> Result<Request<OutgoingBody>, PeerError> {
     let mut request = Request::new(body);
     *request.method_mut() = method;
     *request.uri_mut() = Uri::try_from(path).map_err(|e| e.to_string())?;
     Ok(request)
 }
 
-fn with_header(mut request: Request<OutgoingBody>, name: HeaderName, value: &str) -> Result<Request<OutgoingBody>, PeerError> {
+fn with_header(
+    mut request: Request<OutgoingBody>,
+    name: HeaderName,
+    value: &str,
+) -> Result<Request<OutgoingBody>, PeerError> {
     let value = HeaderValue::from_str(value).map_err(|e| e.to_string())?;
     request.headers_mut().insert(name, value);
     Ok(request)
@@ -144,13 +176,19 @@ fn with_header(mut request: Request<OutgoingBody>, name: HeaderName, value: &str
 /// # Errors
 /// Fails if the request fails, or if the response is invalid or lists no members.
 pub async fn members(client: &PeerClient, url: &Url) -> Result<(u64, Vec<MemberInfo>), PeerError> {
-    let response = client.send(url, request(Method::GET, "/members", OutgoingBody::empty())?, MEMBERS_MAX).await?;
-    let members = endpoints::parse_members(&response.body).ok_or_else(|| response.unexpected("invalid member list in response"))?;
-    let cluster = response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
+    let response = client
+        .send(url, request(Method::GET, "/members", OutgoingBody::empty())?, MEMBERS_MAX)
+        .await?;
+    let members = endpoints::parse_members(&response.body)
+        .ok_or_else(|| response.unexpected("invalid member list in response"))?;
+    let cluster =
+        response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
     match (cluster, members.is_empty()) {
         (Some(cluster), false) => Ok((cluster, members)),
         (None, _) => Err(response.unexpected("missing or invalid cluster ID in response")),
-        (_, true) => Err("failed to get raft cluster member(s) from the given URLs".to_owned().into()),
+        (_, true) => {
+            Err("failed to get raft cluster member(s) from the given URLs".to_owned().into())
+        }
     }
 }
 
@@ -159,11 +197,18 @@ pub async fn members(client: &PeerClient, url: &Url) -> Result<(u64, Vec<MemberI
 /// # Errors
 /// Fails if the request fails or the response is invalid.
 pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerError> {
-    let response = client.send(url, request(Method::GET, "/version", OutgoingBody::empty())?, RESPONSE_MAX).await?;
-    let json: serde_json::Value = serde_json::from_slice(&response.body).map_err(|e| format!("{url}/version: {e}"))?;
+    let response = client
+        .send(url, request(Method::GET, "/version", OutgoingBody::empty())?, RESPONSE_MAX)
+        .await?;
+    let json: serde_json::Value =
+        serde_json::from_slice(&response.body).map_err(|e| format!("{url}/version: {e}"))?;
     let text = |key: &str| json[key].as_str().unwrap_or_default().to_owned();
     match json.is_object() {
-        true => Ok(Versions { server: text("etcdserver"), cluster: text("etcdcluster"), storage: text("storage") }),
+        true => Ok(Versions {
+            server: text("etcdserver"),
+            cluster: text("etcdcluster"),
+            storage: text("storage"),
+        }),
         false => Err(response.unexpected("invalid version response")),
     }
 }
@@ -173,15 +218,26 @@ pub async fn versions(client: &PeerClient, url: &Url) -> Result<Versions, PeerEr
 /// # Errors
 /// Fails if the request fails or the response is invalid.
 pub async fn downgrade_enabled(client: &PeerClient, url: &Url) -> Result<bool, PeerError> {
-    let response = client.send(url, request(Method::GET, "/downgrade/enabled", OutgoingBody::empty())?, RESPONSE_MAX).await?;
-    gocompat::parse_bool(&response.text()).map_err(|_| response.unexpected("invalid downgrade status in response, expected true or false"))
+    let response = client
+        .send(url, request(Method::GET, "/downgrade/enabled", OutgoingBody::empty())?, RESPONSE_MAX)
+        .await?;
+    gocompat::parse_bool(&response.text()).map_err(|_| {
+        response.unexpected("invalid downgrade status in response, expected true or false")
+    })
 }
 
-/// Promotes a learner with `POST /members/promote/<id>` and returns the member list. `token` is the client's auth token.
+/// Promotes a learner with `POST /members/promote/<id>` and returns the member list. `token` is the
+/// client's auth token.
 ///
 /// # Errors
-/// Returns `Rejected` if the member is unknown, not a learner or not in sync, or if the promotion timed out. Returns `Failed` for any other error.
-pub async fn promote(client: &PeerClient, url: &Url, id: u64, token: Option<&str>) -> Result<Vec<MemberInfo>, PeerError> {
+/// Returns `Rejected` if the member is unknown, not a learner or not in sync, or if the promotion
+/// timed out. Returns `Failed` for any other error.
+pub async fn promote(
+    client: &PeerClient,
+    url: &Url,
+    id: u64,
+    token: Option<&str>,
+) -> Result<Vec<MemberInfo>, PeerError> {
     use api::Error as E;
     let path = format!("{}{id}", endpoints::PROMOTE);
     let mut request = request(Method::POST, &path, OutgoingBody::empty())?;
@@ -197,18 +253,26 @@ pub async fn promote(client: &PeerClient, url: &Url, id: u64, token: Option<&str
         StatusCode::PRECONDITION_FAILED if text.contains(MEMBER_NOT_LEARNER) => E::MemberNotLearner,
         StatusCode::NOT_FOUND => E::MemberNotFound,
         StatusCode::OK => {
-            return endpoints::parse_members(&response.body).ok_or_else(|| response.unexpected("invalid member list in response"));
+            return endpoints::parse_members(&response.body)
+                .ok_or_else(|| response.unexpected("invalid member list in response"));
         }
         _ => return Err(response.unexpected("member promote: unknown error")),
     };
     Err(PeerError::Rejected(rejection))
 }
 
-/// Fetches a member's KV hash at `revision` with `GET /members/hashkv`. Revision 0 means the current revision.
+/// Fetches a member's KV hash at `revision` with `GET /members/hashkv`. Revision 0 means the
+/// current revision.
 ///
 /// # Errors
-/// Returns `Rejected` for a compacted or future revision or a cluster ID mismatch, and `Failed` for any other error.
-pub async fn hash_kv(client: &PeerClient, url: &Url, cluster: u64, revision: i64) -> Result<HashKv, PeerError> {
+/// Returns `Rejected` for a compacted or future revision or a cluster ID mismatch, and `Failed` for
+/// any other error.
+pub async fn hash_kv(
+    client: &PeerClient,
+    url: &Url,
+    cluster: u64,
+    revision: i64,
+) -> Result<HashKv, PeerError> {
     use api::Error as E;
     let body = endpoints::hash_kv_request(revision);
     let request = request(Method::GET, "/members/hashkv", OutgoingBody::full(body))?;
@@ -219,8 +283,13 @@ pub async fn hash_kv(client: &PeerClient, url: &Url, cluster: u64, revision: i64
     let rejection = match response.status {
         StatusCode::BAD_REQUEST if text.contains(COMPACTED) => E::Compacted,
         StatusCode::BAD_REQUEST if text.contains(FUTURE_REV) => E::FutureRev,
-        StatusCode::PRECONDITION_FAILED if text.contains(CLUSTER_ID_MISMATCH) => E::ClusterIDMismatch,
-        StatusCode::OK => return endpoints::parse_hash_kv(&response.body).ok_or_else(|| response.unexpected("invalid hash response")),
+        StatusCode::PRECONDITION_FAILED if text.contains(CLUSTER_ID_MISMATCH) => {
+            E::ClusterIDMismatch
+        }
+        StatusCode::OK => {
+            return endpoints::parse_hash_kv(&response.body)
+                .ok_or_else(|| response.unexpected("invalid hash response"));
+        }
         _ => return Err(response.unexpected("unknown error")),
     };
     Err(PeerError::Rejected(rejection))
@@ -229,11 +298,13 @@ pub async fn hash_kv(client: &PeerClient, url: &Url, cluster: u64, revision: i64
 /// Renews a lease on the leader with `POST /leases` and returns its TTL in seconds.
 ///
 /// # Errors
-/// Returns `Rejected` if the lease does not exist. Returns `Failed` for any other error, including a leader that is behind on applying entries.
+/// Returns `Rejected` if the lease does not exist. Returns `Failed` for any other error, including
+/// a leader that is behind on applying entries.
 pub async fn renew_lease(client: &PeerClient, url: &Url, id: i64) -> Result<i64, PeerError> {
     let body = pb::LeaseKeepAliveRequest { id }.encode_to_vec();
     let response = lease(client, url, "/leases", body).await?;
-    let response = pb::LeaseKeepAliveResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
+    let response =
+        pb::LeaseKeepAliveResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
     match response.id == id {
         true => Ok(response.ttl),
         false => Err("lease: renew id mismatch".to_owned().into()),
@@ -244,11 +315,18 @@ pub async fn renew_lease(client: &PeerClient, url: &Url, id: i64) -> Result<i64,
 ///
 /// # Errors
 /// As [`renew_lease`].
-pub async fn lease_time_to_live(client: &PeerClient, url: &Url, id: i64, keys: bool) -> Result<LeaseInfo, PeerError> {
+pub async fn lease_time_to_live(
+    client: &PeerClient,
+    url: &Url,
+    id: i64,
+    keys: bool,
+) -> Result<LeaseInfo, PeerError> {
     let ttl_request = pb::LeaseTimeToLiveRequest { id, keys };
-    let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) }.encode_to_vec();
+    let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) }
+        .encode_to_vec();
     let response = lease(client, url, "/leases/internal", body).await?;
-    let response = leasepb::LeaseInternalResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
+    let response =
+        leasepb::LeaseInternalResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
     match response.lease_time_to_live_response {
         Some(lease) if lease.id == id => {
             Ok(LeaseInfo { ttl: lease.ttl, granted_ttl: lease.granted_ttl, keys: lease.keys })
@@ -257,14 +335,25 @@ pub async fn lease_time_to_live(client: &PeerClient, url: &Url, id: i64, keys: b
     }
 }
 
-async fn lease(client: &PeerClient, url: &Url, path: &str, body: Vec<u8>) -> Result<Bytes, PeerError> {
-    let request = with_header(request(Method::POST, path, OutgoingBody::full(body))?, CONTENT_TYPE, "application/protobuf")?;
+async fn lease(
+    client: &PeerClient,
+    url: &Url,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<Bytes, PeerError> {
+    let request = with_header(
+        request(Method::POST, path, OutgoingBody::full(body))?,
+        CONTENT_TYPE,
+        "application/protobuf",
+    )?;
     let response = client.send(url, request, LEASE_RESPONSE_MAX).await?;
     match response.status {
         StatusCode::OK => Ok(response.body),
         StatusCode::NOT_FOUND => Err(PeerError::Rejected(api::Error::LeaseNotFound)),
         // The leader may catch up on applying entries shortly, so this is retryable, as in Go etcd.
-        StatusCode::REQUEST_TIMEOUT => Err(PeerError::Failed(api::Error::TimeoutWaitAppliedIndex.to_string())),
+        StatusCode::REQUEST_TIMEOUT => {
+            Err(PeerError::Failed(api::Error::TimeoutWaitAppliedIndex.to_string()))
+        }
         _ => Err(response.unexpected("lease: unknown error")),
     }
 }

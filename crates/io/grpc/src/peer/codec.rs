@@ -1,4 +1,5 @@
-//! The wire format of peer streams. This module does no I/O: encoders append to a buffer, and decoders accept chunks as they arrive.
+//! The wire format of peer streams. This module does no I/O: encoders append to a buffer, and
+//! decoders accept chunks as they arrive.
 //!
 //! ```text
 //! message stream   u64 length · Message                                  (link heartbeat: a MsgHeartbeat from 0 to 0)
@@ -7,13 +8,16 @@
 //!                  0x02 · u64 length · Message                           any MsgApp; sets the base term and index
 //! snapshot body    u64 length · Message · database snapshot until EOF
 //! ```
-//! All integers are big-endian. Both ends of a msgapp stream track a base (term, index), initially (0, 0). See rafthttp's `msgappv2_codec.go` and `msg_codec.go`.
+//! All integers are big-endian. Both ends of a msgapp stream track a base (term, index), initially
+//! (0, 0). See rafthttp's `msgappv2_codec.go` and `msg_codec.go`.
 //!
 //! # Invariants
 //!
-//! * Memory use grows with the bytes received, never with a declared length. Every length and count has a limit.
+//! * Memory use grows with the bytes received, never with a declared length. Every length and count
+//!   has a limit.
 //! * A decoded message owns its bytes and does not keep the connection's receive buffer alive.
-//! * Malformed input returns an error, after which the stream must be closed. Unlike in Go etcd, it never causes a panic.
+//! * Malformed input returns an error, after which the stream must be closed. Unlike in Go etcd, it
+//!   never causes a panic.
 //! * A 0x01 frame is neither written nor accepted before a 0x02 frame has set the term.
 
 use api::raft::{Entry, Malformed, Message, MessageType};
@@ -21,11 +25,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use std::fmt;
 
-/// Maximum size in bytes of a message on a stream or in a POST, and of all entries in one 0x01 frame (Go etcd's `readBytesLimit`).
+/// Maximum size in bytes of a message on a stream or in a POST, and of all entries in one 0x01
+/// frame (Go etcd's `readBytesLimit`).
 pub const MESSAGE_MAX: u64 = 512 << 20;
-/// Maximum size in bytes of the raft message that precedes a database snapshot (`snapshotLimitByte` in Go etcd 3.6.14 and 3.7.1).
+/// Maximum size in bytes of the raft message that precedes a database snapshot (`snapshotLimitByte`
+/// in Go etcd 3.6.14 and 3.7.1).
 pub const SNAPSHOT_MESSAGE_MAX: u64 = 64 << 20;
-/// Maximum number of entries in one 0x01 frame. Go etcd sends at most 1 MiB of entries at a time, and each takes at least four bytes.
+/// Maximum number of entries in one 0x01 frame. Go etcd sends at most 1 MiB of entries at a time,
+/// and each takes at least four bytes.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 /// Minimum number of bytes by which the buffer for a partially received field grows.
 const GROWTH: usize = 16 << 10;
@@ -36,7 +43,10 @@ const MESSAGE: u8 = 2;
 
 /// A decoded frame of a peer stream.
 #[derive(Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "frames are destructured immediately, and heartbeats are rare")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "frames are destructured immediately, and heartbeats are rare"
+)]
 pub enum Frame {
     /// A connection keepalive, which is not passed to raft.
     LinkHeartbeat,
@@ -62,9 +72,13 @@ impl fmt::Display for CodecError {
         match self {
             // This matches the text in Go etcd's logs and responses.
             CodecError::TooLong { .. } => f.write_str("rafthttp: error limit exceeded"),
-            CodecError::TooManyEntries(n) => write!(f, "too many entries in one msgappv2 frame: {n}"),
+            CodecError::TooManyEntries(n) => {
+                write!(f, "too many entries in one msgappv2 frame: {n}")
+            }
             CodecError::UnknownType(t) => write!(f, "failed to parse type {t} in msgappv2 stream"),
-            CodecError::MissingBase => f.write_str("msgappv2 stream sent entries before its first full message"),
+            CodecError::MissingBase => {
+                f.write_str("msgappv2 stream sent entries before its first full message")
+            }
             CodecError::Malformed(err) => write!(f, "{err}"),
         }
     }
@@ -99,7 +113,8 @@ impl Input {
         self.chunk = joined.freeze();
     }
 
-    /// Returns a copy of the next `len` bytes, or `None` if more input is needed. Retries must pass the same `len`.
+    /// Returns a copy of the next `len` bytes, or `None` if more input is needed. Retries must pass
+    /// the same `len`.
     fn read_exact(&mut self, len: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.chunk.len() >= len {
             return Some(Bytes::copy_from_slice(&self.chunk.split_to(len)));
@@ -111,7 +126,8 @@ impl Input {
         (self.partial.len() == len).then(|| std::mem::take(&mut self.partial).into())
     }
 
-    /// Grows the buffer by doubling, but never beyond the field's length, because the result may be retained for a long time.
+    /// Grows the buffer by doubling, but never beyond the field's length, because the result may be
+    /// retained for a long time.
     fn reserve(&mut self, more: usize, missing: usize) {
         if self.partial.capacity() - self.partial.len() < more {
             let growth = self.partial.capacity().max(GROWTH).max(more).min(missing);
@@ -138,7 +154,8 @@ impl Input {
     }
 }
 
-/// Decodes length-prefixed raft messages from a message stream or from the start of a snapshot body.
+/// Decodes length-prefixed raft messages from a message stream or from the start of a snapshot
+/// body.
 #[derive(Debug)]
 pub struct MessageDecoder {
     input: Input,
@@ -166,7 +183,10 @@ impl MessageDecoder {
     ///
     /// # Errors
     /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
-    #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "`None` means that more input is needed, not that the stream ended"
+    )]
     pub fn next(&mut self) -> Result<Option<Frame>, CodecError> {
         let len = match self.len {
             Some(len) => len,
@@ -185,7 +205,8 @@ impl MessageDecoder {
         self.len.is_some() || !self.input.partial.is_empty()
     }
 
-    /// Returns the input after the last decoded message, which in a snapshot body is the start of the database.
+    /// Returns the input after the last decoded message, which in a snapshot body is the start of
+    /// the database.
     pub fn into_rest(self) -> Bytes {
         self.input.chunk
     }
@@ -229,7 +250,8 @@ pub struct AppDecoder {
 }
 
 impl AppDecoder {
-    /// Creates a decoder for messages from `remote` to `local`. The IDs are needed because 0x01 frames omit them.
+    /// Creates a decoder for messages from `remote` to `local`. The IDs are needed because 0x01
+    /// frames omit them.
     pub fn new(local: u64, remote: u64) -> AppDecoder {
         AppDecoder {
             input: Input::default(),
@@ -253,7 +275,10 @@ impl AppDecoder {
     ///
     /// # Errors
     /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
-    #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "`None` means that more input is needed, not that the stream ended"
+    )]
     pub fn next(&mut self) -> Result<Option<Frame>, CodecError> {
         loop {
             match self.step()? {
@@ -275,10 +300,18 @@ impl AppDecoder {
                 let remaining = MESSAGE_MAX - self.bytes;
                 self.input.read_len(remaining)?.map(|len| Step::Continue(Next::Entry(len)))
             }
-            Next::Entry(len) => self.input.read_exact(len).map(|bytes| self.entry(bytes)).transpose()?,
-            Next::Commit => self.input.read_u64().map(|commit| Step::Done(Frame::Message(self.app(commit)))),
-            Next::MessageLength => self.input.read_len(MESSAGE_MAX)?.map(|len| Step::Continue(Next::Message(len))),
-            Next::Message(len) => self.input.read_exact(len).map(|bytes| self.message(bytes)).transpose()?,
+            Next::Entry(len) => {
+                self.input.read_exact(len).map(|bytes| self.entry(bytes)).transpose()?
+            }
+            Next::Commit => {
+                self.input.read_u64().map(|commit| Step::Done(Frame::Message(self.app(commit))))
+            }
+            Next::MessageLength => {
+                self.input.read_len(MESSAGE_MAX)?.map(|len| Step::Continue(Next::Message(len)))
+            }
+            Next::Message(len) => {
+                self.input.read_exact(len).map(|bytes| self.message(bytes)).transpose()?
+            }
         };
         Ok(step.unwrap_or(Step::NeedMore))
     }
@@ -313,7 +346,8 @@ impl AppDecoder {
         Ok(Step::Continue(self.after_entry()))
     }
 
-    /// Builds the MsgApp of a 0x01 frame. The term and index, which the frame omits, continue from the previous message.
+    /// Builds the MsgApp of a 0x01 frame. The term and index, which the frame omits, continue from
+    /// the previous message.
     fn app(&mut self, commit: u64) -> Message {
         let entries = std::mem::take(&mut self.entries);
         let index = self.index;
@@ -391,7 +425,9 @@ impl AppEncoder {
         buffer.put_u8(LINK_HEARTBEAT);
     }
 
-    /// Returns whether `m` continues the previous message and can be sent as a 0x01 frame. In addition to Go etcd's rule, the last index must match the entry count, because the decoder derives it from that count.
+    /// Returns whether `m` continues the previous message and can be sent as a 0x01 frame. In
+    /// addition to Go etcd's rule, the last index must match the entry count, because the decoder
+    /// derives it from that count.
     fn is_continuation(&self, m: &Message) -> bool {
         let count = m.entries.len() as u64;
         self.term != 0

@@ -5,7 +5,8 @@ use super::{HashKv, MemberInfo, probe};
 
 /// Parses a `GET /members` response, and returns the result with its re-encoded form.
 pub fn members(body: &[u8]) -> Option<(Vec<MemberInfo>, String)> {
-    endpoints::parse_members(body).map(|members| (members.clone(), endpoints::members_json(&members)))
+    endpoints::parse_members(body)
+        .map(|members| (members.clone(), endpoints::members_json(&members)))
 }
 
 /// Parses a `GET /members/hashkv` response, and returns the result with its re-encoded form.
@@ -15,7 +16,8 @@ pub fn hash_kv(body: &[u8]) -> Option<(HashKv, String)> {
 
 /// Parses a `GET /members/hashkv` request, and returns the revision with the re-encoded request.
 pub fn hash_kv_request(body: &[u8]) -> Option<(i64, String)> {
-    endpoints::parse_hash_kv_request(body).map(|revision| (revision, endpoints::hash_kv_request(revision)))
+    endpoints::parse_hash_kv_request(body)
+        .map(|revision| (revision, endpoints::hash_kv_request(revision)))
 }
 
 /// Parses a probe response, and returns the peer's time with the re-encoded response.

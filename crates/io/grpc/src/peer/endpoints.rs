@@ -1,8 +1,11 @@
-//! Handlers and JSON formats of the non-raft peer endpoints: members, promotion, hashes, leases, downgrade and version (Go etcd's `etcdhttp/peer.go`, `leasehttp/http.go` and `corrupt.go`).
+//! Handlers and JSON formats of the non-raft peer endpoints: members, promotion, hashes, leases,
+//! downgrade and version (Go etcd's `etcdhttp/peer.go`, `leasehttp/http.go` and `corrupt.go`).
 
 use super::check::{CLUSTER_ID, CLUSTER_ID_MISMATCH};
-use super::local::{HashKv, LeaseInfo, ForwardedLeaseError, MemberInfo};
-use super::serve::{PeerResponse, AbortConnection, BodyError, RequestHandler, error, not_allowed, plain};
+use super::local::{ForwardedLeaseError, HashKv, LeaseInfo, MemberInfo};
+use super::serve::{
+    AbortConnection, BodyError, PeerResponse, RequestHandler, error, not_allowed, plain,
+};
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
 use api::wire;
@@ -20,7 +23,8 @@ use tokio::time::timeout;
 pub(crate) const COMPACTED: &str = "mvcc: required revision has been compacted";
 pub(crate) const FUTURE_REV: &str = "mvcc: required revision is a future revision";
 pub(crate) const MEMBER_NOT_LEARNER: &str = "membership: can only promote a learner member";
-pub(crate) const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
+pub(crate) const LEARNER_NOT_READY: &str =
+    "etcdserver: can only promote a learner member which is in sync with leader";
 const ID_NOT_FOUND: &str = "membership: ID not found";
 const NOT_CAUGHT_UP: &str = "waiting for node to catch up its applied index has timed out";
 const LEASE_NOT_FOUND: &str = "lease not found";
@@ -31,7 +35,8 @@ const INTERNAL: &str = r#"{"message":"Internal Server Error"}"#;
 /// Path prefix of the promotion endpoint, which is followed by the decimal member ID.
 pub(crate) const PROMOTE: &str = "/members/promote/";
 
-/// Maximum size in bytes of a lease request (Go etcd's `maxLeaseHTTPRequestSize`). Also applied to hash requests.
+/// Maximum size in bytes of a lease request (Go etcd's `maxLeaseHTTPRequestSize`). Also applied to
+/// hash requests.
 const REQUEST_MAX: usize = 64 << 10;
 /// How long a lease request waits for committed entries to be applied (Go etcd's `applyTimeout`).
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +50,11 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        self.with_cluster_id(plain(StatusCode::OK, JSON, members_json(&self.shared.local.members())))
+        self.with_cluster_id(plain(
+            StatusCode::OK,
+            JSON,
+            members_json(&self.shared.local.members()),
+        ))
     }
 
     pub(crate) fn version(&self, request: &Request<Incoming>) -> PeerResponse {
@@ -54,7 +63,9 @@ impl RequestHandler {
         }
         let (cluster, storage) = self.shared.local.versions();
         let server = api::version::SERVER;
-        let text = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#);
+        let text = format!(
+            r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#
+        );
         plain(StatusCode::OK, JSON, text)
     }
 
@@ -67,7 +78,8 @@ impl RequestHandler {
             let err = format!("member {text} not found in cluster");
             return self.with_cluster_id(error(StatusCode::NOT_FOUND, &err));
         };
-        let token = request.headers().get(AUTHORIZATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
+        let token =
+            request.headers().get(AUTHORIZATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
         let result = self.shared.local.promote(id, token).await;
         self.with_cluster_id(promote_response(result))
     }
@@ -99,7 +111,9 @@ impl RequestHandler {
         if request.method() != Method::GET {
             return not_allowed(Some("GET"));
         }
-        let failed = |err: &str| error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {err}"));
+        let failed = |err: &str| {
+            error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: {err}"))
+        };
         self.with_cluster_id(match self.shared.local.downgrade_enabled().await {
             Ok(Ok(enabled)) => plain(StatusCode::OK, TEXT, enabled.to_string()),
             Ok(Err(err)) => failed(&err),
@@ -107,23 +121,36 @@ impl RequestHandler {
         })
     }
 
-    pub(crate) async fn lease_renewal(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
-        let id =
-            match self.lease_request(request, |b| wire::decode::<pb::LeaseKeepAliveRequest>(b).map(|r| r.id)).await? {
-                Ok(id) => id,
-                Err(rejection) => return Ok(rejection),
-            };
+    pub(crate) async fn lease_renewal(
+        &mut self,
+        request: Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
+        let id = match self
+            .lease_request(request, |b| wire::decode::<pb::LeaseKeepAliveRequest>(b).map(|r| r.id))
+            .await?
+        {
+            Ok(id) => id,
+            Err(rejection) => return Ok(rejection),
+        };
         let renewed = with_apply_timeout(self.shared.local.renew_lease(id)).await;
-        Ok(lease_response(renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec())))
+        Ok(lease_response(
+            renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()),
+        ))
     }
 
-    pub(crate) async fn lease_lookup(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
-        let decode = |b| wire::decode::<leasepb::LeaseInternalRequest>(b).map(|r| r.lease_time_to_live_request);
+    pub(crate) async fn lease_lookup(
+        &mut self,
+        request: Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
+        let decode = |b| {
+            wire::decode::<leasepb::LeaseInternalRequest>(b).map(|r| r.lease_time_to_live_request)
+        };
         let lookup = match self.lease_request(request, decode).await? {
             Ok(lookup) => lookup.unwrap_or_default(),
             Err(rejection) => return Ok(rejection),
         };
-        let found = with_apply_timeout(self.shared.local.lease_time_to_live(lookup.id, lookup.keys)).await;
+        let found =
+            with_apply_timeout(self.shared.local.lease_time_to_live(lookup.id, lookup.keys)).await;
         Ok(lease_response(found.map(|lease| lease_info(lookup.id, lease))))
     }
 
@@ -136,27 +163,42 @@ impl RequestHandler {
             return Ok(Err(not_allowed(None)));
         }
         Ok(match self.read(request.into_body(), REQUEST_MAX).await {
-            Ok(body) => decode(body).map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request")),
-            Err(BodyError::TooLong) => Err(error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large")),
-            Err(BodyError::Truncated(_)) => Err(error(StatusCode::BAD_REQUEST, "error reading body")),
+            Ok(body) => decode(body)
+                .map_err(|_| error(StatusCode::BAD_REQUEST, "error unmarshalling request")),
+            Err(BodyError::TooLong) => {
+                Err(error(StatusCode::PAYLOAD_TOO_LARGE, "request body too large"))
+            }
+            Err(BodyError::Truncated(_)) => {
+                Err(error(StatusCode::BAD_REQUEST, "error reading body"))
+            }
         })
     }
 }
 
-fn promote_response(result: Result<Result<Vec<MemberInfo>, api::Error>, RecvError>) -> PeerResponse {
+fn promote_response(
+    result: Result<Result<Vec<MemberInfo>, api::Error>, RecvError>,
+) -> PeerResponse {
     match result {
         Ok(Ok(members)) => plain(StatusCode::OK, JSON, members_json(&members)),
         Ok(Err(api::Error::MemberNotFound)) => error(StatusCode::NOT_FOUND, ID_NOT_FOUND),
-        Ok(Err(api::Error::MemberNotLearner)) => error(StatusCode::PRECONDITION_FAILED, MEMBER_NOT_LEARNER),
-        Ok(Err(api::Error::LearnerNotReady)) => error(StatusCode::PRECONDITION_FAILED, LEARNER_NOT_READY),
+        Ok(Err(api::Error::MemberNotLearner)) => {
+            error(StatusCode::PRECONDITION_FAILED, MEMBER_NOT_LEARNER)
+        }
+        Ok(Err(api::Error::LearnerNotReady)) => {
+            error(StatusCode::PRECONDITION_FAILED, LEARNER_NOT_READY)
+        }
         Ok(Err(_)) | Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, JSON, INTERNAL),
     }
 }
 
-async fn with_apply_timeout<T>(receiver: super::local::ReplyReceiver<Result<T, ForwardedLeaseError>>) -> Result<T, ForwardedLeaseError> {
+async fn with_apply_timeout<T>(
+    receiver: super::local::ReplyReceiver<Result<T, ForwardedLeaseError>>,
+) -> Result<T, ForwardedLeaseError> {
     match timeout(APPLY_TIMEOUT, receiver).await {
         Ok(Ok(result)) => result,
-        Ok(Err(RecvError { .. })) => Err(ForwardedLeaseError::Other(api::Error::Stopped.message().to_owned())),
+        Ok(Err(RecvError { .. })) => {
+            Err(ForwardedLeaseError::Other(api::Error::Stopped.message().to_owned()))
+        }
         Err(_) => Err(ForwardedLeaseError::NotCaughtUp),
     }
 }
@@ -190,7 +232,8 @@ fn parse_decimal(text: &str) -> Option<u64> {
     digits.then(|| text.parse().ok()).flatten()
 }
 
-// ---- JSON ------------------------------------------------------------------------------------------------------
+// ---- JSON
+// ------------------------------------------------------------------------------------------------------
 
 fn strings_json(texts: &[String]) -> String {
     let quoted: Vec<String> = texts.iter().map(|text| gocompat::json_string(text)).collect();
@@ -198,7 +241,8 @@ fn strings_json(texts: &[String]) -> String {
 }
 
 fn member_json(member: &MemberInfo) -> String {
-    let mut text = format!(r#"{{"id":{},"peerURLs":{}"#, member.id, strings_json(&member.peer_urls));
+    let mut text =
+        format!(r#"{{"id":{},"peerURLs":{}"#, member.id, strings_json(&member.peer_urls));
     if member.is_learner {
         text += r#","isLearner":true"#;
     }
@@ -239,7 +283,9 @@ fn parse_member(json: &Value) -> Option<MemberInfo> {
 fn parse_strings(json: Option<&Value>) -> Option<Vec<String>> {
     match json {
         None | Some(Value::Null) => Some(Vec::new()),
-        Some(list) => list.as_array()?.iter().map(|text| text.as_str().map(str::to_owned)).collect(),
+        Some(list) => {
+            list.as_array()?.iter().map(|text| text.as_str().map(str::to_owned)).collect()
+        }
     }
 }
 
@@ -263,7 +309,11 @@ pub(crate) fn hash_kv_json(hash: &HashKv) -> String {
         ("compact_revision", hash.compact_revision),
         ("hash_revision", hash.hash_revision),
     ];
-    let rest: String = fields.iter().filter(|(_, n)| *n != 0).map(|(name, n)| format!(r#","{name}":{n}"#)).collect();
+    let rest: String = fields
+        .iter()
+        .filter(|(_, n)| *n != 0)
+        .map(|(name, n)| format!(r#","{name}":{n}"#))
+        .collect();
     format!(r#"{{"header":{}{rest}}}"#, hash_kv_request(hash.revision))
 }
 
@@ -292,7 +342,12 @@ mod tests {
                 client_urls: vec!["http://c:1".into()],
                 is_learner: false,
             },
-            MemberInfo { id: 2, peer_urls: vec!["http://d:1".into()], is_learner: true, ..MemberInfo::default() },
+            MemberInfo {
+                id: 2,
+                peer_urls: vec!["http://d:1".into()],
+                is_learner: true,
+                ..MemberInfo::default()
+            },
         ];
         let text = members_json(&members);
         assert_eq!(
@@ -307,14 +362,17 @@ mod tests {
         assert_eq!(parse_members(b"null"), Some(vec![]));
         let nulls = br#"[{"id":1,"peerURLs":null}]"#;
         assert_eq!(parse_members(nulls), Some(vec![MemberInfo { id: 1, ..MemberInfo::default() }]));
-        for bad in ["", "{}", "[1]", r#"[{"id":"1"}]"#, r#"[{"id":-1}]"#, r#"[{"id":1,"peerURLs":"x"}]"#] {
+        for bad in
+            ["", "{}", "[1]", r#"[{"id":"1"}]"#, r#"[{"id":-1}]"#, r#"[{"id":1,"peerURLs":"x"}]"#]
+        {
             assert_eq!(parse_members(bad.as_bytes()), None, "{bad}");
         }
     }
 
     #[test]
     fn hash_kv_json_matches_go() {
-        let hash = HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: 9 };
+        let hash =
+            HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: 9 };
         let text = r#"{"header":{"revision":9},"hash":3868138104,"compact_revision":-1,"hash_revision":9}"#;
         assert_eq!(hash_kv_json(&hash), text);
         assert_eq!(parse_hash_kv(text.as_bytes()), Some(hash));

@@ -1,8 +1,9 @@
 //! A minimal HTTP/1.1 client that holds one connection and reuses it when that is safe.
 //!
-//! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot serve it.
+//! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot
+//! serve it.
 
-use super::io::{Connector, TimeoutIo, RespondingFlag};
+use super::io::{Connector, RespondingFlag, TimeoutIo};
 use super::transport::Timeouts;
 use super::url::Url;
 use bytes::{Bytes, BytesMut};
@@ -47,10 +48,17 @@ impl Body for OutgoingBody {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut *self {
-            OutgoingBody::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            OutgoingBody::Chunked(chunks) => chunks.poll_recv(cx).map(|item| item.map(|item| item.map(Frame::data))),
+            OutgoingBody::Full(bytes) => {
+                Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))))
+            }
+            OutgoingBody::Chunked(chunks) => {
+                chunks.poll_recv(cx).map(|item| item.map(|item| item.map(Frame::data)))
+            }
         }
     }
 
@@ -60,7 +68,9 @@ impl Body for OutgoingBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            OutgoingBody::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            OutgoingBody::Full(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
+            }
             OutgoingBody::Chunked(_) => SizeHint::new(),
         }
     }
@@ -99,11 +109,16 @@ impl HttpClient {
         HttpClient::new(dialer, Some(timeouts.read), Some(timeouts.write))
     }
 
-    /// Sends a request and waits for the response headers. If the cached connection turns out to be closed before anything was sent, the request is retried on a new one.
+    /// Sends a request and waits for the response headers. If the cached connection turns out to be
+    /// closed before anything was sent, the request is retried on a new one.
     ///
     /// # Errors
     /// Returns a message for the log if connecting or sending fails.
-    pub async fn send(&mut self, url: &Url, mut request: Request<OutgoingBody>) -> Result<Response<Incoming>, String> {
+    pub async fn send(
+        &mut self,
+        url: &Url,
+        mut request: Request<OutgoingBody>,
+    ) -> Result<Response<Incoming>, String> {
         self.address(url, &mut request).map_err(|e| e.to_string())?;
         if let Some(mut sender) = self.reusable(url).await {
             match sender.try_send_request(request).await {
@@ -119,27 +134,39 @@ impl HttpClient {
         Ok(self.cache(url, sender, response))
     }
 
-    /// Sets the `Host` header and, for a request that goes to an HTTP proxy, the absolute URL and the credentials.
+    /// Sets the `Host` header and, for a request that goes to an HTTP proxy, the absolute URL and
+    /// the credentials.
     fn address(&self, url: &Url, request: &mut Request<OutgoingBody>) -> Result<(), http::Error> {
         let host = url.host_header();
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
         if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
             *request.uri_mut() = format!("http://{host}{}", request.uri()).parse()?;
             if let Some(credentials) = tls::proxy_authorization(proxy) {
-                request.headers_mut().insert(PROXY_AUTHORIZATION, HeaderValue::from_str(&credentials)?);
+                request
+                    .headers_mut()
+                    .insert(PROXY_AUTHORIZATION, HeaderValue::from_str(&credentials)?);
             }
         }
         Ok(())
     }
 
-    /// Takes the cached connection if it leads to `url` and is still usable. Waits until its previous response has been read.
+    /// Takes the cached connection if it leads to `url` and is still usable. Waits until its
+    /// previous response has been read.
     async fn reusable(&mut self, url: &Url) -> Option<SendRequest<OutgoingBody>> {
-        let mut cached = self.cached.take().filter(|cached| cached.url == *url && cached.since.elapsed() < IDLE_TIMEOUT)?;
+        let mut cached = self
+            .cached
+            .take()
+            .filter(|cached| cached.url == *url && cached.since.elapsed() < IDLE_TIMEOUT)?;
         cached.sender.ready().await.ok()?;
         Some(cached.sender)
     }
 
-    fn cache(&mut self, url: &Url, sender: SendRequest<OutgoingBody>, response: Response<Incoming>) -> Response<Incoming> {
+    fn cache(
+        &mut self,
+        url: &Url,
+        sender: SendRequest<OutgoingBody>,
+        response: Response<Incoming>,
+    ) -> Response<Incoming> {
         self.cached = Some(CachedConnection { url: url.clone(), sender, since: Instant::now() });
         response
     }
@@ -152,8 +179,11 @@ impl HttpClient {
             Err(_) => return Err(format!("dial {url}: i/o timeout")),
         };
         let io = TokioIo::new(TimeoutIo::new(io, RespondingFlag::default(), self.read, self.write));
-        let (sender, connection) =
-            http1::Builder::new().title_case_headers(true).handshake(io).await.map_err(|e| format_error(&e))?;
+        let (sender, connection) = http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(io)
+            .await
+            .map_err(|e| format_error(&e))?;
         // The connection task exits once the sender and all bodies are dropped.
         tokio::spawn(connection);
         Ok(sender)
@@ -161,7 +191,9 @@ impl HttpClient {
 
     /// Returns whether the client has a reusable connection.
     pub fn is_open(&self) -> bool {
-        self.cached.as_ref().is_some_and(|cached| cached.since.elapsed() < IDLE_TIMEOUT && !cached.sender.is_closed())
+        self.cached.as_ref().is_some_and(|cached| {
+            cached.since.elapsed() < IDLE_TIMEOUT && !cached.sender.is_closed()
+        })
     }
 
     /// Returns whether the client has a reusable connection to `url`.

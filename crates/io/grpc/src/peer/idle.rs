@@ -1,4 +1,6 @@
-//! Tracks the idle connections of the peer port. At the connection limit, the longest idle connection is closed, so that clients that merely connect or occasionally poll `/version` cannot lock out members.
+//! Tracks the idle connections of the peer port. At the connection limit, the longest idle
+//! connection is closed, so that clients that merely connect or occasionally poll `/version` cannot
+//! lock out members.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -31,7 +33,11 @@ impl IdleConnections {
     /// Registers a new, idle connection. The caller must close it when the returned `Notify` fires.
     pub fn register(&self) -> (Arc<TrackedConnection>, Arc<Notify>) {
         let evicted = Arc::<Notify>::default();
-        let conn = TrackedConnection { idle: self.clone(), sequence: AtomicU64::new(0), evicted: evicted.clone() };
+        let conn = TrackedConnection {
+            idle: self.clone(),
+            sequence: AtomicU64::new(0),
+            evicted: evicted.clone(),
+        };
         conn.mark_idle();
         (Arc::new(conn), evicted)
     }
@@ -91,10 +97,16 @@ mod tests {
         };
         let busy = a.0.mark_busy();
         idle.evict_oldest();
-        assert!(is_evicted(&b.1).await && !is_evicted(&a.1).await, "a busy connection must not be evicted");
+        assert!(
+            is_evicted(&b.1).await && !is_evicted(&a.1).await,
+            "a busy connection must not be evicted"
+        );
         drop(busy);
         idle.evict_oldest();
-        assert!(is_evicted(&c.1).await, "the connection that became idle last must be evicted last");
+        assert!(
+            is_evicted(&c.1).await,
+            "the connection that became idle last must be evicted last"
+        );
         idle.evict_oldest();
         assert!(is_evicted(&a.1).await);
         drop((a, b, c));

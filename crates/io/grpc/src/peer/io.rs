@@ -1,6 +1,8 @@
 //! Establishes peer connections and enforces their I/O timeouts.
 //!
-//! Go etcd allows 5 s for each read and write on streams and on connections to the peer port (`ConnReadTimeout` in `rafthttp/peer.go`). Link heartbeats keep streams open. The timeout closes idle pooled connections and connections to peers that disappeared.
+//! Go etcd allows 5 s for each read and write on streams and on connections to the peer port
+//! (`ConnReadTimeout` in `rafthttp/peer.go`). Link heartbeats keep streams open. The timeout closes
+//! idle pooled connections and connections to peers that disappeared.
 
 use super::url::{Scheme, Url};
 use parking_lot::Mutex;
@@ -37,13 +39,15 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<BoxedIo>> + Send>>;
 pub trait Connector: Send + Sync + 'static {
     fn connect(&self, url: &Url) -> Connecting;
 
-    /// Returns the HTTP proxy that connections for `url` end at, if any. Requests must then carry the absolute URL.
+    /// Returns the HTTP proxy that connections for `url` end at, if any. Requests must then carry
+    /// the absolute URL.
     fn forward_proxy(&self, _url: &Url) -> Option<&gocompat::Url> {
         None
     }
 }
 
-/// Prepares an accepted connection before requests are read, for example with a TLS handshake. An error rejects the connection.
+/// Prepares an accepted connection before requests are read, for example with a TLS handshake. An
+/// error rejects the connection.
 pub trait Acceptor: Send + Sync + 'static {
     fn accept(&self, raw: BoxedIo, remote: Option<std::net::SocketAddr>) -> Connecting;
 }
@@ -66,7 +70,9 @@ pub(crate) fn connect_plain(url: &Url, from: Option<IpAddr>) -> Connecting {
         match url.scheme {
             Scheme::Http => tcp(&url, from).await.map(|s| Box::new(s) as BoxedIo),
             Scheme::Unix => UnixStream::connect(&url.host).await.map(|s| Box::new(s) as BoxedIo),
-            Scheme::Https | Scheme::Unixs => Err(io::Error::other("TLS is not configured for peers")),
+            Scheme::Https | Scheme::Unixs => {
+                Err(io::Error::other("TLS is not configured for peers"))
+            }
         }
     })
 }
@@ -77,12 +83,19 @@ impl Acceptor for Plain {
     }
 }
 
-/// Opens a TCP connection to `url` with the socket options for peers. `from` is the local address to bind, if any.
+/// Opens a TCP connection to `url` with the socket options for peers. `from` is the local address
+/// to bind, if any.
 ///
 /// # Errors
-/// Fails if the host cannot be resolved or reached, if `from` is not a local address, or if the peer has no address in the same IP family as `from`.
+/// Fails if the host cannot be resolved or reached, if `from` is not a local address, or if the
+/// peer has no address in the same IP family as `from`.
 pub(crate) async fn tcp(url: &Url, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    tcp_to(url.address().ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?, from).await
+    tcp_to(
+        url.address()
+            .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?,
+        from,
+    )
+    .await
 }
 
 /// Opens a TCP connection like [`tcp`], given a host and port instead of a URL.
@@ -93,7 +106,10 @@ pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Re
     if let Some(from) = from {
         found.retain(|to| to.is_ipv4() == from.is_ipv4());
         if found.is_empty() {
-            return Err(io::Error::other(format!("{} has no address in the same IP family as the local address {from}", address.0)));
+            return Err(io::Error::other(format!(
+                "{} has no address in the same IP family as the local address {from}",
+                address.0
+            )));
         }
     }
     let stream = tls::dial(found, from).await?;
@@ -105,7 +121,9 @@ type LookupResult = Result<Vec<SocketAddr>, String>;
 /// Receives the result of a DNS lookup that is in progress.
 type PendingLookup = watch::Receiver<Option<LookupResult>>;
 
-/// DNS lookups in progress, by host and port. If the DNS server does not respond, a lookup blocks a thread for up to a minute, longer than the dial timeout. Later dials share that lookup, so that retries cannot exhaust the threads needed to resolve healthy peers.
+/// DNS lookups in progress, by host and port. If the DNS server does not respond, a lookup blocks a
+/// thread for up to a minute, longer than the dial timeout. Later dials share that lookup, so that
+/// retries cannot exhaust the threads needed to resolve healthy peers.
 static LOOKUPS: Mutex<BTreeMap<(String, u16), PendingLookup>> = Mutex::new(BTreeMap::new());
 
 /// Resolves a host and port, joining a lookup in progress if there is one.
@@ -145,7 +163,8 @@ pub(crate) fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// A flag that suspends a connection's read timeout while the server is responding and expects no input. It is shared by the connection and its request handler.
+/// A flag that suspends a connection's read timeout while the server is responding and expects no
+/// input. It is shared by the connection and its request handler.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RespondingFlag(Arc<AtomicBool>);
 
@@ -180,13 +199,20 @@ pub(crate) struct TimeoutIo {
 }
 
 impl TimeoutIo {
-    /// Wraps `io` with read and write timeouts, where `None` disables the timeout. Reads do not time out while `responding` is set.
-    pub fn new(io: BoxedIo, responding: RespondingFlag, read: Option<Duration>, write: Option<Duration>) -> TimeoutIo {
+    /// Wraps `io` with read and write timeouts, where `None` disables the timeout. Reads do not
+    /// time out while `responding` is set.
+    pub fn new(
+        io: BoxedIo,
+        responding: RespondingFlag,
+        read: Option<Duration>,
+        write: Option<Duration>,
+    ) -> TimeoutIo {
         TimeoutIo { io, responding, reading: Deadline::new(read), writing: Deadline::new(write) }
     }
 }
 
-/// An inactivity timeout that restarts on progress. The timer is rearmed only when it fires, which keeps progress cheap.
+/// An inactivity timeout that restarts on progress. The timer is rearmed only when it fires, which
+/// keeps progress cheap.
 struct Deadline {
     timeout: Option<Duration>,
     /// When the timeout expires. Set only while an operation is blocked.
@@ -218,7 +244,11 @@ impl Deadline {
     }
 
     /// Returns `result` if the operation is ready, and otherwise applies the timeout to it.
-    fn apply<T>(&mut self, result: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    fn apply<T>(
+        &mut self,
+        result: Poll<io::Result<T>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<T>> {
         if result.is_ready() {
             self.progress();
             return result;
@@ -228,7 +258,11 @@ impl Deadline {
 }
 
 impl AsyncRead for TimeoutIo {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.io).poll_read(cx, buffer);
         if self.responding.is_set() {
             self.reading.progress();
@@ -239,7 +273,11 @@ impl AsyncRead for TimeoutIo {
 }
 
 impl AsyncWrite for TimeoutIo {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.io).poll_write(cx, bytes);
         self.writing.apply(result, cx)
     }
@@ -278,7 +316,10 @@ mod tests {
         let name = ("localhost".to_owned(), 2380);
         let first = spawn_lookup(name.clone());
         let second = resolve(name.clone()).await.unwrap();
-        assert!(second.iter().all(|address| address.ip().is_loopback() && address.port() == 2380), "{second:?}");
+        assert!(
+            second.iter().all(|address| address.ip().is_loopback() && address.port() == 2380),
+            "{second:?}"
+        );
         assert_eq!(first.borrow().clone(), Some(Ok(second)));
         assert!(!LOOKUPS.lock().contains_key(&name));
     }
@@ -296,7 +337,11 @@ mod tests {
     fn timed(capacity: usize) -> (TimeoutIo, tokio::io::DuplexStream, RespondingFlag) {
         let (local, remote) = tokio::io::duplex(capacity);
         let responding = RespondingFlag::default();
-        (TimeoutIo::new(Box::new(local), responding.clone(), Some(IO_TIMEOUT), Some(IO_TIMEOUT)), remote, responding)
+        (
+            TimeoutIo::new(Box::new(local), responding.clone(), Some(IO_TIMEOUT), Some(IO_TIMEOUT)),
+            remote,
+            responding,
+        )
     }
 
     #[tokio::test(start_paused = true)]

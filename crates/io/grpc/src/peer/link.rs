@@ -3,7 +3,7 @@
 use super::check::{CLUSTER_ID_MISMATCH, hex};
 use super::metrics::Meter;
 use super::transport::Shared;
-use super::url::{UrlPicker, Url};
+use super::url::{Url, UrlPicker};
 use api::raft::MessageType;
 use parking_lot::Mutex;
 use std::fmt;
@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// The state of a peer, or of a remote, which is a sender that the local member list does not contain yet.
+/// The state of a peer, or of a remote, which is a sender that the local member list does not
+/// contain yet.
 pub(crate) struct Link {
     pub id: u64,
     pub shared: Arc<Shared>,
@@ -19,7 +20,8 @@ pub(crate) struct Link {
     pub meter: Arc<Meter>,
     /// When the peer became active, or `None` while it is inactive.
     since: Mutex<Option<Instant>>,
-    /// Whether the last message was dropped because its queue was full. Used to log once per series of drops.
+    /// Whether the last message was dropped because its queue was full. Used to log once per series
+    /// of drops.
     dropping: AtomicBool,
     /// Whether a cluster ID or version mismatch has already been logged.
     mismatched: AtomicBool,
@@ -29,7 +31,8 @@ impl Link {
     pub fn new(shared: Arc<Shared>, id: u64, urls: Vec<Url>) -> Arc<Link> {
         let meter = shared.meters.for_peer(id);
         let picker = UrlPicker::new(urls);
-        let (since, dropping, mismatched) = (Mutex::default(), AtomicBool::default(), AtomicBool::default());
+        let (since, dropping, mismatched) =
+            (Mutex::default(), AtomicBool::default(), AtomicBool::default());
         Arc::new(Link { id, shared, picker, meter, since, dropping, mismatched })
     }
 
@@ -37,7 +40,8 @@ impl Link {
         *self.since.lock()
     }
 
-    /// Marks the peer as active. Called when a stream is attached, is dialed or delivers data, and when a POST succeeds.
+    /// Marks the peer as active. Called when a stream is attached, is dialed or delivers data, and
+    /// when a POST succeeds.
     pub fn activate(&self) {
         let mut since = self.since.lock();
         if since.is_none() {
@@ -59,12 +63,14 @@ impl Link {
         }
     }
 
-    /// Logs, once, that the peer rejects requests because of a cluster ID mismatch or an incompatible version.
+    /// Logs, once, that the peer rejects requests because of a cluster ID mismatch or an
+    /// incompatible version.
     pub fn log_mismatch(&self, error: &str) {
         if self.mismatched.swap(true, Ordering::Relaxed) {
             return;
         }
-        let reason = if error == CLUSTER_ID_MISMATCH { error } else { "server version incompatibility" };
+        let reason =
+            if error == CLUSTER_ID_MISMATCH { error } else { "server version incompatibility" };
         tracing::warn!(
             remote_peer_id = hex(self.id),
             local_member_id = self.shared.local_id(),

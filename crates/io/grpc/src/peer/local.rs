@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 /// Receives an asynchronous result from the member. A dropped sender means that the member stopped.
 pub type ReplyReceiver<T> = oneshot::Receiver<T>;
 
-/// The IDs and URLs that identify the local member to its peers. They are fixed for the lifetime of the transport.
+/// The IDs and URLs that identify the local member to its peers. They are fixed for the lifetime of
+/// the transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub member: u64,
@@ -65,15 +66,19 @@ pub enum ForwardedLeaseError {
 
 /// The operations of the local member that the peer transport uses.
 ///
-/// Methods are called on the peer thread or from a [`Transport`](super::Transport) method, and **must not block**: they enqueue work or read published state. The exception is [`DbSnapshotSink`], which is used on a blocking thread.
+/// Methods are called on the peer thread or from a [`Transport`](super::Transport) method, and
+/// **must not block**: they enqueue work or read published state. The exception is
+/// [`DbSnapshotSink`], which is used on a blocking thread.
 pub trait LocalMember: Send + Sync + 'static {
     /// Returns the member's identity. Called once at startup.
     fn identity(&self) -> Identity;
 
-    /// Delivers a message received on a stream. Returns `false` if it was dropped because the queue is full, in which case raft retransmits.
+    /// Delivers a message received on a stream. Returns `false` if it was dropped because the queue
+    /// is full, in which case raft retransmits.
     fn receive(&self, message: Message) -> bool;
 
-    /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error is logged and, for a raft snapshot, also returned to the sender.
+    /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error
+    /// is logged and, for a raft snapshot, also returned to the sender.
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>>;
 
     /// Reports that a message to member `id` could not be delivered.
@@ -82,12 +87,15 @@ pub trait LocalMember: Send + Sync + 'static {
     /// Reports whether a raft snapshot was delivered to member `id`.
     fn report_snapshot(&self, id: u64, arrived: bool);
 
-    /// Returns whether member `id` has been removed from the cluster. This is called for every message, so it must be fast.
+    /// Returns whether member `id` has been removed from the cluster. This is called for every
+    /// message, so it must be fast.
     ///
-    /// It must never return `true` for an ID that is merely unknown, because the resulting response makes that member shut down.
+    /// It must never return `true` for an ID that is merely unknown, because the resulting response
+    /// makes that member shut down.
     fn is_removed(&self, id: u64) -> bool;
 
-    /// Called once when a peer reports that this member was permanently removed from the cluster. The member must stop.
+    /// Called once when a peer reports that this member was permanently removed from the cluster.
+    /// The member must stop.
     fn on_removed(&self);
 
     /// Returns all cluster members, sorted by ID.
@@ -96,22 +104,35 @@ pub trait LocalMember: Send + Sync + 'static {
     /// Returns the cluster version and the storage version for `/version`.
     fn versions(&self) -> (String, String);
 
-    /// Promotes a learner to a voter and returns the member list. `token` is the client's auth token for the permission check.
-    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
+    /// Promotes a learner to a voter and returns the member list. `token` is the client's auth
+    /// token for the permission check.
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
 
     /// Computes the KV hash at `revision`, where 0 means the current revision.
     fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>>;
 
-    /// Waits until the committed entries are applied, then renews a lease and returns its TTL in seconds.
+    /// Waits until the committed entries are applied, then renews a lease and returns its TTL in
+    /// seconds.
     fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
 
-    /// Waits until the committed entries are applied, then returns a lease's TTL and optionally its keys.
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
+    /// Waits until the committed entries are applied, then returns a lease's TTL and optionally its
+    /// keys.
+    fn lease_time_to_live(
+        &self,
+        id: i64,
+        keys: bool,
+    ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
 
-    /// Returns whether a downgrade is in progress, after a linearizable read. An error message is sent to the requesting peer.
+    /// Returns whether a downgrade is in progress, after a linearizable read. An error message is
+    /// sent to the requesting peer.
     fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>>;
 
-    /// Opens a sink for the database snapshot that accompanies a MsgSnap. Called on a thread that may block.
+    /// Opens a sink for the database snapshot that accompanies a MsgSnap. Called on a thread that
+    /// may block.
     ///
     /// # Errors
     /// Fails if the database snapshot cannot be stored. The error is returned to the sender.
@@ -126,7 +147,8 @@ pub trait DbSnapshotSink: Send {
     /// An error aborts the transfer and is returned to the sender.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the complete database snapshot durable under its final name. Raft receives the MsgSnap only afterwards.
+    /// Makes the complete database snapshot durable under its final name. Raft receives the MsgSnap
+    /// only afterwards.
     ///
     /// # Errors
     /// An error is returned to the sender, and raft does not receive the message.
@@ -136,13 +158,15 @@ pub trait DbSnapshotSink: Send {
     fn abandon(self: Box<Self>);
 }
 
-/// A database snapshot to send to a peer. When the transfer succeeds or fails, it is dropped on a thread that may block.
+/// A database snapshot to send to a peer. When the transfer succeeds or fails, it is dropped on a
+/// thread that may block.
 #[expect(clippy::len_without_is_empty, reason = "a database snapshot is never empty")]
 pub trait DbSnapshotSource: Send + Sync + 'static {
     /// Returns the size in bytes, which must not change.
     fn len(&self) -> u64;
 
-    /// Fills `buffer` with the bytes at `offset`. The range lies within [`len`](Self::len). Called on a thread that may block.
+    /// Fills `buffer` with the bytes at `offset`. The range lies within [`len`](Self::len). Called
+    /// on a thread that may block.
     ///
     /// # Errors
     /// An error aborts the transfer, which is reported as failed.

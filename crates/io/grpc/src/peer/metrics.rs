@@ -1,4 +1,5 @@
-//! Per-peer counters of the transport, which `metrics::stats` exports under Go etcd's names. Counters are kept after their peer is removed, as Prometheus expects.
+//! Per-peer counters of the transport, which `metrics::stats` exports under Go etcd's names.
+//! Counters are kept after their peer is removed, as Prometheus expects.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -6,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Maximum number of peer IDs with their own counters, because IDs are untrusted input. Further IDs are counted under ID 0.
+/// Maximum number of peer IDs with their own counters, because IDs are untrusted input. Further IDs
+/// are counted under ID 0.
 const METERS_MAX: usize = 1024;
 
 /// A point-in-time copy of one peer's metrics. ID 0 stands for unidentified senders.
@@ -27,12 +29,14 @@ pub struct PeerMetrics {
     pub sent_failures: u64,
     /// Number of failed receives (`etcd_network_peer_received_failures_total`).
     pub received_failures: u64,
-    /// Number of database snapshots sent. This and the next three fields are exported as `etcd_network_snapshot_send_*`.
+    /// Number of database snapshots sent. This and the next three fields are exported as
+    /// `etcd_network_snapshot_send_*`.
     pub snapshot_sent: u64,
     pub snapshot_send_failures: u64,
     pub snapshot_sending: u64,
     pub snapshot_send_time: Distribution,
-    /// Number of database snapshots received. This and the next three fields are exported as `etcd_network_snapshot_receive_*`.
+    /// Number of database snapshots received. This and the next three fields are exported as
+    /// `etcd_network_snapshot_receive_*`.
     pub snapshot_received: u64,
     pub snapshot_receive_failures: u64,
     pub snapshot_receiving: u64,
@@ -41,7 +45,8 @@ pub struct PeerMetrics {
     pub round_trip_time: Distribution,
 }
 
-/// The state of a histogram. `counts[i]` is the non-cumulative count of the bucket with the upper bound `bounds[i]`. The last count is for larger values.
+/// The state of a histogram. `counts[i]` is the non-cumulative count of the bucket with the upper
+/// bound `bounds[i]`. The last count is for larger values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Distribution {
     pub bounds: Vec<Duration>,
@@ -81,11 +86,16 @@ pub(crate) struct Histogram {
 
 impl Histogram {
     fn new(first: Duration, buckets: usize) -> Histogram {
-        Histogram { first, counts: (0..=buckets).map(|_| Count::default()).collect(), sum_micros: Count::default() }
+        Histogram {
+            first,
+            counts: (0..=buckets).map(|_| Count::default()).collect(),
+            sum_micros: Count::default(),
+        }
     }
 
     fn bounds(&self) -> impl Iterator<Item = Duration> {
-        std::iter::successors(Some(self.first), |bound| Some(*bound * 2)).take(self.counts.len() - 1)
+        std::iter::successors(Some(self.first), |bound| Some(*bound * 2))
+            .take(self.counts.len() - 1)
     }
 
     pub fn observe(&self, duration: Duration) {

@@ -1,10 +1,14 @@
-//! Filters outgoing raft messages before they are routed (`processMessages` in Go etcd's etcdserver).
+//! Filters outgoing raft messages before they are routed (`processMessages` in Go etcd's
+//! etcdserver).
 
 use api::raft::{EntryKind, Message, MessageType};
 
-/// Returns the messages of a batch that should be sent, in order. Drops local messages, messages without a recipient, and acknowledgments that a later one to the same member in the same term supersedes.
+/// Returns the messages of a batch that should be sent, in order. Drops local messages, messages
+/// without a recipient, and acknowledgments that a later one to the same member in the same term
+/// supersedes.
 ///
-/// Go etcd keeps only the last MsgAppResp of a batch. This function also keeps rejections, because an acknowledgment does not supersede them.
+/// Go etcd keeps only the last MsgAppResp of a batch. This function also keeps rejections, because
+/// an acknowledgment does not supersede them.
 pub(crate) fn select(messages: Vec<Message>) -> Vec<Message> {
     let mut later: Vec<(u64, u64, u64)> = Vec::new();
     let mut kept: Vec<Message> = messages
@@ -76,8 +80,15 @@ mod tests {
         let ack = |to, term, index| message(T::MsgAppResp, to, term, index);
         let reject = Message { reject: true, ..ack(2, 5, 9) };
         let beat = message(T::MsgHeartbeatResp, 2, 5, 0);
-        let batch =
-            vec![ack(2, 5, 1), reject.clone(), ack(2, 4, 7), beat.clone(), ack(2, 5, 3), ack(3, 5, 1), ack(2, 5, 4)];
+        let batch = vec![
+            ack(2, 5, 1),
+            reject.clone(),
+            ack(2, 4, 7),
+            beat.clone(),
+            ack(2, 5, 3),
+            ack(3, 5, 1),
+            ack(2, 5, 4),
+        ];
         let expected = vec![reject, ack(2, 4, 7), beat, ack(3, 5, 1), ack(2, 5, 4)];
         assert_eq!(select(batch), expected);
         // A later acknowledgment with a lower index, as after a rejection, supersedes nothing.
@@ -88,10 +99,18 @@ mod tests {
     fn local_and_conf_change_v2_messages_are_not_sent() {
         let v2 = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
         let unsupported = Message { entries: vec![v2], ..message(T::MsgApp, 2, 1, 1) };
-        let batch = vec![message(T::MsgHup, 2, 0, 0), message(T::MsgStorageAppend, 2, 1, 0), unsupported];
+        let batch =
+            vec![message(T::MsgHup, 2, 0, 0), message(T::MsgStorageAppend, 2, 1, 0), unsupported];
         assert_eq!(select(batch), vec![]);
         assert_eq!(select(vec![message(T::MsgApp, 0, 1, 1)]), vec![]);
-        for kind in [T::MsgApp, T::MsgProp, T::MsgTimeoutNow, T::MsgTransferLeader, T::MsgReadIndex, T::MsgSnap] {
+        for kind in [
+            T::MsgApp,
+            T::MsgProp,
+            T::MsgTimeoutNow,
+            T::MsgTransferLeader,
+            T::MsgReadIndex,
+            T::MsgSnap,
+        ] {
             assert_eq!(select(vec![message(kind, 2, 1, 1)]).len(), 1, "{kind:?}");
         }
     }

@@ -1,7 +1,8 @@
-//! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is connected (rafthttp's `pipeline.go`).
+//! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is
+//! connected (rafthttp's `pipeline.go`).
 
 use super::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
-use super::http::{RESPONSE_MAX, HttpClient, OutgoingBody, read_body};
+use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use super::link::Link;
 use super::url::Url;
 use api::raft::{Message, MessageType};
@@ -14,11 +15,13 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-/// Maximum number of messages waiting for a pipeline connection (Go etcd's `pipelineBufSize`). Further messages are dropped and reported.
+/// Maximum number of messages waiting for a pipeline connection (Go etcd's `pipelineBufSize`).
+/// Further messages are dropped and reported.
 pub(crate) const QUEUE: usize = 64;
 /// Maximum number of concurrent pipeline requests per peer (Go etcd's `connPerPipeline`).
 const CONNECTIONS: usize = 4;
-/// Timeout for the response to a POST. Go etcd has none, so a proposal sent to a member without a leader can occupy a connection indefinitely.
+/// Timeout for the response to a POST. Go etcd has none, so a proposal sent to a member without a
+/// leader can occupy a connection indefinitely.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The error of a POST to a peer.
@@ -32,7 +35,9 @@ pub(crate) enum PostError {
 impl std::fmt::Display for PostError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            PostError::Removed => f.write_str("the member has been permanently removed from the cluster"),
+            PostError::Removed => {
+                f.write_str("the member has been permanently removed from the cluster")
+            }
             PostError::Other(err) => f.write_str(err),
         }
     }
@@ -45,7 +50,10 @@ impl From<String> for PostError {
 }
 
 /// Returns the worker futures of a pipeline, which run until they are aborted.
-pub(crate) fn start(link: &Arc<Link>, queue: mpsc::Receiver<Message>) -> Vec<impl Future<Output = ()> + use<>> {
+pub(crate) fn start(
+    link: &Arc<Link>,
+    queue: mpsc::Receiver<Message>,
+) -> Vec<impl Future<Output = ()> + use<>> {
     let queue = Arc::new(Mutex::new(queue));
     (0..CONNECTIONS).map(|_| run_worker(link.clone(), queue.clone())).collect()
 }
@@ -84,7 +92,12 @@ fn on_failure(link: &Link, url: &Url, message: &Message, err: &PostError) {
 }
 
 /// Posts `message` to `url` and returns the number of bytes sent.
-async fn post(link: &Link, client: &mut HttpClient, url: &Url, message: &Message) -> Result<usize, PostError> {
+async fn post(
+    link: &Link,
+    client: &mut HttpClient,
+    url: &Url,
+    message: &Message,
+) -> Result<usize, PostError> {
     let body = Bytes::from(message.encode());
     let len = body.len();
     let request = request(link, "/raft", "application/protobuf", OutgoingBody::full(body));
@@ -96,13 +109,21 @@ async fn post(link: &Link, client: &mut HttpClient, url: &Url, message: &Message
         Ok(result) => result.map(|()| len),
         Err(_) => {
             client.close();
-            Err(PostError::Other(format!("no response from peer within {} s", RESPONSE_TIMEOUT.as_secs())))
+            Err(PostError::Other(format!(
+                "no response from peer within {} s",
+                RESPONSE_TIMEOUT.as_secs()
+            )))
         }
     }
 }
 
 /// Builds a POST request with the headers that identify this member.
-pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static str, body: OutgoingBody) -> Request<OutgoingBody> {
+pub(crate) fn request(
+    link: &Link,
+    path: &'static str,
+    content_type: &'static str,
+    body: OutgoingBody,
+) -> Request<OutgoingBody> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(path);
@@ -112,18 +133,25 @@ pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static st
 }
 
 /// Converts the response to a POST into a result (rafthttp's `checkPostResponse`).
-pub(crate) async fn check_post_response(link: &Link, url: &Url, response: Response<Incoming>) -> Result<(), PostError> {
+pub(crate) async fn check_post_response(
+    link: &Link,
+    url: &Url,
+    response: Response<Incoming>,
+) -> Result<(), PostError> {
     let status = response.status();
     let body = read_body(response.into_body(), RESPONSE_MAX).await?;
     match status {
         StatusCode::NO_CONTENT => Ok(()),
-        // A different member now has that address, perhaps replacing a removed one. This does not mean that the local member was removed.
+        // A different member now has that address, perhaps replacing a removed one. This does not
+        // mean that the local member was removed.
         StatusCode::FORBIDDEN if String::from_utf8_lossy(&body).contains(MISMATCH_MEMBER) => {
             Err(PostError::Other(MISMATCH_MEMBER.to_owned()))
         }
         StatusCode::FORBIDDEN => Err(PostError::Removed),
         StatusCode::PRECONDITION_FAILED => Err(PostError::Other(precondition_error(link, &body))),
-        other => Err(PostError::Other(format!("unexpected http status {other} while posting to {url}"))),
+        other => {
+            Err(PostError::Other(format!("unexpected http status {other} while posting to {url}")))
+        }
     }
 }
 

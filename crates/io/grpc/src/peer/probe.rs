@@ -1,7 +1,8 @@
-//! Measures round-trip time and clock drift with `GET /raft/probing`, every 4 s on each of two connections (rafthttp's `probing_status.go`). The results are only used for logs and metrics.
+//! Measures round-trip time and clock drift with `GET /raft/probing`, every 4 s on each of two
+//! connections (rafthttp's `probing_status.go`). The results are only used for logs and metrics.
 
 use super::check::hex;
-use super::http::{RESPONSE_MAX, HttpClient, OutgoingBody, read_body};
+use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use super::link::Link;
 use super::url::Url;
 use http::{Request, StatusCode, Uri};
@@ -10,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Interval between probes (Go etcd's `proberInterval`). It is shorter than the 5 s after which an idle connection is closed.
+/// Interval between probes (Go etcd's `proberInterval`). It is shorter than the 5 s after which an
+/// idle connection is closed.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Interval between reports of a healthy peer to the log and metrics (Go etcd's `statusMonitoringInterval`).
+/// Interval between reports of a healthy peer to the log and metrics (Go etcd's
+/// `statusMonitoringInterval`).
 const HEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between reports of an unhealthy peer (Go etcd's `statusErrorInterval`).
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,7 +23,8 @@ const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CLOCK_DRIFT: SignedDuration = SignedDuration::from_secs(1);
 
 /// The names that Go etcd logs for the two connections it probes.
-pub(crate) const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
+pub(crate) const ROUND_TRIPPERS: [&str; 2] =
+    ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
 
 /// A peer's status according to the latest probe.
 #[derive(Debug, Default, PartialEq)]
@@ -53,7 +57,8 @@ pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
         ticks.tick().await;
         if let Err(err) = probe(&link, &mut client, &url, &mut health).await {
             health.error = Some(err);
-            // Try the next URL for probes only. A failed probe must not change the URL that streams use.
+            // Try the next URL for probes only. A failed probe must not change the URL that streams
+            // use.
             url = link.picker.after(&url);
         }
         if Instant::now() >= report {
@@ -62,7 +67,12 @@ pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
     }
 }
 
-async fn probe(link: &Link, client: &mut HttpClient, url: &Url, health: &mut Health) -> Result<(), String> {
+async fn probe(
+    link: &Link,
+    client: &mut HttpClient,
+    url: &Url,
+    health: &mut Health,
+) -> Result<(), String> {
     let mut request = Request::new(OutgoingBody::empty());
     *request.uri_mut() = Uri::from_static("/raft/probing");
     let begin = Instant::now();
@@ -71,7 +81,9 @@ async fn probe(link: &Link, client: &mut HttpClient, url: &Url, health: &mut Hea
         let status = response.status();
         Ok::<_, String>((status, read_body(response.into_body(), RESPONSE_MAX).await?))
     };
-    let Ok(result) = timeout(link.shared.dialer.timeout + link.shared.timeouts.read, exchange).await else {
+    let Ok(result) =
+        timeout(link.shared.dialer.timeout + link.shared.timeouts.read, exchange).await
+    else {
         client.close();
         return Err("i/o timeout".to_owned());
     };
@@ -79,7 +91,8 @@ async fn probe(link: &Link, client: &mut HttpClient, url: &Url, health: &mut Hea
     if status != StatusCode::OK {
         return Err(format!("unexpected http status {status}"));
     }
-    let peer_time = parse_response(&body).ok_or("probe response is invalid or reports an unhealthy peer")?;
+    let peer_time =
+        parse_response(&body).ok_or("probe response is invalid or reports an unhealthy peer")?;
     health.record_success(begin.elapsed(), Timestamp::now(), peer_time);
     Ok(())
 }
@@ -129,10 +142,22 @@ mod tests {
     #[test]
     fn probe_response_matches_go() {
         let now: Timestamp = "2026-11-21T02:58:40.123456789Z".parse().unwrap();
-        assert_eq!(format_response(now), "{\"OK\":true,\"Now\":\"2026-11-21T02:58:40.123456789Z\"}\n");
+        assert_eq!(
+            format_response(now),
+            "{\"OK\":true,\"Now\":\"2026-11-21T02:58:40.123456789Z\"}\n"
+        );
         assert_eq!(parse_response(format_response(now).as_bytes()), Some(now));
-        assert_eq!(parse_response(br#"{"OK":true,"Now":"2026-11-21T03:58:40.123456789+01:00"}"#), Some(now));
-        for bad in ["", "{}", r#"{"OK":false,"Now":"2026-11-21T02:58:40Z"}"#, r#"{"OK":true,"Now":"today"}"#, "[1]"] {
+        assert_eq!(
+            parse_response(br#"{"OK":true,"Now":"2026-11-21T03:58:40.123456789+01:00"}"#),
+            Some(now)
+        );
+        for bad in [
+            "",
+            "{}",
+            r#"{"OK":false,"Now":"2026-11-21T02:58:40Z"}"#,
+            r#"{"OK":true,"Now":"today"}"#,
+            "[1]",
+        ] {
             assert_eq!(parse_response(bad.as_bytes()), None, "{bad}");
         }
     }
@@ -142,7 +167,11 @@ mod tests {
         let mut health = Health { error: Some(String::new()), ..Health::default() };
         let peer_time: Timestamp = "2026-11-21T02:58:40Z".parse().unwrap();
         for _ in 0..200 {
-            health.record_success(Duration::from_millis(80), peer_time + Duration::from_millis(40), peer_time);
+            health.record_success(
+                Duration::from_millis(80),
+                peer_time + Duration::from_millis(40),
+                peer_time,
+            );
         }
         assert_eq!(health.error, None);
         assert!(health.drift.abs() < SignedDuration::from_millis(1), "{health:?}");

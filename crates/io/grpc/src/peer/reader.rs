@@ -1,4 +1,5 @@
-//! Stream readers, which dial a peer and receive the raft messages that it writes (rafthttp's `streamReader`).
+//! Stream readers, which dial a peer and receive the raft messages that it writes (rafthttp's
+//! `streamReader`).
 //!
 //! ```text
 //!      ┌────────────── at most ten dials a second ───────────────┐
@@ -10,7 +11,7 @@
 
 use super::check::{hex, supports_streams};
 use super::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
-use super::http::{RESPONSE_MAX, HttpClient, OutgoingBody, next_chunk, format_error, read_body};
+use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
 use super::link::Link;
 use super::pipeline::precondition_error;
 use super::stream::Kind;
@@ -28,7 +29,8 @@ const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why a stream could not be opened.
 enum DialError {
-    /// The peer's version does not support this stream type. This does not mark the peer as inactive.
+    /// The peer's version does not support this stream type. This does not mark the peer as
+    /// inactive.
     Unsupported,
     Failed(String),
 }
@@ -93,7 +95,11 @@ async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, DialEr
     match supports_streams(response.headers()) {
         Some(true) => {}
         Some(false) => return Err(DialError::Unsupported),
-        None => return Err(DialError::Failed("peer sent an invalid X-Server-Version header".to_owned())),
+        None => {
+            return Err(DialError::Failed(
+                "peer sent an invalid X-Server-Version header".to_owned(),
+            ));
+        }
     }
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
@@ -118,12 +124,18 @@ async fn handle_error_response(link: &Link, response: Response<Incoming>) -> Str
             "the member has been permanently removed from the cluster".to_owned()
         }
         StatusCode::NOT_FOUND => {
-            format!("peer {} failed to find local node {:x}", hex(link.id), link.shared.identity.member)
+            format!(
+                "peer {} failed to find local node {:x}",
+                hex(link.id),
+                link.shared.identity.member
+            )
         }
-        StatusCode::PRECONDITION_FAILED => match read_body(response.into_body(), RESPONSE_MAX).await {
-            Ok(body) => precondition_error(link, &body),
-            Err(err) => err,
-        },
+        StatusCode::PRECONDITION_FAILED => {
+            match read_body(response.into_body(), RESPONSE_MAX).await {
+                Ok(body) => precondition_error(link, &body),
+                Err(err) => err,
+            }
+        }
         other => format!("unhandled http status {}", other.as_u16()),
     }
 }

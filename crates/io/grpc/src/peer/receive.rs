@@ -1,11 +1,15 @@
-//! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's `pipelineHandler`, `snapshotHandler` and `streamHandler`).
+//! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's
+//! `pipelineHandler`, `snapshotHandler` and `streamHandler`).
 
 use super::check::{RAFT_TO, SERVER_VERSION, hex, parse_hex};
 use super::codec::{Frame, MESSAGE_MAX, MessageDecoder};
-use super::http::{next_chunk, format_error};
+use super::http::{format_error, next_chunk};
 use super::local::DbSnapshotSink;
 use super::metrics::Meter;
-use super::serve::{PeerResponse, Body, AbortConnection, BodyError, RequestHandler, empty, error, not_allowed, plain};
+use super::serve::{
+    AbortConnection, Body, BodyError, PeerResponse, RequestHandler, empty, error, not_allowed,
+    plain,
+};
 use super::stream::{Kind, Outgoing};
 use api::raft::{Message, MessageType};
 use bytes::Bytes;
@@ -16,7 +20,8 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Maximum number of database snapshots received concurrently. Further ones are rejected, and their senders retry.
+/// Maximum number of database snapshots received concurrently. Further ones are rejected, and their
+/// senders retry.
 pub(crate) const DB_SNAPSHOTS_MAX: usize = 4;
 /// Maximum number of database snapshot chunks queued for the disk before the sender has to wait.
 const QUEUED_CHUNKS: usize = 16;
@@ -27,9 +32,13 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const UNKNOWN: u64 = 0;
 
 impl RequestHandler {
-    // ---- POST /raft ----------------------------------------------------------------------------------------------
+    // ---- POST /raft
+    // ----------------------------------------------------------------------------------------------
 
-    pub(crate) async fn message(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
+    pub(crate) async fn message(
+        &mut self,
+        request: Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
         if request.method() != Method::POST {
             return Ok(not_allowed(Some("POST")));
         }
@@ -47,9 +56,10 @@ impl RequestHandler {
         let response = match self.process(message).await {
             Ok(()) => empty(StatusCode::NO_CONTENT),
             Err(ProcessError::Forbidden(response)) => response,
-            Err(ProcessError::Failed(_)) => {
-                with_connection_close(error(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message"))
-            }
+            Err(ProcessError::Failed(_)) => with_connection_close(error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "error processing raft message",
+            )),
         };
         Ok(self.with_cluster_id(response))
     }
@@ -58,7 +68,11 @@ impl RequestHandler {
         let max = usize::try_from(MESSAGE_MAX).unwrap_or(usize::MAX);
         let body = self.read(body, max).await.map_err(|err| {
             if let BodyError::Truncated(error) = err {
-                tracing::warn!(local_member_id = self.shared.local_id(), error, "failed to read Raft message");
+                tracing::warn!(
+                    local_member_id = self.shared.local_id(),
+                    error,
+                    "failed to read Raft message"
+                );
             }
             "error reading raft message"
         })?;
@@ -79,14 +93,22 @@ impl RequestHandler {
         let result = self.shared.local.process(message).await;
         let result = result.unwrap_or_else(|_| Err(api::Error::Stopped.message().to_owned()));
         result.map_err(|error| {
-            tracing::warn!(local_member_id = self.shared.local_id(), error, "failed to process Raft message");
+            tracing::warn!(
+                local_member_id = self.shared.local_id(),
+                error,
+                "failed to process Raft message"
+            );
             ProcessError::Failed(error)
         })
     }
 
-    // ---- POST /raft/snapshot -------------------------------------------------------------------------------------
+    // ---- POST /raft/snapshot
+    // -------------------------------------------------------------------------------------
 
-    pub(crate) async fn snapshot(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
+    pub(crate) async fn snapshot(
+        &mut self,
+        request: Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
         if request.method() != Method::POST {
             self.shared.meters.for_peer(UNKNOWN).snapshot_receive_failures.inc();
             return Ok(not_allowed(Some("POST")));
@@ -105,11 +127,18 @@ impl RequestHandler {
         let (message, rest) = match read_snapshot_message(&mut body).await {
             Ok(head) => head,
             Err(err) => {
-                tracing::warn!(local_member_id = self.shared.local_id(), error = err, "failed to decode Raft message");
+                tracing::warn!(
+                    local_member_id = self.shared.local_id(),
+                    error = err,
+                    "failed to decode Raft message"
+                );
                 let unknown = self.shared.meters.for_peer(UNKNOWN);
                 unknown.received_failures.inc();
                 unknown.snapshot_receive_failures.inc();
-                return error(StatusCode::BAD_REQUEST, &format!("failed to decode raft message ({err})"));
+                return error(
+                    StatusCode::BAD_REQUEST,
+                    &format!("failed to decode raft message ({err})"),
+                );
             }
         };
         let meter = self.shared.meters.for_peer(message.from);
@@ -140,10 +169,14 @@ impl RequestHandler {
         }
         let Some(index) = message.snapshot.as_ref().map(|s| s.metadata.index) else {
             // Go etcd's handler panics in this case.
-            return Err(error(StatusCode::BAD_REQUEST, "failed to decode raft message (no snapshot)"));
+            return Err(error(
+                StatusCode::BAD_REQUEST,
+                "failed to decode raft message (no snapshot)",
+            ));
         };
         let _receiving = InflightGuard::begin(meter);
-        let (from, local_member_id, started) = (hex(message.from), self.shared.local_id(), Instant::now());
+        let (from, local_member_id, started) =
+            (hex(message.from), self.shared.local_id(), Instant::now());
         let message_bytes = message.encode().len() as u64;
         tracing::info!(
             local_member_id,
@@ -174,15 +207,28 @@ impl RequestHandler {
         );
         self.process(message).await.map_err(|err| match err {
             ProcessError::Forbidden(response) => response,
-            ProcessError::Failed(err) => {
-                error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed to process raft message ({err})"))
-            }
+            ProcessError::Failed(err) => error(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                &format!("failed to process raft message ({err})"),
+            ),
         })
     }
 
-    /// Streams the database snapshot from the network to a blocking thread that stores it. Returns its size in bytes.
-    async fn save(&mut self, message: &Message, rest: Bytes, body: Incoming, meter: &Meter) -> Result<u64, String> {
-        let permit = self.shared.snapshot_permits.clone().try_acquire_owned().map_err(|_| "too many concurrent incoming snapshots")?;
+    /// Streams the database snapshot from the network to a blocking thread that stores it. Returns
+    /// its size in bytes.
+    async fn save(
+        &mut self,
+        message: &Message,
+        rest: Bytes,
+        body: Incoming,
+        meter: &Meter,
+    ) -> Result<u64, String> {
+        let permit = self
+            .shared
+            .snapshot_permits
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| "too many concurrent incoming snapshots")?;
         // The transfer can take minutes, so protect the connection from being evicted as idle.
         self.mark_busy();
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
@@ -201,14 +247,19 @@ impl RequestHandler {
         let stored = storing.await.unwrap_or_else(|e| Err(e.to_string()));
         match forwarded {
             Err(ForwardError::Body(err)) => Err(err),
-            Err(ForwardError::Sink) => stored.and(Err("the snapshot writer stopped before the transfer finished".to_owned())),
+            Err(ForwardError::Sink) => stored
+                .and(Err("the snapshot writer stopped before the transfer finished".to_owned())),
             Ok(bytes) => stored.map(|()| bytes),
         }
     }
 
-    // ---- GET /raft/stream ----------------------------------------------------------------------------------------
+    // ---- GET /raft/stream
+    // ----------------------------------------------------------------------------------------
 
-    pub(crate) fn stream(&self, request: &Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
+    pub(crate) fn stream(
+        &self,
+        request: &Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
         if request.method() != Method::GET {
             return Ok(not_allowed(Some("GET")));
         }
@@ -216,11 +267,17 @@ impl RequestHandler {
             Some(rejection) => rejection,
             None => self.attach_stream(request.uri().path(), request.headers())?,
         };
-        response.headers_mut().insert(SERVER_VERSION, HeaderValue::from_static(api::version::SERVER));
+        response
+            .headers_mut()
+            .insert(SERVER_VERSION, HeaderValue::from_static(api::version::SERVER));
         Ok(self.with_cluster_id(response))
     }
 
-    fn attach_stream(&self, path: &str, headers: &HeaderMap) -> Result<PeerResponse, AbortConnection> {
+    fn attach_stream(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<PeerResponse, AbortConnection> {
         let (prefix, from) = path.rsplit_once('/').unwrap_or_default();
         let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.path() == prefix) else {
             return Ok(error(StatusCode::NOT_FOUND, "invalid path"));
@@ -255,7 +312,8 @@ impl RequestHandler {
         Ok(Response::new(Body::stream(stream)))
     }
 
-    /// Registers the sender of a stream request as a remote. Its ID `from` comes from the request path.
+    /// Registers the sender of a stream request as a remote. Its ID `from` comes from the request
+    /// path.
     fn add_stream_remote(&self, from: u64, headers: &HeaderMap) -> Result<(), AbortConnection> {
         let mut headers = headers.clone();
         let from = HeaderValue::from_str(&hex(from)).map_err(|_| AbortConnection)?;
@@ -274,7 +332,8 @@ fn with_connection_close(mut response: PeerResponse) -> PeerResponse {
     response
 }
 
-/// Reads the raft message at the start of a snapshot body. Also returns the database bytes that were read along with it.
+/// Reads the raft message at the start of a snapshot body. Also returns the database bytes that
+/// were read along with it.
 async fn read_snapshot_message(body: &mut Incoming) -> Result<(Message, Bytes), String> {
     let mut decoder = MessageDecoder::snapshot();
     loop {
@@ -282,7 +341,10 @@ async fn read_snapshot_message(body: &mut Incoming) -> Result<(Message, Bytes), 
             Some(Frame::Message(message)) => return Ok((message, decoder.into_rest())),
             // The caller rejects this message, because it is not a MsgSnap.
             Some(Frame::LinkHeartbeat) => {
-                return Ok((Message { kind: MessageType::MsgHeartbeat, ..Message::default() }, Bytes::new()));
+                return Ok((
+                    Message { kind: MessageType::MsgHeartbeat, ..Message::default() },
+                    Bytes::new(),
+                ));
             }
             None => {}
         }
@@ -303,7 +365,8 @@ enum ForwardError {
     Sink,
 }
 
-/// Sends the body's chunks to the sink, followed by `None` to mark the end. Returns the number of bytes.
+/// Sends the body's chunks to the sink, followed by `None` to mark the end. Returns the number of
+/// bytes.
 async fn forward(
     rest: Bytes,
     mut body: Incoming,
@@ -325,8 +388,12 @@ async fn forward(
     Ok(bytes)
 }
 
-/// Writes chunks to `sink` on a blocking thread until it receives `None`. If the channel closes earlier, the transfer was truncated and is discarded.
-fn store(mut sink: Box<dyn DbSnapshotSink>, mut receiver: mpsc::Receiver<Option<Bytes>>) -> Result<(), String> {
+/// Writes chunks to `sink` on a blocking thread until it receives `None`. If the channel closes
+/// earlier, the transfer was truncated and is discarded.
+fn store(
+    mut sink: Box<dyn DbSnapshotSink>,
+    mut receiver: mpsc::Receiver<Option<Bytes>>,
+) -> Result<(), String> {
     loop {
         match receiver.blocking_recv() {
             Some(Some(chunk)) => {

@@ -1,11 +1,12 @@
-//! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a peer would pick `h2` if it were offered.
+//! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a
+//! peer would pick `h2` if it were offered.
 
 use super::io::{Acceptor, BoxedIo, Connecting, Connector, connect_plain, tcp, tcp_to};
 use super::url::{Scheme, Url};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
-use tls::{Client, CertStore, ReverseLookup, HandshakeLimiter, Rejected, Server, check_address};
+use tls::{CertStore, Client, HandshakeLimiter, Rejected, ReverseLookup, Server, check_address};
 use tokio::net::UnixStream;
 
 /// Connects to peers with or without TLS, depending on the URL scheme.
@@ -17,12 +18,14 @@ struct ConnectorState {
     live: Arc<CertStore>,
     /// The local address to bind for outgoing connections.
     from: Option<IpAddr>,
-    /// The TLS client. It is created on first use, because loading the system's root certificates reads many files.
+    /// The TLS client. It is created on first use, because loading the system's root certificates
+    /// reads many files.
     client: OnceLock<Result<Client, String>>,
 }
 
 impl PeerConnector {
-    /// Creates a connector. Connections use `from` as their source address if it is set. Otherwise, the routing table selects one.
+    /// Creates a connector. Connections use `from` as their source address if it is set. Otherwise,
+    /// the routing table selects one.
     pub fn new(live: Arc<CertStore>, from: Option<IpAddr>) -> PeerConnector {
         PeerConnector(Arc::new(ConnectorState { live, from, client: OnceLock::new() }))
     }
@@ -38,10 +41,14 @@ impl Connector for PeerConnector {
         Box::pin(async move {
             let raw: BoxedIo = match (proxy, url.scheme) {
                 (Some(proxy), _) => {
-                    let failed = |e: io::Error| io::Error::new(e.kind(), format!("proxyconnect {}: {e}", proxy.host));
+                    let failed = |e: io::Error| {
+                        io::Error::new(e.kind(), format!("proxyconnect {}: {e}", proxy.host))
+                    };
                     state.connect_through(proxy, &url).await.map_err(failed)?
                 }
-                (None, Scheme::Unix | Scheme::Unixs) => Box::new(UnixStream::connect(&url.host).await?),
+                (None, Scheme::Unix | Scheme::Unixs) => {
+                    Box::new(UnixStream::connect(&url.host).await?)
+                }
                 (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, state.from).await?),
             };
             // The name of a Unix socket may also have the form `host:port`.
@@ -59,11 +66,13 @@ impl ConnectorState {
     async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
         let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
         let client = client.as_ref().map_err(|err| io::Error::other(err.clone()))?;
-        Ok(Box::new(client.connect(gocompat::without_zone(host), raw).await.map_err(io::Error::other)?))
+        Ok(Box::new(
+            client.connect(gocompat::without_zone(host), raw).await.map_err(io::Error::other)?,
+        ))
     }
 
-    /// Connects to `proxy` and opens a tunnel to `url`, as Go's `http.Transport` does. An HTTP proxy forwards plain
-    /// HTTP requests itself, so those need no tunnel.
+    /// Connects to `proxy` and opens a tunnel to `url`, as Go's `http.Transport` does. An HTTP
+    /// proxy forwards plain HTTP requests itself, so those need no tunnel.
     async fn connect_through(&self, proxy: &gocompat::Url, url: &Url) -> io::Result<BoxedIo> {
         let (host, port) = proxy.host_and_port();
         let port = match port {
@@ -77,7 +86,9 @@ impl ConnectorState {
             stream = self.encrypt(host, stream).await?;
         }
         if is_socks(proxy) {
-            let (host, port) = url.address().ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
+            let (host, port) = url
+                .address()
+                .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
             tls::socks5_connect(&mut stream, proxy, host, port).await?;
         } else if url.scheme.is_tls() {
             tls::http_connect(&mut stream, proxy, &url.host).await?;
@@ -86,10 +97,13 @@ impl ConnectorState {
     }
 }
 
-/// Returns the proxy that the environment selects: `HTTP_PROXY` for http URLs and `HTTPS_PROXY` for https URLs.
+/// Returns the proxy that the environment selects: `HTTP_PROXY` for http URLs and `HTTPS_PROXY` for
+/// https URLs.
 fn proxy_for(url: &Url) -> Option<&'static gocompat::Url> {
     match url.scheme {
-        Scheme::Http | Scheme::Https => gocompat::Proxies::from_env().select(url.scheme.is_tls(), &url.host),
+        Scheme::Http | Scheme::Https => {
+            gocompat::Proxies::from_env().select(url.scheme.is_tls(), &url.host)
+        }
         Scheme::Unix | Scheme::Unixs => None,
     }
 }
@@ -113,7 +127,10 @@ impl TlsAcceptor {
     ///
     /// # Errors
     /// Fails if there is no server certificate or no trusted CA.
-    pub fn new(live: Arc<CertStore>, addresses: Option<ReverseLookup>) -> Result<TlsAcceptor, String> {
+    pub fn new(
+        live: Arc<CertStore>,
+        addresses: Option<ReverseLookup>,
+    ) -> Result<TlsAcceptor, String> {
         let server = Server::new(live, &[])?;
         Ok(TlsAcceptor(Arc::new(Inner { server, addresses, limiter: HandshakeLimiter::default() })))
     }
@@ -123,12 +140,14 @@ impl Acceptor for TlsAcceptor {
     fn accept(&self, raw: BoxedIo, remote: Option<SocketAddr>) -> Connecting {
         let inner = self.0.clone();
         Box::pin(async move {
-            let stream = inner.server.handshake(raw, &inner.limiter).await.map_err(io::Error::other)?;
+            let stream =
+                inner.server.handshake(raw, &inner.limiter).await.map_err(io::Error::other)?;
             let presented = inner.addresses.as_ref().zip(tls::peer_cert_names(&stream)).zip(remote);
             if let Some(((names_of, names), remote)) = presented {
                 let skip_flag = "--peer-skip-client-san-verification";
                 let result = check_address(&names, remote.ip(), names_of, skip_flag).await;
-                result.map_err(|error| io::Error::other(Rejected::after_handshake(&stream, error)))?;
+                result
+                    .map_err(|error| io::Error::other(Rejected::after_handshake(&stream, error)))?;
             }
             Ok(Box::new(stream) as BoxedIo)
         })

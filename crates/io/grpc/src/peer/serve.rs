@@ -1,17 +1,19 @@
-//! The HTTP/1 server of the peer port: connections, routing and bodies (rafthttp's `http.go` and Go etcd's `etcdhttp/peer.go`).
+//! The HTTP/1 server of the peer port: connections, routing and bodies (rafthttp's `http.go` and Go
+//! etcd's `etcdhttp/peer.go`).
 //!
 //! ```text
 //! accept ─► handshake ─► hyper ─► RequestHandler ─┬─ /raft, /raft/snapshot      receive
 //!                        (closed after 5 s idle)  ├─ /raft/stream/…             stream (writes the response body)
 //!                                                 └─ other paths                endpoints
 //! ```
-//! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members and misaddressed messages, never for an unknown sender or while the local member is not ready.
+//! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members
+//! and misaddressed messages, never for an unknown sender or while the local member is not ready.
 
-use super::check::{CLUSTER_ID, PEER_URLS, CheckError, SERVER_FROM, compatible, parse_hex};
+use super::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, parse_hex};
 use super::endpoints::PROMOTE;
-use super::idle::{BusyGuard, TrackedConnection, IdleConnections};
 use super::http::next_chunk;
-use super::io::{Acceptor, BoxedIo, RespondingGuard, TimeoutIo, RespondingFlag, configure_socket};
+use super::idle::{BusyGuard, IdleConnections, TrackedConnection};
+use super::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use super::stream::Outgoing;
 use super::transport::{Shared, Timeouts};
 use super::url::Url;
@@ -34,13 +36,15 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum number of connections per listener. A peer uses about ten. At the limit, a new connection replaces the longest idle one, or waits if none is idle.
+/// Maximum number of connections per listener. A peer uses about ten. At the limit, a new
+/// connection replaces the longest idle one, or waits if none is idle.
 const CONNECTIONS_MAX: usize = 1024;
 /// Timeout for a TLS handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-/// Maximum total size in bytes of the request bodies being read on all connections. Beyond it, requests fail with `error reading raft message`.
+/// Maximum total size in bytes of the request bodies being read on all connections. Beyond it,
+/// requests fail with `error reading raft message`.
 const BODIES_MAX: usize = 1 << 30;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -70,7 +74,10 @@ impl Listener {
                 let (stream, remote) = listener.accept().await?;
                 configure_socket(&stream)?;
                 // A dual-stack listener reports IPv4 clients with IPv4-mapped IPv6 addresses.
-                Ok((Box::new(stream), Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))))
+                Ok((
+                    Box::new(stream),
+                    Some(SocketAddr::new(remote.ip().to_canonical(), remote.port())),
+                ))
             }
             Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
         }
@@ -119,7 +126,9 @@ async fn connection(
         Ok(Err(e)) => {
             match e.get_ref().and_then(|inner| inner.downcast_ref::<tls::Rejected>()) {
                 Some(rejected) => rejected.log("peer", &from),
-                None => tracing::warn!("remote-addr" = from, error = %e, "rejected connection on peer endpoint"),
+                None => {
+                    tracing::warn!("remote-addr" = from, error = %e, "rejected connection on peer endpoint")
+                }
             }
             return;
         }
@@ -136,13 +145,23 @@ pub(crate) async fn serve_one(shared: Arc<Shared>, io: BoxedIo) -> Result<(), St
 }
 
 /// Serves one connection until it closes.
-async fn serve(shared: Arc<Shared>, io: BoxedIo, tracked: Arc<TrackedConnection>) -> Result<(), String> {
+async fn serve(
+    shared: Arc<Shared>,
+    io: BoxedIo,
+    tracked: Arc<TrackedConnection>,
+) -> Result<(), String> {
     let responding = RespondingFlag::default();
     let Timeouts { read, write } = shared.timeouts;
     let io = TokioIo::new(TimeoutIo::new(io, responding.clone(), Some(read), Some(write)));
     let service = service_fn(move |request| {
-        RequestHandler { shared: shared.clone(), responding: responding.clone(), responding_guard: None, tracked: tracked.clone(), busy: None }
-            .handle(request)
+        RequestHandler {
+            shared: shared.clone(),
+            responding: responding.clone(),
+            responding_guard: None,
+            tracked: tracked.clone(),
+            busy: None,
+        }
+        .handle(request)
     });
     http1::Builder::new()
         .timer(TokioTimer::new())
@@ -175,7 +194,10 @@ impl RequestHandler {
         Ok(response.map(|body| Body { _guards: guards, ..body }))
     }
 
-    async fn dispatch(&mut self, request: Request<Incoming>) -> Result<PeerResponse, AbortConnection> {
+    async fn dispatch(
+        &mut self,
+        request: Request<Incoming>,
+    ) -> Result<PeerResponse, AbortConnection> {
         Ok(match request.uri().path() {
             "/raft" => return self.message(request).await,
             "/raft/snapshot" => return self.snapshot(request).await,
@@ -208,8 +230,12 @@ impl RequestHandler {
         }
     }
 
-    /// Checks the sender's version and cluster ID. Returns the response to send if the request is rejected.
-    pub(crate) fn check(&self, headers: &HeaderMap) -> Result<Option<PeerResponse>, AbortConnection> {
+    /// Checks the sender's version and cluster ID. Returns the response to send if the request is
+    /// rejected.
+    pub(crate) fn check(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<Option<PeerResponse>, AbortConnection> {
         match compatible(headers, &self.shared.cluster) {
             Ok(()) => Ok(None),
             Err(CheckError::Precondition(text)) => {
@@ -225,8 +251,12 @@ impl RequestHandler {
         use super::check::{CLUSTER_ID_MISMATCH, MIN_CLUSTER_VERSION, SERVER_VERSION};
         /// Longest header value that is logged, in bytes. Valid values are IDs and versions.
         const VALUE_MAX: usize = 64;
-        let header =
-            |name| headers.get(name).and_then(|v| v.to_str().ok()).map_or("", |v| &v[..v.len().min(VALUE_MAX)]);
+        let header = |name| {
+            headers
+                .get(name)
+                .and_then(|v| v.to_str().ok())
+                .map_or("", |v| &v[..v.len().min(VALUE_MAX)])
+        };
         let message = if error == CLUSTER_ID_MISMATCH {
             "request cluster ID mismatch"
         } else {
@@ -246,8 +276,12 @@ impl RequestHandler {
         );
     }
 
-    /// Registers the sender as a remote at the URLs in its `X-PeerURLs` header, so that replies reach it before it appears in the local member list.
-    pub(crate) fn add_remote_from_request(&self, headers: &HeaderMap) -> Result<(), AbortConnection> {
+    /// Registers the sender as a remote at the URLs in its `X-PeerURLs` header, so that replies
+    /// reach it before it appears in the local member list.
+    pub(crate) fn add_remote_from_request(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<(), AbortConnection> {
         let from = headers.get(SERVER_FROM).and_then(|v| parse_hex(v.to_str().ok()?));
         let urls = headers.get(PEER_URLS).filter(|urls| !urls.is_empty());
         if let (Some(from), Some(urls)) = (from, urls) {
@@ -265,7 +299,11 @@ impl RequestHandler {
     }
 
     /// Reads a complete request body of at most `max` bytes.
-    pub(crate) async fn read(&mut self, mut body: Incoming, max: usize) -> Result<Bytes, BodyError> {
+    pub(crate) async fn read(
+        &mut self,
+        mut body: Incoming,
+        max: usize,
+    ) -> Result<Bytes, BodyError> {
         let mut reservation = self.shared.bodies.reserve();
         let mut buffer = BytesMut::new();
         while let Some(data) = next_chunk(&mut body).await {
@@ -340,7 +378,10 @@ impl Body {
     }
 
     fn full(bytes: Bytes) -> Body {
-        Body { content: Content::Full(Some(bytes).filter(|b| !b.is_empty())), _guards: (None, None) }
+        Body {
+            content: Content::Full(Some(bytes).filter(|b| !b.is_empty())),
+            _guards: (None, None),
+        }
     }
 }
 
@@ -348,10 +389,15 @@ impl http_body::Body for Body {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut self.content {
             Content::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
-            Content::Stream(stream) => stream.poll_bytes(cx).map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes)))),
+            Content::Stream(stream) => {
+                stream.poll_bytes(cx).map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes))))
+            }
         }
     }
 
@@ -361,7 +407,9 @@ impl http_body::Body for Body {
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Content::Full(bytes) => {
+                SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
+            }
             Content::Stream(_) => SizeHint::new(),
         }
     }
@@ -374,7 +422,11 @@ pub(crate) fn empty(status: StatusCode) -> PeerResponse {
     response
 }
 
-pub(crate) fn plain(status: StatusCode, content_type: HeaderValue, body: impl Into<Bytes>) -> PeerResponse {
+pub(crate) fn plain(
+    status: StatusCode,
+    content_type: HeaderValue,
+    body: impl Into<Bytes>,
+) -> PeerResponse {
     let mut response = empty(status).map(|_| Body::full(body.into()));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response

@@ -1,17 +1,22 @@
-//! Sends a database snapshot with `POST /raft/snapshot`. The body is the MsgSnap followed by the database (rafthttp's `snapshot_sender.go`).
+//! Sends a database snapshot with `POST /raft/snapshot`. The body is the MsgSnap followed by the
+//! database (rafthttp's `snapshot_sender.go`).
 //!
 //! # Invariants
 //!
-//! * The peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the network.
-//! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To achieve this, each chunk is held back until the next has been read, and is sent byte by byte while the disk is slow.
-//! * Each transfer reports success or failure exactly once, unless its peer is removed or a transfer of a later term replaces it.
+//! * The peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the
+//!   network.
+//! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To
+//!   achieve this, each chunk is held back until the next has been read, and is sent byte by byte
+//!   while the disk is slow.
+//! * Each transfer reports success or failure exactly once, unless its peer is removed or a
+//!   transfer of a later term replaces it.
 
 use super::check::hex;
 use super::codec::{self, SNAPSHOT_MESSAGE_MAX};
 use super::http::{HttpClient, OutgoingBody};
 use super::link::Link;
 use super::local::DbSnapshotSource;
-use super::pipeline::{PostError, request, check_post_response};
+use super::pipeline::{PostError, check_post_response, request};
 use super::url::Url;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
@@ -29,9 +34,11 @@ const CHUNK_SIZE: u64 = 128 << 10;
 const QUEUE: usize = 2;
 /// While a disk read is pending, one byte is sent at this interval to keep the connection open.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout instead.
+/// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout
+/// instead.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the peer may take to store the database snapshot and respond. Go etcd has no such timeout.
+/// How long the peer may take to store the database snapshot and respond. Go etcd has no such
+/// timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The shortest time for which the rate limiter sleeps.
 const MIN_SLEEP: Duration = Duration::from_millis(5);
@@ -46,7 +53,8 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Returns whether this transfer is still running and prevents a new one in `term`. A later term is never blocked, because the peer would ignore the older transfer.
+    /// Returns whether this transfer is still running and prevents a new one in `term`. A later
+    /// term is never blocked, because the peer would ignore the older transfer.
     pub fn blocks(&self, term: u64) -> bool {
         self.term >= term && !self.ended.load(Ordering::Relaxed)
     }
@@ -66,7 +74,8 @@ impl Drop for Transfer {
     }
 }
 
-/// The state owned by a transfer's task. Dropping it releases the database snapshot and allows the next transfer.
+/// The state owned by a transfer's task. Dropping it releases the database snapshot and allows the
+/// next transfer.
 struct TransferGuard {
     link: Arc<Link>,
     ended: Arc<AtomicBool>,
@@ -98,7 +107,11 @@ async fn send(guard: TransferGuard, message: Message) {
     }
 }
 
-async fn exchange(link: &Link, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<(), ()> {
+async fn exchange(
+    link: &Link,
+    message: &Message,
+    db: &Arc<dyn DbSnapshotSource>,
+) -> Result<(), ()> {
     let begin = Instant::now();
     let url = link.picker.pick();
     let (id, bytes, size) = (hex(link.id), db.len(), gocompat::format_bytes(db.len()));
@@ -110,7 +123,13 @@ async fn exchange(link: &Link, message: &Message, db: &Arc<dyn DbSnapshotSource>
             link.meter.sent_bytes.add(sent);
             link.meter.snapshot_sent.inc();
             link.meter.snapshot_send_time.observe(begin.elapsed());
-            tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sent database snapshot");
+            tracing::info!(
+                snapshot_index,
+                remote_peer_id = id,
+                bytes,
+                size,
+                "sent database snapshot"
+            );
             Ok(())
         }
         Err(err) => {
@@ -132,21 +151,35 @@ fn on_failure(link: &Link, url: &Url, err: &PostError) {
 }
 
 /// Posts the message and the database snapshot, and returns the number of bytes sent.
-async fn post(link: &Link, url: &Url, message: &Message, db: &Arc<dyn DbSnapshotSource>) -> Result<usize, PostError> {
+async fn post(
+    link: &Link,
+    url: &Url,
+    message: &Message,
+    db: &Arc<dyn DbSnapshotSource>,
+) -> Result<usize, PostError> {
     let mut head = BytesMut::new();
     codec::put_message(&mut head, message);
     if head.len() as u64 - 8 > SNAPSHOT_MESSAGE_MAX {
-        return Err(PostError::Other("snapshot message exceeds the 64 MiB that peers accept".to_owned()));
+        return Err(PostError::Other(
+            "snapshot message exceeds the 64 MiB that peers accept".to_owned(),
+        ));
     }
     let sent = head.len() + usize::try_from(db.len()).unwrap_or(usize::MAX);
     let (chunks, body) = mpsc::channel(QUEUE);
     let mut client = HttpClient::new(link.shared.dialer.clone(), None, Some(WRITE_TIMEOUT));
     let exchange = async {
-        let post = request(link, "/raft/snapshot", "application/octet-stream", OutgoingBody::Chunked(body));
+        let post = request(
+            link,
+            "/raft/snapshot",
+            "application/octet-stream",
+            OutgoingBody::Chunked(body),
+        );
         let response = client.send(url, post).await?;
         match timeout(BODY_TIMEOUT, check_post_response(link, url, response)).await {
             Ok(checked) => checked,
-            Err(_) => Err(PostError::Other("timed out reading the snapshot response body".to_owned())),
+            Err(_) => {
+                Err(PostError::Other("timed out reading the snapshot response body".to_owned()))
+            }
         }
     };
     let feeding = async {
@@ -160,8 +193,14 @@ async fn post(link: &Link, url: &Url, message: &Message, db: &Arc<dyn DbSnapshot
     }
 }
 
-/// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes per second.
-async fn feed(chunks: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, db: &Arc<dyn DbSnapshotSource>, rate: u64) {
+/// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes
+/// per second.
+async fn feed(
+    chunks: &mpsc::Sender<io::Result<Bytes>>,
+    head: Bytes,
+    db: &Arc<dyn DbSnapshotSource>,
+    rate: u64,
+) {
     let mut limiter = RateLimiter::new(rate);
     let mut withheld = head;
     let mut offset = 0;
@@ -213,7 +252,8 @@ impl RateLimiter {
         RateLimiter { rate: rate.max(1), begin: Instant::now(), passed: 0 }
     }
 
-    /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not allow a later burst.
+    /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not
+    /// allow a later burst.
     async fn consume(&mut self, len: u64) {
         self.passed = self.passed.saturating_add(len);
         let due = Duration::from_micros(self.passed.saturating_mul(1_000_000) / self.rate);

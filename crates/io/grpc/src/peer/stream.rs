@@ -1,4 +1,5 @@
-//! Stream writers. The peer opens a stream with a GET, and the response body carries this member's raft messages (rafthttp's `streamWriter`).
+//! Stream writers. The peer opens a stream with a GET, and the response body carries this member's
+//! raft messages (rafthttp's `streamWriter`).
 //!
 //! ```text
 //!              attach (a GET)                   the connection closes or is replaced
@@ -11,8 +12,10 @@
 //! # Invariants
 //!
 //! * Each connection has its own encoder, so a new connection starts with a full message.
-//! * An attached stream writes at least every 5/3 s, because the peer closes a stream that is idle for 5 s.
-//! * A removed peer still receives the messages queued earlier. They carry the commit index that it needs to apply its own removal and to respond to the client that requested it.
+//! * An attached stream writes at least every 5/3 s, because the peer closes a stream that is idle
+//!   for 5 s.
+//! * A removed peer still receives the messages queued earlier. They carry the commit index that it
+//!   needs to apply its own removal and to respond to the client that requested it.
 //! * Output is flushed when the queue is empty, after 2048 messages, or at 64 KiB.
 
 use super::check::hex;
@@ -28,13 +31,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Maximum number of messages queued for a stream (Go etcd's `streamBufSize`). Further messages are dropped and reported.
+/// Maximum number of messages queued for a stream (Go etcd's `streamBufSize`). Further messages are
+/// dropped and reported.
 pub(crate) const QUEUE: usize = 4096;
 /// Maximum number of messages per write. Go etcd flushes after more than `streamBufSize/2`.
 const BATCH: usize = QUEUE / 2;
 /// Number of buffered bytes that triggers a write.
 const FLUSH_BYTES: usize = 64 << 10;
-/// Interval between link heartbeats (Go etcd's `ConnReadTimeout / 3`). It is based on the minimum read timeout, because the peer's setting may differ from the local one.
+/// Interval between link heartbeats (Go etcd's `ConnReadTimeout / 3`). It is based on the minimum
+/// read timeout, because the peer's setting may differ from the local one.
 const HEARTBEAT: Duration = Duration::from_millis(IO_TIMEOUT.as_millis() as u64 / 3);
 
 /// The two types of stream to a peer.
@@ -70,7 +75,8 @@ impl Kind {
 #[expect(clippy::large_enum_variant, reason = "the returned message is forwarded immediately")]
 pub(crate) enum EnqueueResult {
     Queued,
-    /// The stream has no connection. The message is returned so that the caller can use another route.
+    /// The stream has no connection. The message is returned so that the caller can use another
+    /// route.
     Detached(Message),
     Full,
 }
@@ -100,7 +106,8 @@ impl Writer {
         }
     }
 
-    /// Attaches a new connection, which ends the previous one. Returns its generation and its queue.
+    /// Attaches a new connection, which ends the previous one. Returns its generation and its
+    /// queue.
     fn attach(&self) -> (u64, mpsc::Receiver<Message>) {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let mut attached = self.0.lock();
@@ -170,7 +177,8 @@ impl Outgoing {
             Kind::App => Encoder::App(AppEncoder::default()),
             Kind::Message => Encoder::Message,
         };
-        let mut heartbeat = tokio::time::interval_at(tokio::time::Instant::now() + HEARTBEAT, HEARTBEAT);
+        let mut heartbeat =
+            tokio::time::interval_at(tokio::time::Instant::now() + HEARTBEAT, HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         link.activate();
         let remote_peer_id = hex(link.id);

@@ -1,4 +1,5 @@
-//! The `Transport` handle, the set of known peers, and message routing (rafthttp's `transport.go` and `peer.go`).
+//! The `Transport` handle, the set of known peers, and message routing (rafthttp's `transport.go`
+//! and `peer.go`).
 //!
 //! | message | route |
 //! |---|---|
@@ -8,15 +9,17 @@
 //! | MsgApp | msgapp stream, else message stream, else `POST /raft` |
 //! | any other | message stream, else `POST /raft` |
 
-use super::check::{CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, SERVER_FROM, SERVER_VERSION, hex};
+use super::check::{
+    CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, SERVER_FROM, SERVER_VERSION, hex,
+};
 use super::http::Dialer;
 use super::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
 use super::link::Link;
-use super::local::{Identity, DbSnapshotSource, LocalMember};
+use super::local::{DbSnapshotSource, Identity, LocalMember};
 use super::metrics::{Meters, PeerMetrics};
 use super::receive::DB_SNAPSHOTS_MAX;
 use super::serve::{self, BodyBudget, Listener};
-use super::stream::{Kind, EnqueueResult, Writer};
+use super::stream::{EnqueueResult, Kind, Writer};
 use super::url::Url;
 use super::{outgoing, pipeline, probe, reader, snapshot};
 use api::raft::{Message, MessageType};
@@ -31,9 +34,11 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
-/// Maximum number of remotes, which are senders known only from their own requests. Further senders get no replies until they become peers.
+/// Maximum number of remotes, which are senders known only from their own requests. Further senders
+/// get no replies until they become peers.
 const REMOTES_MAX: usize = 64;
-/// Maximum number of blocking threads for DNS lookups and database snapshot I/O. They are started on demand.
+/// Maximum number of blocking threads for DNS lookups and database snapshot I/O. They are started
+/// on demand.
 const BLOCKING_THREADS_MAX: usize = 64;
 /// How long shutdown waits for the blocking threads.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +47,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Config {
     pub connector: Arc<dyn Connector>,
-    /// Timeout for connecting to a peer, including the TLS handshake. Go etcd uses one second plus the election timeout.
+    /// Timeout for connecting to a peer, including the TLS handshake. Go etcd uses one second plus
+    /// the election timeout.
     pub dial_timeout: Duration,
     /// Maximum rate for sending a database snapshot, in bytes per second per peer.
     pub snapshot_rate: u64,
@@ -66,7 +72,8 @@ impl Default for Timeouts {
 
 /// Exchanges raft messages with the other members.
 ///
-/// The handle is cheap to clone. All work runs on one thread, which exits when [`stop`](Self::stop) is called or the last handle is dropped.
+/// The handle is cheap to clone. All work runs on one thread, which exits when [`stop`](Self::stop)
+/// is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -127,7 +134,8 @@ pub(crate) struct Peer {
     _tasks: Tasks,
 }
 
-/// A sender that is not in the local member list yet. It can be sent messages by POST, but has no streams.
+/// A sender that is not in the local member list yet. It can be sent messages by POST, but has no
+/// streams.
 struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,
@@ -149,7 +157,14 @@ impl Peer {
         for round_tripper in probe::ROUND_TRIPPERS {
             tasks.0.push(shared.spawn(probe::run(link.clone(), round_tripper)));
         }
-        Peer { link, app: Arc::default(), message: Arc::default(), remote, snapshot: Mutex::default(), _tasks: tasks }
+        Peer {
+            link,
+            app: Arc::default(),
+            message: Arc::default(),
+            remote,
+            snapshot: Mutex::default(),
+            _tasks: tasks,
+        }
     }
 
     pub fn writer(&self, kind: Kind) -> &Arc<Writer> {
@@ -177,7 +192,8 @@ impl Peer {
         self.remote.pipeline.try_send(message).is_ok()
     }
 
-    /// Starts a database snapshot transfer. Returns `false` if one of the same or a later term is in progress.
+    /// Starts a database snapshot transfer. Returns `false` if one of the same or a later term is
+    /// in progress.
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) -> bool {
         let mut snapshot = self.snapshot.lock();
         let free = !snapshot.as_ref().is_some_and(|before| before.blocks(message.term));
@@ -199,7 +215,8 @@ impl Remote {
     fn start(shared: &Arc<Shared>, id: u64, urls: Vec<Url>) -> Remote {
         let link = Link::new(shared.clone(), id, urls);
         let (pipeline, queue) = mpsc::channel(pipeline::QUEUE);
-        let tasks = pipeline::start(&link, queue).into_iter().map(|task| shared.spawn(task)).collect();
+        let tasks =
+            pipeline::start(&link, queue).into_iter().map(|task| shared.spawn(task)).collect();
         Remote { link, pipeline, _tasks: Tasks(tasks) }
     }
 }
@@ -269,7 +286,8 @@ impl Shared {
         }
     }
 
-    /// Rejects a message from a removed member or to another member before it reaches raft (`Process` in Go etcd's etcdserver).
+    /// Rejects a message from a removed member or to another member before it reaches raft
+    /// (`Process` in Go etcd's etcdserver).
     pub fn admit(&self, message: &Message) -> Result<(), &'static str> {
         if self.local.is_removed(message.from) {
             tracing::warn!(
@@ -290,7 +308,8 @@ impl Shared {
         }
     }
 
-    /// Handles a peer's report that this member was removed. This is fatal, and the member is notified only once.
+    /// Handles a peer's report that this member was removed. This is fatal, and the member is
+    /// notified only once.
     pub fn on_removed(&self) {
         if !self.removal_reported.swap(true, Ordering::Relaxed) {
             tracing::error!("the member has been permanently removed from the cluster");
@@ -317,7 +336,9 @@ fn identity_headers(identity: &Identity) -> io::Result<HeaderMap> {
         (PEER_URLS, identity.urls.join(",")),
     ];
     let fields = fields.into_iter().filter(|(_, value)| !value.is_empty());
-    fields.map(|(name, value)| Ok((name, HeaderValue::try_from(value).map_err(io::Error::other)?))).collect()
+    fields
+        .map(|(name, value)| Ok((name, HeaderValue::try_from(value).map_err(io::Error::other)?)))
+        .collect()
 }
 
 // Public handle
@@ -353,14 +374,19 @@ impl Transport {
         };
         let (stop, mut stopped) = watch::channel(false);
         let handle = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
-            // An error means that the last `Transport` handle was dropped, which also stops the thread.
+            // An error means that the last `Transport` handle was dropped, which also stops the
+            // thread.
             let _ = runtime.block_on(stopped.wait_for(|stop| *stop)).map(drop);
             runtime.shutdown_timeout(STOP_TIMEOUT);
         })?;
-        Ok(Transport { shared: Arc::new(shared), thread: Arc::new(Thread { stop, handle: Mutex::new(Some(handle)) }) })
+        Ok(Transport {
+            shared: Arc::new(shared),
+            thread: Arc::new(Thread { stop, handle: Mutex::new(Some(handle)) }),
+        })
     }
 
-    /// Filters `messages` and queues them for their recipients, without blocking. A message whose queue is full is dropped and reported before this returns.
+    /// Filters `messages` and queues them for their recipients, without blocking. A message whose
+    /// queue is full is dropped and reported before this returns.
     pub fn send(&self, messages: Vec<Message>) {
         let mut lost = Vec::new();
         {
@@ -377,7 +403,8 @@ impl Transport {
 
     /// Sends a MsgSnap with its database snapshot, and reports the result to the local member.
     ///
-    /// Failure is reported immediately if the peer is unknown or a transfer of this term to it is in progress. A transfer of an earlier term is aborted without a report.
+    /// Failure is reported immediately if the peer is unknown or a transfer of this term to it is
+    /// in progress. A transfer of an earlier term is aborted without a report.
     pub fn send_snapshot(&self, message: Message, db: Arc<dyn DbSnapshotSource>) {
         let to = message.to;
         let started = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, db));
@@ -396,15 +423,20 @@ impl Transport {
         if table.stopped || table.peers.contains_key(&id) {
             return Ok(());
         }
-        // Keep the pipeline of a known remote, because a joining member's first proposal may still be in it.
-        let remote = table.remotes.remove(&id).unwrap_or_else(|| Remote::start(&self.shared, id, parsed.clone()));
+        // Keep the pipeline of a known remote, because a joining member's first proposal may still
+        // be in it.
+        let remote = table
+            .remotes
+            .remove(&id)
+            .unwrap_or_else(|| Remote::start(&self.shared, id, parsed.clone()));
         remote.link.picker.update(parsed);
         table.peers.insert(id, Arc::new(Peer::start(&self.shared, remote)));
         tracing::info!(local_member_id = self.shared.local_id(), remote_peer_id = hex(id), remote_peer_urls = ?urls, "added remote peer");
         Ok(())
     }
 
-    /// Adds a remote: a member that is reached only by POST, which lets a joining member catch up. At most 64 remotes are kept.
+    /// Adds a remote: a member that is reached only by POST, which lets a joining member catch up.
+    /// At most 64 remotes are kept.
     ///
     /// # Errors
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
@@ -436,8 +468,14 @@ impl Transport {
         let removed = self.shared.table.write().peers.remove(&id);
         let (local_member_id, removed_remote_peer_id) = (self.shared.local_id(), hex(id));
         match removed {
-            Some(_) => tracing::info!(local_member_id, removed_remote_peer_id, "removed remote peer"),
-            None => tracing::warn!(local_member_id, removed_remote_peer_id, "skipped removing already removed peer"),
+            Some(_) => {
+                tracing::info!(local_member_id, removed_remote_peer_id, "removed remote peer")
+            }
+            None => tracing::warn!(
+                local_member_id,
+                removed_remote_peer_id,
+                "skipped removing already removed peer"
+            ),
         }
     }
 
@@ -456,14 +494,20 @@ impl Transport {
     pub fn metrics(&self) -> Vec<PeerMetrics> {
         let table = self.shared.table.read();
         let stats = self.shared.meters.read().into_iter();
-        stats.map(|peer| PeerMetrics { known: table.peers.contains_key(&peer.id), ..peer }).collect()
+        stats
+            .map(|peer| PeerMetrics { known: table.peers.contains_key(&peer.id), ..peer })
+            .collect()
     }
 
     /// Serves peer connections from a TCP listener, using `acceptor` for their handshakes.
     ///
     /// # Errors
     /// Fails if the listener cannot be registered with the runtime.
-    pub fn listen(&self, listener: std::net::TcpListener, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
+    pub fn listen(
+        &self,
+        listener: std::net::TcpListener,
+        acceptor: Arc<dyn Acceptor>,
+    ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let _runtime = self.shared.runtime.enter();
         let listener = Listener::Tcp(tokio::net::TcpListener::from_std(listener)?);
@@ -497,7 +541,8 @@ impl Transport {
         });
     }
 
-    /// Closes all connections and waits for the peer thread to exit. Later messages are dropped. Must not be called on the peer thread.
+    /// Closes all connections and waits for the peer thread to exit. Later messages are dropped.
+    /// Must not be called on the peer thread.
     pub fn stop(&self) {
         let (peers, remotes) = {
             let mut table = self.shared.table.write();

@@ -44,10 +44,13 @@ impl Url {
         Some((host, port.parse().ok()?))
     }
 
-    /// Returns the value of the `Host` header. A zone is meaningful only on this machine, so it is left out (RFC 6874).
+    /// Returns the value of the `Host` header. A zone is meaningful only on this machine, so it is
+    /// left out (RFC 6874).
     pub(crate) fn host_header(&self) -> String {
         match self.address() {
-            Some((host, port)) => gocompat::escape_host(&gocompat::join_host_port(gocompat::without_zone(host), port)),
+            Some((host, port)) => {
+                gocompat::escape_host(&gocompat::join_host_port(gocompat::without_zone(host), port))
+            }
             None => self.host.clone(),
         }
     }
@@ -59,7 +62,8 @@ impl fmt::Display for Url {
     }
 }
 
-/// A peer's URLs and the index of the one in use. All tasks for the peer share it, so they fail over together.
+/// A peer's URLs and the index of the one in use. All tasks for the peer share it, so they fail
+/// over together.
 #[derive(Debug)]
 pub(crate) struct UrlPicker(Mutex<(Vec<Url>, usize)>);
 
@@ -118,7 +122,16 @@ mod tests {
         }
         assert_eq!(Url::parse("unix:file").unwrap().host, "file");
         assert_eq!(Url::parse("http://[fe80::1%25eth0]:1").unwrap().host_header(), "[fe80::1]:1");
-        for bad in ["", "a:1", "ftp://a:1", "http://a", "http://a:1/", "http://a:1/x", "http://a:b", "http://::1:1"] {
+        for bad in [
+            "",
+            "a:1",
+            "ftp://a:1",
+            "http://a",
+            "http://a:1/",
+            "http://a:1/x",
+            "http://a:b",
+            "http://::1:1",
+        ] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }
         assert!(Url::parse("http://a b:1").is_err() && Url::parse("http://a\r\n:1").is_err());

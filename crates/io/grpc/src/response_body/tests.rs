@@ -21,7 +21,8 @@ fn never() -> Cancellation {
 /// Collects the frames of `body` in order: data as `Ok`, trailers as `Err`.
 async fn collect_frames(mut body: Body) -> Vec<Result<Bytes, HeaderMap>> {
     let mut collected = Vec::new();
-    while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+    while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
+    {
         collected.push(frame.into_data().map_err(|frame| frame.into_trailers().unwrap()));
     }
     assert!(body.is_end_stream());
@@ -51,7 +52,11 @@ fn compressed_message_has_flag_and_compressed_length() {
     assert_eq!(prefix[0], 1);
     assert_eq!(prefix[1..], u32::try_from(compressed.len()).unwrap().to_be_bytes());
     assert_eq!(crate::gzip::inflate(compressed, 100).unwrap(), GOLDEN[PREFIX_LEN..]);
-    assert_eq!(frame(&HealthCheckResponse::default(), true).unwrap(), [0; PREFIX_LEN][..], "an empty message must not be compressed");
+    assert_eq!(
+        frame(&HealthCheckResponse::default(), true).unwrap(),
+        [0; PREFIX_LEN][..],
+        "an empty message must not be compressed"
+    );
 }
 
 #[test]
@@ -60,7 +65,8 @@ fn ok_and_error_responses_have_grpc_headers() {
     let response = ok_response(content_type.clone(), true, Body::Empty);
     assert_eq!(response.headers()["content-type"], "application/grpc+proto");
     assert_eq!(response.headers()["grpc-encoding"], "gzip");
-    let response = error_response(StatusCode::BAD_REQUEST, content_type, &Status::internal("a, \u{e9}"));
+    let response =
+        error_response(StatusCode::BAD_REQUEST, content_type, &Status::internal("a, \u{e9}"));
     assert_eq!(response.status(), 400);
     assert_eq!(response.headers()["content-type"], "application/grpc+proto");
     assert_eq!(status_of(response.headers()), ("13", Some("a,%20%C3%A9")));
@@ -73,7 +79,9 @@ async fn ready_stream_messages_are_batched() {
     out.send(Ok(MESSAGE)).await.unwrap();
     out.send(Ok(MESSAGE)).await.unwrap();
     drop(out);
-    let collected = collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never()))).await;
+    let collected =
+        collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never())))
+            .await;
     assert_eq!(collected[0].as_ref().unwrap(), &[GOLDEN, GOLDEN].concat());
     assert_eq!(status_of(collected[1].as_ref().unwrap_err()), ("0", None));
     assert_eq!(collected.len(), 2);
@@ -85,7 +93,9 @@ async fn error_ends_stream_after_earlier_messages() {
     for message in [Ok(MESSAGE), Err(Status::not_found("gone")), Ok(MESSAGE)] {
         out.send(message).await.unwrap();
     }
-    let collected = collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never()))).await;
+    let collected =
+        collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(false, never())))
+            .await;
     assert_eq!(collected[0].as_ref().unwrap(), GOLDEN);
     assert_eq!(status_of(collected[1].as_ref().unwrap_err()), ("5", Some("gone")));
     assert_eq!(collected.len(), 2);
@@ -97,7 +107,11 @@ async fn canceled_stream_sends_ready_messages_first() {
     let (out, messages) = mpsc::channel(8);
     out.send(Ok(MESSAGE)).await.unwrap();
     let cancellation = Cancellation::new(Some(std::time::Duration::from_secs(1)), None, None);
-    let collected = collect_frames(StreamEncoder::body(ReceiverStream::new(messages), options(true, cancellation))).await;
+    let collected = collect_frames(StreamEncoder::body(
+        ReceiverStream::new(messages),
+        options(true, cancellation),
+    ))
+    .await;
     assert_eq!(collected[0].as_ref().unwrap()[0], 1, "compressed");
     assert_eq!(status_of(collected[1].as_ref().unwrap_err()).0, "4");
     assert!(out.is_closed());
@@ -105,16 +119,24 @@ async fn canceled_stream_sends_ready_messages_first() {
 
 #[tokio::test]
 async fn chunked_message_equals_unchunked_message() {
-    let pair =
-        |n: u8| api::pb::mvccpb::KeyValue { key: vec![n].into(), value: vec![n; 5000].into(), ..Default::default() };
-    let range = api::pb::etcdserverpb::RangeResponse { kvs: (0..200).map(pair).collect(), ..Default::default() };
+    let pair = |n: u8| api::pb::mvccpb::KeyValue {
+        key: vec![n].into(),
+        value: vec![n; 5000].into(),
+        ..Default::default()
+    };
+    let range = api::pb::etcdserverpb::RangeResponse {
+        kvs: (0..200).map(pair).collect(),
+        ..Default::default()
+    };
     let store::RangeOutput::Large(encoded) = store::RangeOutput::new(range.clone(), &|_| ()) else {
         unreachable!("a 1 MB range response must use the large encoding")
     };
     for gzip in [false, true] {
         let whole = collect_frames(Body::encode(&range, gzip).unwrap()).await;
         let chunks = collect_frames(Body::from_encoded(encoded.clone(), gzip).unwrap()).await;
-        let data = |frames: &[Result<Bytes, HeaderMap>]| frames.iter().flatten().flatten().copied().collect::<Vec<_>>();
+        let data = |frames: &[Result<Bytes, HeaderMap>]| {
+            frames.iter().flatten().flatten().copied().collect::<Vec<_>>()
+        };
         assert!(data(&chunks) == data(&whole), "gzip {gzip}");
         assert!(gzip || chunks.len() > 10);
         assert_eq!(status_of(chunks.last().unwrap().as_ref().unwrap_err()), ("0", None));
@@ -144,7 +166,8 @@ async fn large_unary_and_stream_messages_are_throttled() {
     assert_eq!(count_pending(unary(chunks)).await, 0);
     assert!(count_pending(unary(chunks + 1)).await > chunks);
     for (value, expected) in [(CHUNK_SIZE / 2, 0), (3 * CHUNK_SIZE, 3)] {
-        let message = api::pb::mvccpb::KeyValue { value: vec![7; value].into(), ..Default::default() };
+        let message =
+            api::pb::mvccpb::KeyValue { value: vec![7; value].into(), ..Default::default() };
         let body = StreamEncoder::body(tokio_stream::iter([Ok(message)]), options(false, never()));
         assert_eq!(count_pending(body).await, expected, "{value} bytes");
     }
@@ -152,13 +175,18 @@ async fn large_unary_and_stream_messages_are_throttled() {
 
 #[tokio::test]
 async fn zero_copy_tail_is_sent_in_order() {
-    let values = [3, 2 * CHUNK_SIZE + 1, 4, CHUNK_SIZE + 1, CHUNK_SIZE + 2].map(|bytes| Bytes::from(vec![bytes as u8; bytes]));
+    let values = [3, 2 * CHUNK_SIZE + 1, 4, CHUNK_SIZE + 1, CHUNK_SIZE + 2]
+        .map(|bytes| Bytes::from(vec![bytes as u8; bytes]));
     let uncopied: Append<Bytes> = |value, out, _| match value.len() > CHUNK_SIZE {
         true => append_partial(out, &[b"head"], value.len()).map(|()| value.clone()),
         false => append_chunks(out, &[b"head", value], false).map(|()| Bytes::new()),
     };
-    let body =
-        StreamEncoder::with_encoder(tokio_stream::iter(values.clone().map(Ok)), uncopied, |_| false, options(false, never()));
+    let body = StreamEncoder::with_encoder(
+        tokio_stream::iter(values.clone().map(Ok)),
+        uncopied,
+        |_| false,
+        options(false, never()),
+    );
     let (frames, mut whole) = (collect_frames(body).await, Vec::new());
     values.iter().for_each(|value| append_chunks(&mut whole, &[b"head", value], false).unwrap());
     assert!(frames.iter().flatten().flatten().eq(&whole));

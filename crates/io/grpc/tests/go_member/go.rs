@@ -15,11 +15,13 @@ pub const TOKEN: &str = "oxetcd-peer-test";
 pub struct Reference(PathBuf);
 
 impl Reference {
-    /// Returns the directory named by `OXETCD_REFERENCE`. If that is unset, prints that the test is skipped and returns `None`.
+    /// Returns the directory named by `OXETCD_REFERENCE`. If that is unset, prints that the test is
+    /// skipped and returns `None`.
     pub fn find() -> Option<Reference> {
         let root = std::env::var_os("OXETCD_REFERENCE");
         if root.is_none() {
-            // Write to stderr directly, because the test harness hides `println!` output of passing tests.
+            // Write to stderr directly, because the test harness hides `println!` output of passing
+            // tests.
             drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set"));
         }
         root.map(|root| Reference(root.into()))
@@ -27,7 +29,11 @@ impl Reference {
 
     fn program(&self, version: &str, name: &str) -> PathBuf {
         let path = self.0.join(version).join(name);
-        assert!(path.is_file(), "reference binary {} not found; check OXETCD_REFERENCE", path.display());
+        assert!(
+            path.is_file(),
+            "reference binary {} not found; check OXETCD_REFERENCE",
+            path.display()
+        );
         path
     }
 }
@@ -65,8 +71,17 @@ impl GoMember {
             .unwrap();
         let log = Arc::new(Mutex::new(String::new()));
         let (lines, captured) = (BufReader::new(child.stderr.take().unwrap()).lines(), log.clone());
-        std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| *captured.lock() += &(line + "\n")));
-        GoMember { child, dir, ctl: reference.program(version, "etcdctl"), client_url, peer_url, log }
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).for_each(|line| *captured.lock() += &(line + "\n"))
+        });
+        GoMember {
+            child,
+            dir,
+            ctl: reference.program(version, "etcdctl"),
+            client_url,
+            peer_url,
+            log,
+        }
     }
 
     pub fn log(&self) -> String {

@@ -1,4 +1,6 @@
-//! Tests a cluster of one Go etcd member and one member built from oxetcd's transport and raft core. The Go member leads first, then transfers leadership. Requires `OXETCD_REFERENCE` (see CONTRIBUTING.md).
+//! Tests a cluster of one Go etcd member and one member built from oxetcd's transport and raft
+//! core. The Go member leads first, then transfers leadership. Requires `OXETCD_REFERENCE` (see
+//! CONTRIBUTING.md).
 //!
 //! This test is not in the black-box test crate, because that crate only runs whole processes.
 
@@ -24,9 +26,10 @@ fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
 /// Returns whether the Rust member has applied an entry that contains `needle`.
 fn applied(rust: &RustMember, needle: &str) -> bool {
     let entries = rust.applied.lock();
-    entries
-        .iter()
-        .any(|e| e.kind == EntryKind::Normal && e.data.windows(needle.len()).any(|window| window == needle.as_bytes()))
+    entries.iter().any(|e| {
+        e.kind == EntryKind::Normal
+            && e.data.windows(needle.len()).any(|window| window == needle.as_bytes())
+    })
 }
 
 fn follow_then_lead(version: &str) {
@@ -43,7 +46,9 @@ fn follow_then_lead(version: &str) {
     let big = "v".repeat(100_000);
     go.ctl(&["put", "big", &big]);
     wait_until("the Rust member applies the large put", || applied(&rust, &big));
-    wait_until("appends and heartbeats arrive on streams", || rust.streamed(T::MsgApp) && rust.streamed(T::MsgHeartbeat));
+    wait_until("appends and heartbeats arrive on streams", || {
+        rust.streamed(T::MsgApp) && rust.streamed(T::MsgHeartbeat)
+    });
     assert!(rust.transport().active_since(go.id(&rust)).is_some());
 
     // The Rust member leads. The Go member forwards proposals and reads to it.
@@ -54,11 +59,19 @@ fn follow_then_lead(version: &str) {
     }
     wait_until("the Rust leader applies the last put", || applied(&rust, "value-led-49"));
     assert_eq!(go.ctl(&["get", "led-", "--prefix", "--print-value-only"]).lines().count(), 50);
-    wait_until("forwarded proposals and reads arrive on streams", || rust.streamed(T::MsgProp) && rust.streamed(T::MsgReadIndex));
+    wait_until("forwarded proposals and reads arrive on streams", || {
+        rust.streamed(T::MsgProp) && rust.streamed(T::MsgReadIndex)
+    });
 
-    // The Go member also queries the Rust member's version and member list. Check that no exchange caused an error.
+    // The Go member also queries the Rust member's version and member list. Check that no exchange
+    // caused an error.
     let log = go.log();
-    for bad in [r#""level":"panic""#, r#""level":"fatal""#, "permanently removed", "request sent was ignored"] {
+    for bad in [
+        r#""level":"panic""#,
+        r#""level":"fatal""#,
+        "permanently removed",
+        "request sent was ignored",
+    ] {
         assert!(!log.contains(bad), "{bad} in the log of the Go member:\n{log}");
     }
     assert!(!rust.was_removed());

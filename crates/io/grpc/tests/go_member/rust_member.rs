@@ -1,10 +1,14 @@
-//! A minimal in-memory member: the peer transport, a raft core and a driver thread. It applies only configuration changes.
+//! A minimal in-memory member: the peer transport, a raft core and a runtime thread. It applies
+//! only configuration changes.
 
 use crate::go::TOKEN;
 use api::raft::{ConfChange, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
+use grpc::peer::{
+    DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
+    Plain, ReplyReceiver, Transport,
+};
 use parking_lot::Mutex;
 use raft::{Config, MemoryStorage, RawNode};
-use grpc::peer::{ReplyReceiver, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Plain, Transport};
 use sha1::{Digest, Sha1};
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +20,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 const TICK: Duration = Duration::from_millis(100);
-/// Election timeout in ticks. It is long enough that this member never campaigns on its own during the test.
+/// Election timeout in ticks. It is long enough that this member never campaigns on its own during
+/// the test.
 const ELECTION: usize = 10_000;
 const INBOX: usize = 4096;
 
@@ -70,7 +75,9 @@ impl RustMember {
         let (their_id, id) = self.ids(other);
         let mut members = [(their_id, other.to_owned(), "a"), (id, self.url(), "b")];
         members.sort_unstable();
-        let cluster = first_eight(Sha1::digest(members.iter().flat_map(|m| m.0.to_be_bytes()).collect::<Vec<u8>>()));
+        let cluster = first_eight(Sha1::digest(
+            members.iter().flat_map(|m| m.0.to_be_bytes()).collect::<Vec<u8>>(),
+        ));
         let (inbox, inputs) = sync_channel(INBOX);
         let member = Arc::new(Member {
             identity: Identity { member: id, cluster, urls: vec![self.url()] },
@@ -133,16 +140,23 @@ impl Drop for RustMember {
 }
 
 fn info(id: u64, url: &str, name: &str) -> MemberInfo {
-    MemberInfo { id, peer_urls: vec![url.to_owned()], name: name.to_owned(), ..MemberInfo::default() }
+    MemberInfo {
+        id,
+        peer_urls: vec![url.to_owned()],
+        name: name.to_owned(),
+        ..MemberInfo::default()
+    }
 }
 
-/// Creates a raft node with the initial log of a new cluster: one committed configuration change per member, ordered by ID.
+/// Creates a raft node with the initial log of a new cluster: one committed configuration change
+/// per member, ordered by ID.
 fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
     let entries: Vec<Entry> = (1..)
         .zip(members)
         .map(|(index, (node_id, url, name))| {
             let context = format!(r#"{{"id":{node_id},"peerURLs":["{url}"],"name":"{name}"}}"#);
-            let change = ConfChange { node_id: *node_id, context: context.into(), ..ConfChange::default() };
+            let change =
+                ConfChange { node_id: *node_id, context: context.into(), ..ConfChange::default() };
             Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
         })
         .collect();
@@ -150,7 +164,13 @@ fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
     let commit = entries.len() as u64;
     storage.restore(Snapshot::default(), HardState { term: 1, vote: 0, commit });
     storage.append(&entries);
-    let config = Config { id, election_tick: ELECTION, async_storage_writes: false, seed: 1, ..Config::default() };
+    let config = Config {
+        id,
+        election_tick: ELECTION,
+        async_storage_writes: false,
+        seed: 1,
+        ..Config::default()
+    };
     RawNode::new(config, storage).unwrap()
 }
 
@@ -263,7 +283,11 @@ impl LocalMember for Member {
         ("not_decided".to_owned(), "unknown".to_owned())
     }
 
-    fn promote(&self, _: u64, _: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+    fn promote(
+        &self,
+        _: u64,
+        _: Option<String>,
+    ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         resolved(Err(api::Error::MemberNotFound))
     }
 
@@ -275,7 +299,11 @@ impl LocalMember for Member {
         resolved(Err(ForwardedLeaseError::NotFound))
     }
 
-    fn lease_time_to_live(&self, _: i64, _: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+    fn lease_time_to_live(
+        &self,
+        _: i64,
+        _: bool,
+    ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         resolved(Err(ForwardedLeaseError::NotFound))
     }
 

@@ -3,7 +3,7 @@
 use crate::node::{CLUSTER, Node, TIMEOUT, config};
 use crate::raw::round_trip;
 use api::Error as E;
-use grpc::peer::{PeerClient, Connecting, Connector, PeerError, Url};
+use grpc::peer::{Connecting, Connector, PeerClient, PeerError, Url};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -34,7 +34,10 @@ async fn client_fetches_members_versions_and_downgrade_status() {
     let text = round_trip(&node, "GET /version", "Host: x\r\n", b"");
     assert_eq!(text.text(), r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
     let text = round_trip(&node, "GET /raft/probing", "Host: x\r\n", b"");
-    assert!(text.text().starts_with(r#"{"OK":true,"Now":"2"#) && text.text().ends_with("Z\"}\n"), "{text:?}");
+    assert!(
+        text.text().starts_with(r#"{"OK":true,"Now":"2"#) && text.text().ends_with("Z\"}\n"),
+        "{text:?}"
+    );
 }
 
 #[tokio::test]
@@ -52,14 +55,19 @@ async fn promote_responses_map_to_etcd_errors() {
 #[tokio::test]
 async fn hash_kv_responses_map_to_etcd_errors() {
     let node = Node::start(1);
-    let hash = async |cluster, revision| grpc::peer::hash_kv(&client(), &url(&node), cluster, revision).await;
+    let hash = async |cluster, revision| {
+        grpc::peer::hash_kv(&client(), &url(&node), cluster, revision).await
+    };
     assert_eq!(hash(CLUSTER, 7).await.map(|h| (h.hash, h.hash_revision)), Ok((3_868_138_104, 7)));
     assert_eq!(hash(CLUSTER, 0).await.map(|h| h.hash_revision), Ok(0));
     assert_eq!(hash(CLUSTER, 1).await, rejected(E::Compacted));
     assert_eq!(hash(CLUSTER, 2).await, rejected(E::FutureRev));
     assert_eq!(hash(7, 9).await, rejected(E::ClusterIDMismatch));
     let response = round_trip(&node, "GET /members/hashkv", "Host: x\r\n", b"{\"revision\":1}");
-    assert_eq!((response.status, response.text()), (400, "mvcc: required revision has been compacted\n"));
+    assert_eq!(
+        (response.status, response.text()),
+        (400, "mvcc: required revision has been compacted\n")
+    );
 }
 
 #[tokio::test]
@@ -69,12 +77,22 @@ async fn lease_responses_map_to_etcd_errors() {
     assert_eq!(grpc::peer::renew_lease(&client, &url, 5).await, Ok(50));
     assert_eq!(grpc::peer::renew_lease(&client, &url, 1).await, rejected(E::LeaseNotFound));
     let text = "lease: unknown error(not a primary lessor\n)".to_owned();
-    assert_eq!(grpc::peer::renew_lease(&client, &url, 2).await, Err(PeerError::Failed(text.clone())));
+    assert_eq!(
+        grpc::peer::renew_lease(&client, &url, 2).await,
+        Err(PeerError::Failed(text.clone()))
+    );
     let timed_out = E::TimeoutWaitAppliedIndex.to_string();
-    assert_eq!(grpc::peer::renew_lease(&client, &url, 3).await, Err(PeerError::Failed(timed_out)), "the error must be retryable");
+    assert_eq!(
+        grpc::peer::renew_lease(&client, &url, 3).await,
+        Err(PeerError::Failed(timed_out)),
+        "the error must be retryable"
+    );
     let info = grpc::peer::lease_time_to_live(&client, &url, 7, true).await.unwrap();
     assert_eq!((info.ttl, info.granted_ttl, info.keys.len()), (7, 14, 2));
-    assert_eq!(grpc::peer::lease_time_to_live(&client, &url, 2, false).await, Err(PeerError::Failed(text)));
+    assert_eq!(
+        grpc::peer::lease_time_to_live(&client, &url, 2, false).await,
+        Err(PeerError::Failed(text))
+    );
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0xff]);
     assert_eq!((response.status, response.text()), (400, "error unmarshalling request\n"));
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0; 70_000]);

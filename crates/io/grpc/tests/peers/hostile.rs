@@ -1,6 +1,6 @@
 //! Tests with peers that send malformed data.
 
-use crate::node::{Node, Event, cluster, wait_for_stream};
+use crate::node::{Event, Node, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::MessageType as T;
 use std::io::{Read, Write};
@@ -8,7 +8,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Starts a peer that sends `body` on every stream and invalid JSON for other requests. Returns its URL and a count of the streams opened.
+/// Starts a peer that sends `body` on every stream and invalid JSON for other requests. Returns its
+/// URL and a count of the streams opened.
 fn malformed_peer(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -49,11 +50,19 @@ fn malformed_streams_are_closed_and_redialed() {
     for (id, (url, _)) in (10..).zip(&peers) {
         node.transport.add_peer(id, std::slice::from_ref(url)).unwrap();
     }
-    let all_redialed = || peers.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());
+    let all_redialed =
+        || peers.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());
     // Keep generating events, because the condition is only checked for each new event.
-    node.member
-        .wait_with("redials of all streams", &mut |_| all_redialed(), || node.transport.send(vec![node.message(T::MsgSnap, 10, 1)]));
-    assert!(!node.member.events().iter().any(|event| matches!(event, Event::Received(_) | Event::WasRemoved)));
+    node.member.wait_with("redials of all streams", &mut |_| all_redialed(), || {
+        node.transport.send(vec![node.message(T::MsgSnap, 10, 1)])
+    });
+    assert!(
+        !node
+            .member
+            .events()
+            .iter()
+            .any(|event| matches!(event, Event::Received(_) | Event::WasRemoved))
+    );
 }
 
 #[test]
@@ -82,7 +91,12 @@ fn number_of_remotes_is_limited() {
     let node = Node::start(1);
     let beat = node.message(T::MsgHeartbeat, 1, 0).encode();
     for from in 100..300 {
-        let response = raw::round_trip(&node, "POST /raft", &raw::headers(from, "X-PeerURLs: http://127.0.0.1:9\r\n"), &beat);
+        let response = raw::round_trip(
+            &node,
+            "POST /raft",
+            &raw::headers(from, "X-PeerURLs: http://127.0.0.1:9\r\n"),
+            &beat,
+        );
         assert_eq!(response.status, 204);
     }
     node.transport.send((100..300).map(|to| node.message(T::MsgHeartbeat, to, 1)).collect());

@@ -1,10 +1,11 @@
-//! Tests the peer transport over loopback, against other transports and against misbehaving peers. The tests wait for events instead of sleeping, and use OS-assigned ports.
+//! Tests the peer transport over loopback, against other transports and against misbehaving peers.
+//! The tests wait for events instead of sleeping, and use OS-assigned ports.
 
 mod client;
 mod hostile;
+mod messaging;
 mod node;
 mod raw;
 mod rejections;
 mod snapshots;
-mod messaging;
 mod timeouts;

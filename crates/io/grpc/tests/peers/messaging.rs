@@ -1,6 +1,7 @@
-//! Tests of message delivery between transports: routing, reconnection, stream replacement and full queues.
+//! Tests of message delivery between transports: routing, reconnection, stream replacement and full
+//! queues.
 
-use crate::node::{CLUSTER, Node, Event, cluster, wait_for_stream};
+use crate::node::{CLUSTER, Event, Node, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::{Entry, EntryKind, Message, MessageType as T};
 use std::net::TcpListener;
@@ -11,7 +12,8 @@ use std::time::Instant;
 #[test]
 fn messages_use_pipeline_until_streams_connect() {
     let (a, b) = (Node::start(0xa), Node::start(0xb));
-    // B does not know A, so there are no streams. A posts its messages, and B replies to A's advertised URL.
+    // B does not know A, so there are no streams. A posts its messages, and B replies to A's
+    // advertised URL.
     a.add_peer(&b);
     a.send(a.message(T::MsgApp, 0xb, 7));
     b.member.wait_for(&Event::Processed(a.message(T::MsgApp, 0xb, 7)));
@@ -42,14 +44,18 @@ fn message_contents_are_delivered_intact() {
     let nodes = cluster(&[1, 2]);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
-    let entry = |index, len| Entry { term: 5, index, kind: EntryKind::Normal, data: vec![7; len].into() };
+    let entry =
+        |index, len| Entry { term: 5, index, kind: EntryKind::Normal, data: vec![7; len].into() };
     let mut sent = Vec::new();
     for n in 0..2000 {
         let index = 10 + 3 * n;
         let entries = vec![entry(index + 1, 10), entry(index + 2, 0), entry(index + 3, 400)];
         sent.push(Message { entries, commit: index, ..nodes[0].message(T::MsgApp, 2, index) });
     }
-    sent.push(Message { entries: vec![entry(6011, 3 << 20)], ..nodes[0].message(T::MsgApp, 2, 6010) });
+    sent.push(Message {
+        entries: vec![entry(6011, 3 << 20)],
+        ..nodes[0].message(T::MsgApp, 2, 6010)
+    });
     nodes[1].member.clear_events();
     nodes[0].transport.send(sent.clone());
     let mut arrived = Vec::new();
@@ -62,7 +68,11 @@ fn message_contents_are_delivered_intact() {
         (arrived.len() == sent.len()).then_some(())
     });
     assert!(arrived == sent);
-    let beat = Message { context: vec![1, 2, 3].into(), commit: 9, ..nodes[0].message(T::MsgHeartbeat, 2, 0) };
+    let beat = Message {
+        context: vec![1, 2, 3].into(),
+        commit: 9,
+        ..nodes[0].message(T::MsgHeartbeat, 2, 0)
+    };
     nodes[0].send(beat.clone());
     nodes[1].member.wait_for(&Event::Received(beat));
 }
@@ -86,7 +96,11 @@ fn three_members_are_fully_connected() {
 #[test]
 fn unroutable_messages_are_dropped() {
     let a = Node::start(1);
-    a.transport.send(vec![a.message(T::MsgApp, 0, 1), a.message(T::MsgApp, 77, 1), a.message(T::MsgHup, 1, 1)]);
+    a.transport.send(vec![
+        a.message(T::MsgApp, 0, 1),
+        a.message(T::MsgApp, 77, 1),
+        a.message(T::MsgHup, 1, 1),
+    ]);
     assert_eq!(a.member.events(), []);
 }
 
@@ -100,7 +114,9 @@ fn transport_reconnects_to_restarted_peer() {
     drop(b);
     // Sending to the stopped peer reports it as unreachable.
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
-    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || {
+        a.send(a.message(T::MsgHeartbeat, 2, 1))
+    });
 
     let b = Node::with_listener(2, CLUSTER, TcpListener::bind(address).unwrap());
     b.add_peer(&a);
@@ -148,7 +164,8 @@ fn removed_peer_is_disconnected() {
     assert_eq!(a.transport.active_since(2), None);
     b.member.clear_events();
     a.send(a.message(T::MsgApp, 2, 99));
-    // B's stream ends. Reopening it returns 404 because A no longer knows B, which is not fatal for B.
+    // B's stream ends. Reopening it returns 404 because A no longer knows B, which is not fatal for
+    // B.
     let (_, head) = raw::open_stream(a, 2, "message");
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
     // Add B as a peer of A again.
@@ -183,7 +200,9 @@ fn idle_stream_sends_headers_and_heartbeats() {
     for (kind, beat) in [("msgapp", &[0][..]), ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])] {
         let (mut stream, head) = raw::open_stream(&node, 2, kind);
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
-        for line in ["X-Server-Version: 3.7.5", "X-Etcd-Cluster-Id: c1", "Transfer-Encoding: chunked"] {
+        for line in
+            ["X-Server-Version: 3.7.5", "X-Etcd-Cluster-Id: c1", "Transfer-Encoding: chunked"]
+        {
             assert!(head.lines().any(|l| l.eq_ignore_ascii_case(line)), "{line} in {head}");
         }
         let begin = Instant::now();
@@ -232,13 +251,16 @@ fn full_pipeline_drops_and_reports_messages() {
     let node = Node::start(1);
     // This peer accepts connections but never responds.
     let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
-    node.transport.add_peer(2, &[format!("http://{}", unresponsive.local_addr().unwrap())]).unwrap();
+    node.transport
+        .add_peer(2, &[format!("http://{}", unresponsive.local_addr().unwrap())])
+        .unwrap();
     let mut reported = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
     node.member.wait_with("report", &mut reported, || {
         node.transport.send((0..40).map(|n| node.message(T::MsgHeartbeat, 2, n)).collect());
     });
     let mut failed = |event: &Event| (*event == Event::Snapshot(2, false)).then_some(());
-    node.member.wait_with("failed snapshot", &mut failed, || node.send(node.message(T::MsgSnap, 2, 1)));
+    node.member
+        .wait_with("failed snapshot", &mut failed, || node.send(node.message(T::MsgSnap, 2, 1)));
 }
 
 #[test]
@@ -252,14 +274,23 @@ fn stalled_reader_causes_drops_then_pipeline_fallback() {
         let posted = posted.clone();
         move || {
             for mut stream in listener.incoming().map_while(Result::ok) {
-                posted.fetch_or(raw::read_head(&mut stream).starts_with("POST /raft "), Ordering::Relaxed);
+                posted.fetch_or(
+                    raw::read_head(&mut stream).starts_with("POST /raft "),
+                    Ordering::Relaxed,
+                );
             }
         }
     });
-    let message = Message { context: vec![7; 64 << 10].into(), ..node.message(T::MsgHeartbeat, 2, 1) };
+    let message =
+        Message { context: vec![7; 64 << 10].into(), ..node.message(T::MsgHeartbeat, 2, 1) };
     let send = || node.transport.send(vec![message.clone(); 500]);
-    node.member.wait_with("report", &mut |event| (*event == Event::Unreachable(2)).then_some(()), send);
-    // The pipeline is unused while the stream is attached. The stream closes after 5 s without progress.
+    node.member.wait_with(
+        "report",
+        &mut |event| (*event == Event::Unreachable(2)).then_some(()),
+        send,
+    );
+    // The pipeline is unused while the stream is attached. The stream closes after 5 s without
+    // progress.
     assert!(!posted.load(Ordering::Relaxed));
     node.member.wait_with("POST", &mut |_| posted.load(Ordering::Relaxed).then_some(()), send);
     drop(stalled);

@@ -1,11 +1,11 @@
 //! A fake member that records the calls from its transport.
 
 use api::raft::{Message, MessageType};
-use parking_lot::{Condvar, Mutex};
 use grpc::peer::{
-    ReplyReceiver, Config, HashKv, Identity, DbSnapshotSink, LeaseInfo, ForwardedLeaseError, LocalMember, MemberInfo, Plain, Timeouts,
-    Transport,
+    Config, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember,
+    MemberInfo, Plain, ReplyReceiver, Timeouts, Transport,
 };
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
@@ -50,13 +50,19 @@ impl Member {
         self.changed.notify_all();
     }
 
-    /// Waits for the first past or future event for which `matcher` returns `Some`, and returns that value.
+    /// Waits for the first past or future event for which `matcher` returns `Some`, and returns
+    /// that value.
     pub fn wait<T>(&self, description: &str, mut matcher: impl FnMut(&Event) -> Option<T>) -> T {
         self.wait_with(description, &mut matcher, || ())
     }
 
     /// Waits for a matching event like `wait`, and calls `act` every few milliseconds meanwhile.
-    pub fn wait_with<T>(&self, description: &str, matcher: &mut dyn FnMut(&Event) -> Option<T>, act: impl Fn()) -> T {
+    pub fn wait_with<T>(
+        &self,
+        description: &str,
+        matcher: &mut dyn FnMut(&Event) -> Option<T>,
+        act: impl Fn(),
+    ) -> T {
         let deadline = Instant::now() + TIMEOUT;
         let mut seen = 0;
         loop {
@@ -71,7 +77,10 @@ impl Member {
                 }
             }
             seen = events.len();
-            assert!(Instant::now() < deadline, "timed out waiting for {description}; recorded events: {events:?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for {description}; recorded events: {events:?}"
+            );
         }
     }
 
@@ -131,7 +140,12 @@ impl LocalMember for Member {
     fn members(&self) -> Vec<MemberInfo> {
         let url = self.identity.urls[0].clone();
         vec![
-            MemberInfo { id: self.identity.member, peer_urls: vec![url], name: "m1".into(), ..MemberInfo::default() },
+            MemberInfo {
+                id: self.identity.member,
+                peer_urls: vec![url],
+                name: "m1".into(),
+                ..MemberInfo::default()
+            },
             MemberInfo {
                 id: u64::MAX,
                 peer_urls: vec!["http://x:1".into()],
@@ -145,7 +159,11 @@ impl LocalMember for Member {
         ("3.7.0".to_owned(), "3.7.0".to_owned())
     }
 
-    fn promote(&self, id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
+    fn promote(
+        &self,
+        id: u64,
+        token: Option<String>,
+    ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         resolved(match (id, token.as_deref()) {
             (1, _) => Err(api::Error::MemberNotFound),
             (2, _) => Err(api::Error::MemberNotLearner),
@@ -159,7 +177,12 @@ impl LocalMember for Member {
         resolved(match revision {
             1 => Err(api::Error::Compacted),
             2 => Err(api::Error::FutureRev),
-            n => Ok(HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: n }),
+            n => Ok(HashKv {
+                revision: 9,
+                hash: 3_868_138_104,
+                compact_revision: -1,
+                hash_revision: n,
+            }),
         })
     }
 
@@ -172,7 +195,11 @@ impl LocalMember for Member {
         }
     }
 
-    fn lease_time_to_live(&self, id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
+    fn lease_time_to_live(
+        &self,
+        id: i64,
+        keys: bool,
+    ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         let keys = if keys { vec!["a".into(), "b".into()] } else { vec![] };
         match id {
             1 => resolved(Err(ForwardedLeaseError::NotFound)),
@@ -331,11 +358,14 @@ pub fn cluster(ids: &[u64]) -> Vec<Node> {
     nodes
 }
 
-/// Waits until a stream is established, by sending messages of type `kind` until one arrives on a stream.
+/// Waits until a stream is established, by sending messages of type `kind` until one arrives on a
+/// stream.
 pub fn wait_for_stream(from: &Node, to: &Node, kind: MessageType) {
     let mut by_stream = |event: &Event| match event {
         Event::Received(m) if m.kind == kind && m.from == from.id => Some(()),
         _ => None,
     };
-    to.member.wait_with("a message on a stream", &mut by_stream, || from.send(from.message(kind, to.id, 1)));
+    to.member.wait_with("a message on a stream", &mut by_stream, || {
+        from.send(from.message(kind, to.id, 1))
+    });
 }

@@ -7,8 +7,8 @@ use std::net::TcpStream;
 /// Returns the standard request headers of peer `from`, followed by the lines in `more`.
 pub fn headers(from: u64, more: &str) -> String {
     format!(
-        "Host: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: 3.0.0\r\n\
-         X-Etcd-Cluster-ID: {CLUSTER:x}\r\n{more}"
+        "Host: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: \
+         3.0.0\r\nX-Etcd-Cluster-ID: {CLUSTER:x}\r\n{more}"
     )
 }
 
@@ -41,16 +41,23 @@ pub fn read_head(stream: &mut TcpStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        assert_eq!(stream.read(&mut byte).unwrap(), 1, "connection closed in the middle of the HTTP head: {}", String::from_utf8_lossy(&head));
+        assert_eq!(
+            stream.read(&mut byte).unwrap(),
+            1,
+            "connection closed in the middle of the HTTP head: {}",
+            String::from_utf8_lossy(&head)
+        );
         head.push(byte[0]);
     }
     String::from_utf8(head).unwrap()
 }
 
-/// Sends a request and reads the response. `request` is the method and path. Each line of `headers` must end with CRLF.
+/// Sends a request and reads the response. `request` is the method and path. Each line of `headers`
+/// must end with CRLF.
 pub fn round_trip(node: &Node, request: &str, headers: &str, body: &[u8]) -> RawResponse {
     let mut stream = connect(node);
-    let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
+    let length =
+        if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     write!(stream, "{request} HTTP/1.1\r\n{headers}{length}\r\n").unwrap();
     stream.write_all(body).unwrap();
     read_response(&mut stream)

@@ -1,7 +1,8 @@
-//! Tests the statuses and messages of rejected peer requests. Go etcd members compare the messages, and exit on 403 and 410.
+//! Tests the statuses and messages of rejected peer requests. Go etcd members compare the messages,
+//! and exit on 403 and 410.
 
-use crate::node::{CLUSTER, Node, Event, wait_for_stream};
-use crate::raw::{self, round_trip, headers};
+use crate::node::{CLUSTER, Event, Node, wait_for_stream};
+use crate::raw::{self, headers, round_trip};
 use api::raft::MessageType as T;
 use std::io::{Read, Write};
 use std::sync::atomic::Ordering;
@@ -146,7 +147,8 @@ fn member_detects_its_removal_from_streams_and_posts() {
         let (a, b) = (Node::start(1), Node::start(2));
         b.member.removed.lock().insert(1);
         if by_post {
-            // Send as a different removed member. Otherwise, the stream would detect the removal before the POST does.
+            // Send as a different removed member. Otherwise, the stream would detect the removal
+            // before the POST does.
             b.member.removed.lock().clear();
             b.member.removed.lock().insert(3);
             a.add_peer(&b);
@@ -161,14 +163,17 @@ fn member_detects_its_removal_from_streams_and_posts() {
     }
 }
 
-/// A member that was down may still send to a removed member's address, which a new member now uses.
+/// A member that was down may still send to a removed member's address, which a new member now
+/// uses.
 #[test]
 fn misaddressed_message_does_not_signal_removal() {
     let (a, b) = (Node::start(1), Node::start(2));
     a.add_peer(&b);
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(3)).then_some(());
     a.transport.add_peer(3, &b.urls()).unwrap();
-    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 3, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || {
+        a.send(a.message(T::MsgHeartbeat, 3, 1))
+    });
     assert!(!a.member.events().contains(&Event::WasRemoved));
     assert_eq!(b.member.events(), []);
 }
@@ -179,7 +184,9 @@ fn messages_from_other_clusters_are_rejected() {
     a.add_peer(&b);
     b.add_peer(&a);
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
-    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || {
+        a.send(a.message(T::MsgHeartbeat, 2, 1))
+    });
     assert_eq!(a.transport.active_since(2), None);
     assert!(!a.member.events().contains(&Event::WasRemoved));
     assert_eq!(b.member.events(), []);
@@ -196,5 +203,7 @@ fn stream_drops_messages_from_removed_members() {
     a.send(api::raft::Message { from: 9, ..a.message(T::MsgHeartbeat, 2, 1) });
     a.send(a.message(T::MsgHeartbeatResp, 2, 1));
     b.member.wait_for(&Event::Received(a.message(T::MsgHeartbeatResp, 2, 1)));
-    assert!(!b.member.events().iter().any(|event| matches!(event, Event::Received(m) if m.from == 9)));
+    assert!(
+        !b.member.events().iter().any(|event| matches!(event, Event::Received(m) if m.from == 9))
+    );
 }

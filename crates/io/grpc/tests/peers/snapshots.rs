@@ -1,6 +1,6 @@
 //! Tests of database snapshot transfers between members.
 
-use crate::node::{Node, TIMEOUT, Event};
+use crate::node::{Event, Node, TIMEOUT};
 use crate::raw;
 use api::raft::{ConfState, Message, MessageType as T, Snapshot, SnapshotMetadata};
 use grpc::peer::DbSnapshotSource;
@@ -61,11 +61,16 @@ fn db_snapshot_is_stored_before_message_is_processed() {
     a.transport.send_snapshot(message(1, 2, 42), db.clone());
     assert_eq!(a.member.wait("report", snapshot_report), (2, true));
     let events = b.member.events();
-    let [Event::DbSnapshot(arrived), Event::Processed(m)] = &events[..] else { panic!("expected a snapshot and a message, got {} events", events.len()) };
+    let [Event::DbSnapshot(arrived), Event::Processed(m)] = &events[..] else {
+        panic!("expected a snapshot and a message, got {} events", events.len())
+    };
     assert_eq!(Sha256::digest(arrived), Sha256::digest(&db.bytes));
     assert_eq!(*m, message(1, 2, 42));
     let sender = a.transport.metrics().into_iter().find(|m| m.id == 2).unwrap();
-    assert_eq!((sender.snapshot_sent, sender.snapshot_sending, sender.snapshot_send_failures), (1, 0, 0));
+    assert_eq!(
+        (sender.snapshot_sent, sender.snapshot_sending, sender.snapshot_send_failures),
+        (1, 0, 0)
+    );
     assert_eq!(sender.snapshot_send_time.counts.iter().sum::<u64>(), 1);
     let receiver = b.transport.metrics().into_iter().find(|m| m.id == 1).unwrap();
     assert_eq!((receiver.snapshot_received, receiver.snapshot_receiving), (1, 0));
@@ -93,13 +98,19 @@ fn receiver_write_error_fails_transfer() {
 fn sender_read_error_aborts_transfer() {
     let (a, b) = (Node::start(1), Node::start(2));
     a.add_peer(&b);
-    // The readable first half exceeds the sender's buffers, so some data has been sent when the read fails.
+    // The readable first half exceeds the sender's buffers, so some data has been sent when the
+    // read fails.
     let db = TestDbSnapshot::new(20 << 20);
     db.damaged.store(true, Ordering::Relaxed);
     a.transport.send_snapshot(message(1, 2, 42), db);
     assert_eq!(a.member.wait("report", snapshot_report), (2, false));
     b.member.wait_for(&Event::Abandoned);
-    assert!(!b.member.events().iter().any(|event| matches!(event, Event::Processed(_) | Event::DbSnapshot(_))));
+    assert!(
+        !b.member
+            .events()
+            .iter()
+            .any(|event| matches!(event, Event::Processed(_) | Event::DbSnapshot(_)))
+    );
 }
 
 #[test]
@@ -148,7 +159,11 @@ fn snapshot_request_matches_go() {
         body.extend_from_slice(&chunk);
     }
     let message = message(1, 2, 42).encode();
-    assert_eq!(body, [&(message.len() as u64).to_be_bytes()[..], &message, &TestDbSnapshot::new(1000).bytes].concat());
+    assert_eq!(
+        body,
+        [&(message.len() as u64).to_be_bytes()[..], &message, &TestDbSnapshot::new(1000).bytes]
+            .concat()
+    );
     stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
     assert_eq!(node.member.wait("report", snapshot_report), (2, true));
 }
@@ -173,7 +188,10 @@ fn concurrent_db_snapshot_to_same_peer_is_rejected() {
     drop(posted);
     assert_eq!(node.member.wait("report", snapshot_report), (2, false));
     node.transport.send_snapshot(message(1, 9, 43), TestDbSnapshot::new(1));
-    assert_eq!(node.member.wait("report", |t| snapshot_report(t).filter(|(id, _)| *id == 9)), (9, false));
+    assert_eq!(
+        node.member.wait("report", |t| snapshot_report(t).filter(|(id, _)| *id == 9)),
+        (9, false)
+    );
 }
 
 #[test]
@@ -191,8 +209,13 @@ fn later_term_replaces_running_transfer() {
     let db = TestDbSnapshot::new(20 << 20);
     node.transport.send_snapshot(message(1, 2, 42), db.clone());
     let mut first = posted();
-    node.transport.send_snapshot(Message { term: 6, ..message(1, 2, 42) }, TestDbSnapshot::new(1000));
-    assert_eq!(node.member.events().iter().find_map(snapshot_report), None, "a snapshot of a later term must not be rejected");
+    node.transport
+        .send_snapshot(Message { term: 6, ..message(1, 2, 42) }, TestDbSnapshot::new(1000));
+    assert_eq!(
+        node.member.events().iter().find_map(snapshot_report),
+        None,
+        "a snapshot of a later term must not be rejected"
+    );
     let mut second = posted();
     // The first transfer is truncated, and its database snapshot is released.
     let mut bytes = Vec::new();
@@ -225,7 +248,12 @@ fn idle_connection_is_closed_after_five_seconds() {
     let begin = std::time::Instant::now();
     let mut idle = raw::connect(&node);
     let mut mid_request = raw::connect(&node);
-    write!(mid_request, "POST /raft HTTP/1.1\r\n{}Content-Length: 10\r\n\r\nabc", raw::headers(2, "")).unwrap();
+    write!(
+        mid_request,
+        "POST /raft HTTP/1.1\r\n{}Content-Length: 10\r\n\r\nabc",
+        raw::headers(2, "")
+    )
+    .unwrap();
     let mut kept_alive = raw::connect(&node);
     write!(kept_alive, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     assert_eq!(raw::read_response(&mut kept_alive).status, 200);

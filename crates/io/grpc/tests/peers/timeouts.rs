@@ -13,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const HOUR: Duration = Duration::from_secs(3600);
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A connection whose peer stays connected, but either sends nothing or sends a request and never reads the response. Dropping it closes a channel that the test observes.
+/// A connection whose peer stays connected, but either sends nothing or sends a request and never
+/// reads the response. Dropping it closes a channel that the test observes.
 struct StalledConnection {
     input: &'static [u8],
     is_writable: bool,
@@ -21,7 +22,11 @@ struct StalledConnection {
 }
 
 impl AsyncRead for StalledConnection {
-    fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.input.is_empty() {
             return Poll::Pending;
         }
@@ -31,7 +36,11 @@ impl AsyncRead for StalledConnection {
 }
 
 impl AsyncWrite for StalledConnection {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.is_writable { Poll::Ready(Ok(bytes.len())) } else { Poll::Pending }
     }
 
@@ -46,11 +55,16 @@ impl AsyncWrite for StalledConnection {
 
 fn serve(transport: &Transport, input: &'static [u8]) -> Receiver<()> {
     let (on_drop, dropped) = channel();
-    transport.serve(Box::new(StalledConnection { input, is_writable: input.is_empty(), _on_drop: on_drop }));
+    transport.serve(Box::new(StalledConnection {
+        input,
+        is_writable: input.is_empty(),
+        _on_drop: on_drop,
+    }));
     dropped
 }
 
-/// Compares a one-hour timeout with a short one, to check that the read and write timeouts each apply only to their own direction.
+/// Compares a one-hour timeout with a short one, to check that the read and write timeouts each
+/// apply only to their own direction.
 #[test]
 fn read_and_write_timeouts_are_configurable() {
     let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -62,8 +76,16 @@ fn read_and_write_timeouts_are_configurable() {
         let kept_open = serve(&long.transport, input);
         let closed = serve(&short.transport, input);
         let result = closed.recv_timeout(TIMEOUT);
-        assert_eq!(result, Err(std::sync::mpsc::RecvTimeoutError::Disconnected), "the connection with the short timeout must be closed");
-        assert_eq!(kept_open.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty), "the connection with the long timeout must stay open");
+        assert_eq!(
+            result,
+            Err(std::sync::mpsc::RecvTimeoutError::Disconnected),
+            "the connection with the short timeout must be closed"
+        );
+        assert_eq!(
+            kept_open.try_recv(),
+            Err(std::sync::mpsc::TryRecvError::Empty),
+            "the connection with the long timeout must stay open"
+        );
     }
 }
 

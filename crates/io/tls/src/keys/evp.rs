@@ -1,7 +1,8 @@
 //! A safe wrapper for AWS-LC's `EVP_PKEY` signature interface.
 //!
-//! `aws-lc-rs` only offers RSA keys of 2048 to 8192 bits and no P-224. Go accepts RSA keys from 1024 bits and P-224 CAs,
-//! and a server cannot find out at startup which keys its clients have, so this module calls the C library directly.
+//! `aws-lc-rs` only offers RSA keys of 2048 to 8192 bits and no P-224. Go accepts RSA keys from
+//! 1024 bits and P-224 CAs, and a server cannot find out at startup which keys its clients have, so
+//! this module calls the C library directly.
 
 use super::{Hash, Scheme};
 use aws_lc_sys as ffi;
@@ -11,7 +12,8 @@ use std::ptr::{NonNull, null, null_mut};
 #[derive(Debug)]
 pub(super) struct Key(NonNull<ffi::EVP_PKEY>);
 
-// SAFETY: the key is not modified after parsing, and AWS-LC documents signing and verifying as thread-safe.
+// SAFETY: the key is not modified after parsing, and AWS-LC documents signing and verifying as
+// thread-safe.
 unsafe impl Send for Key {}
 // SAFETY: as for `Send`.
 unsafe impl Sync for Key {}
@@ -27,17 +29,24 @@ impl Key {
         Key::import(pkcs8, ffi::EVP_parse_private_key)
     }
 
-    fn import(der: &[u8], parse: unsafe extern "C" fn(*mut ffi::CBS) -> *mut ffi::EVP_PKEY) -> Option<Key> {
+    fn import(
+        der: &[u8],
+        parse: unsafe extern "C" fn(*mut ffi::CBS) -> *mut ffi::EVP_PKEY,
+    ) -> Option<Key> {
         aws_lc_rs::init();
         let mut input = ffi::CBS { data: der.as_ptr(), len: der.len() };
-        // SAFETY: `input` describes a live slice. The parser copies what it needs and returns an owned key or null.
+        // SAFETY: `input` describes a live slice. The parser copies what it needs and returns an
+        // owned key or null.
         let key = NonNull::new(unsafe { parse(&raw mut input) });
         checked(key.is_some()).and(key).map(Key)
     }
 
-    /// Returns whether `signature` is valid. The caller has checked that `scheme` fits the type of the key.
+    /// Returns whether `signature` is valid. The caller has checked that `scheme` fits the type of
+    /// the key.
     pub fn verify(&self, scheme: Scheme, message: &[u8], signature: &[u8]) -> bool {
-        let Some(context) = Context::new(self, scheme, ffi::EVP_DigestVerifyInit) else { return false };
+        let Some(context) = Context::new(self, scheme, ffi::EVP_DigestVerifyInit) else {
+            return false;
+        };
         // SAFETY: the context is initialized for verification, and both slices outlive the call.
         let status = unsafe {
             ffi::EVP_DigestVerify(
@@ -57,7 +66,8 @@ impl Key {
         // SAFETY: the key is valid.
         let mut length = usize::try_from(unsafe { ffi::EVP_PKEY_size(self.0.as_ptr()) }).ok()?;
         let mut signature = vec![0; length];
-        // SAFETY: the context is initialized for signing, and `length` is the capacity of the output buffer.
+        // SAFETY: the context is initialized for signing, and `length` is the capacity of the
+        // output buffer.
         let status = unsafe {
             ffi::EVP_DigestSign(
                 context.0.as_ptr(),
@@ -103,8 +113,8 @@ impl Context {
             Scheme::RsaPssAnySalt(hash) => (Some(hash), Some(SALT_DETECTED)),
             Scheme::Ed25519 => (None, None),
         };
-        // SAFETY: the digest getters return static objects. `init` receives a new context and a valid key, and on success
-        // sets `operation` to an object that the context owns.
+        // SAFETY: the digest getters return static objects. `init` receives a new context and a
+        // valid key, and on success sets `operation` to an object that the context owns.
         unsafe {
             let digest = match hash {
                 Some(Hash::Sha256) => ffi::EVP_sha256(),
@@ -114,9 +124,14 @@ impl Context {
             };
             let context = Context(NonNull::new(ffi::EVP_MD_CTX_new())?);
             let mut operation = null_mut();
-            checked(init(context.0.as_ptr(), &raw mut operation, digest, null_mut(), key.0.as_ptr()) == 1)?;
+            checked(
+                init(context.0.as_ptr(), &raw mut operation, digest, null_mut(), key.0.as_ptr())
+                    == 1,
+            )?;
             if let Some(salt) = salt {
-                checked(ffi::EVP_PKEY_CTX_set_rsa_padding(operation, ffi::RSA_PKCS1_PSS_PADDING) == 1)?;
+                checked(
+                    ffi::EVP_PKEY_CTX_set_rsa_padding(operation, ffi::RSA_PKCS1_PSS_PADDING) == 1,
+                )?;
                 checked(ffi::EVP_PKEY_CTX_set_rsa_pss_saltlen(operation, salt) == 1)?;
             }
             Some(context)

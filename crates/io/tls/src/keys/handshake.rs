@@ -22,8 +22,8 @@ pub(crate) const SCHEMES: [(SignatureScheme, Scheme); 10] = [
 ];
 
 impl PublicKey {
-    /// Returns whether the key may sign a handshake with `scheme`. TLS 1.3 forbids PKCS #1 signatures and ties each
-    /// ECDSA hash to one curve (RFC 8446, section 4.2.3).
+    /// Returns whether the key may sign a handshake with `scheme`. TLS 1.3 forbids PKCS #1
+    /// signatures and ties each ECDSA hash to one curve (RFC 8446, section 4.2.3).
     pub(crate) fn supports(&self, scheme: Scheme, is_tls13: bool) -> bool {
         match (self.kind, scheme) {
             (KeyType::Rsa(bits), Scheme::RsaPss(hash)) => bits.div_ceil(8) >= 2 * hash.size() + 2,
@@ -31,13 +31,16 @@ impl PublicKey {
             | (KeyType::Ecdsa(384), Scheme::Ecdsa(Hash::Sha384))
             | (KeyType::Ecdsa(521), Scheme::Ecdsa(Hash::Sha512))
             | (KeyType::Ed25519, Scheme::Ed25519) => true,
-            (KeyType::Rsa(_), Scheme::RsaPkcs1(_)) | (KeyType::Ecdsa(_), Scheme::Ecdsa(_)) => !is_tls13,
+            (KeyType::Rsa(_), Scheme::RsaPkcs1(_)) | (KeyType::Ecdsa(_), Scheme::Ecdsa(_)) => {
+                !is_tls13
+            }
             _ => false,
         }
     }
 }
 
-/// Loads a DER private key in PKCS #1, PKCS #8 or SEC 1 form. As in Go, the PEM label does not select the form.
+/// Loads a DER private key in PKCS #1, PKCS #8 or SEC 1 form. As in Go, the PEM label does not
+/// select the form.
 ///
 /// # Errors
 /// The key is malformed or of an unsupported type.
@@ -48,7 +51,9 @@ pub(crate) fn signing_key(der: &[u8]) -> Result<Arc<dyn SigningKey>, String> {
     any_ecdsa_type(&PrivateKeyDer::Pkcs8(der.into()))
         .or_else(|_| any_ecdsa_type(&PrivateKeyDer::Sec1(der.into())))
         .or_else(|_| any_eddsa_type(&der.into()))
-        .map_err(|_| "expected an unencrypted RSA, ECDSA (P-256, P-384, P-521) or Ed25519 key".into())
+        .map_err(|_| {
+            "expected an unencrypted RSA, ECDSA (P-256, P-384, P-521) or Ed25519 key".into()
+        })
 }
 
 #[derive(Debug)]
@@ -57,8 +62,9 @@ struct RsaSigningKey(Arc<RsaPrivateKey>);
 impl SigningKey for RsaSigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         // rustls has already removed the schemes that the negotiated version forbids.
-        let (id, scheme) =
-            SCHEMES.into_iter().find(|(id, scheme)| offered.contains(id) && self.0.public.supports(*scheme, false))?;
+        let (id, scheme) = SCHEMES
+            .into_iter()
+            .find(|(id, scheme)| offered.contains(id) && self.0.public.supports(*scheme, false))?;
         Some(Box::new(RsaSigner { key: self.0.clone(), id, scheme }))
     }
 
@@ -80,7 +86,9 @@ struct RsaSigner {
 
 impl Signer for RsaSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        self.key.sign(self.scheme, message).ok_or_else(|| Error::General("RSA signing failed".into()))
+        self.key
+            .sign(self.scheme, message)
+            .ok_or_else(|| Error::General("RSA signing failed".into()))
     }
 
     fn scheme(&self) -> SignatureScheme {

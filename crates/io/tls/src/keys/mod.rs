@@ -1,4 +1,5 @@
-//! Public keys and RSA private keys in the forms and sizes that Go accepts. Used for TLS and for JWTs.
+//! Public keys and RSA private keys in the forms and sizes that Go accepts. Used for TLS and for
+//! JWTs.
 
 mod evp;
 mod handshake;
@@ -6,7 +7,9 @@ mod handshake;
 pub(crate) use handshake::{SCHEMES, signing_key};
 
 use crate::x509::Certificate;
-use crate::x509::der::{self, BIT_STRING, INTEGER, NULL, OCTET_STRING, OID, Reader, SEQUENCE, encode};
+use crate::x509::der::{
+    self, BIT_STRING, INTEGER, NULL, OCTET_STRING, OID, Reader, SEQUENCE, encode,
+};
 
 /// The PKCS #1 OID arc, 1.2.840.113549.1.1.
 pub(crate) const PKCS1_ARC: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
@@ -77,17 +80,20 @@ impl PublicKey {
     /// # Errors
     /// The input is none of these, or holds a key of another type.
     pub fn parse(der: &[u8]) -> Result<PublicKey, String> {
-        let key = PublicKey::parse_spki(der).or_else(|_| Certificate::parse(der).map(|certificate| certificate.key));
-        let key = key.or_else(|e| Reader(der).sequence().and_then(PublicKey::rsa).map(Some).ok_or(e));
+        let key = PublicKey::parse_spki(der)
+            .or_else(|_| Certificate::parse(der).map(|certificate| certificate.key));
+        let key =
+            key.or_else(|e| Reader(der).sequence().and_then(PublicKey::rsa).map(Some).ok_or(e));
         let key = key.map_err(|e| format!("expected a public key or a certificate: {e}"))?;
         key.ok_or_else(|| "x509: unknown public key algorithm".into())
     }
 
-    /// Parses a DER `SubjectPublicKeyInfo`. Returns `None` for other algorithms than RSA, ECDSA and Ed25519.
+    /// Parses a DER `SubjectPublicKeyInfo`. Returns `None` for other algorithms than RSA, ECDSA and
+    /// Ed25519.
     pub(crate) fn parse_spki(spki: &[u8]) -> Result<Option<PublicKey>, String> {
-        let fields = Reader(spki)
-            .sequence()
-            .and_then(|mut fields| Some((algorithm_identifier(fields.sequence()?)?, fields.aligned_bits()?)));
+        let fields = Reader(spki).sequence().and_then(|mut fields| {
+            Some((algorithm_identifier(fields.sequence()?)?, fields.aligned_bits()?))
+        });
         let ((algorithm, parameters), bits) = fields.ok_or("x509: malformed spki")?;
         let kind = match (algorithm, parameters) {
             (RSA, NULL) => {
@@ -95,7 +101,9 @@ impl PublicKey {
                 return Ok(Some(key.ok_or("x509: invalid RSA public key")?));
             }
             (RSA, _) => return Err("x509: RSA key missing NULL parameters".into()),
-            (ECDSA, _) if bits.first() != Some(&4) => return Err("x509: ECDSA key is not an uncompressed point".into()),
+            (ECDSA, _) if bits.first() != Some(&4) => {
+                return Err("x509: ECDSA key is not an uncompressed point".into());
+            }
             (ECDSA, _) => KeyType::Ecdsa(match Reader(parameters).oid() {
                 Some([0x2b, 0x81, 4, 0, 33]) => 224,
                 Some([0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7]) => 256,
@@ -114,10 +122,12 @@ impl PublicKey {
 
     /// Reads the modulus and the public exponent of an RSA key.
     fn rsa(mut fields: Reader<'_>) -> Option<PublicKey> {
-        let (modulus, exponent) = (fields.positive()?, fields.positive().filter(|exponent| exponent.len() <= 8)?);
+        let (modulus, exponent) =
+            (fields.positive()?, fields.positive().filter(|exponent| exponent.len() <= 8)?);
         let magnitude = der::magnitude(modulus);
         let bits = magnitude.len() * 8 - magnitude.first()?.leading_zeros() as usize;
-        let pkcs1 = encode(SEQUENCE, &[&encode(INTEGER, &[modulus]), &encode(INTEGER, &[exponent])]);
+        let pkcs1 =
+            encode(SEQUENCE, &[&encode(INTEGER, &[modulus]), &encode(INTEGER, &[exponent])]);
         let spki = encode_spki(RSA, NULL, &pkcs1);
         // Go limits the exponent to 31 bits.
         let key = if exponent.len() <= 4 { evp::Key::public(&spki) } else { None };
@@ -187,16 +197,23 @@ impl RsaPrivateKey {
     pub fn parse(der: &[u8]) -> Result<Option<RsaPrivateKey>, String> {
         let mut input = Reader(unwrap_rsa_pkcs8(der).unwrap_or(der));
         let Some(pkcs1) = input.element() else { return Ok(None) };
-        let fields =
-            Reader(pkcs1).sequence().and_then(|mut fields| Some((fields.int64(INTEGER)?, PublicKey::rsa(fields)?)));
+        let fields = Reader(pkcs1)
+            .sequence()
+            .and_then(|mut fields| Some((fields.int64(INTEGER)?, PublicKey::rsa(fields)?)));
         let Some((version, public)) = fields else { return Ok(None) };
         public.check_scheme(Scheme::RsaPkcs1(Hash::Sha256))?;
         if version != 0 {
-            return Err("RSA keys with more than two primes are not supported; generate a two-prime key".into());
+            return Err("RSA keys with more than two primes are not supported; generate a \
+                        two-prime key"
+                .into());
         }
         let algorithm = encode(SEQUENCE, &[&encode(OID, &[RSA]), NULL]);
-        let pkcs8 = encode(SEQUENCE, &[&encode(INTEGER, &[&[0]]), &algorithm, &encode(OCTET_STRING, &[pkcs1])]);
-        let key = evp::Key::private(&pkcs8).ok_or("the RSA key is inconsistent or larger than 16384 bits")?;
+        let pkcs8 = encode(
+            SEQUENCE,
+            &[&encode(INTEGER, &[&[0]]), &algorithm, &encode(OCTET_STRING, &[pkcs1])],
+        );
+        let key = evp::Key::private(&pkcs8)
+            .ok_or("the RSA key is inconsistent or larger than 16384 bits")?;
         Ok(Some(RsaPrivateKey { key, public }))
     }
 
@@ -204,7 +221,8 @@ impl RsaPrivateKey {
         &self.public
     }
 
-    /// Signs `message`. Returns `None` if `scheme` is not an RSA scheme or the key is too small for it.
+    /// Signs `message`. Returns `None` if `scheme` is not an RSA scheme or the key is too small for
+    /// it.
     pub fn sign(&self, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
         self.public.check_scheme(scheme).ok()?;
         self.key.sign(scheme, message)
@@ -218,7 +236,8 @@ fn unwrap_rsa_pkcs8(der: &[u8]) -> Option<&[u8]> {
     fields.expect(OCTET_STRING).filter(|_| algorithm == RSA).map(|key| key.0)
 }
 
-/// Splits the contents of an `AlgorithmIdentifier` into the OID and the encoded parameters, which may be empty.
+/// Splits the contents of an `AlgorithmIdentifier` into the OID and the encoded parameters, which
+/// may be empty.
 pub(crate) fn algorithm_identifier(mut fields: Reader<'_>) -> Option<(&[u8], &[u8])> {
     Some((fields.oid()?, if fields.is_empty() { &[] } else { fields.element()? }))
 }

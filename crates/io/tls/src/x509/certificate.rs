@@ -71,17 +71,24 @@ impl Certificate {
         let signed = outer.element().ok_or_else(|| malformed("tbs certificate"))?;
         let mut tbs = Reader(signed).sequence().ok_or_else(|| malformed("tbs certificate"))?;
 
-        let version = tbs.optional(constructed(0)).and_then(|field| field.map_or(Some(0), |mut v| v.int64(INTEGER)));
-        let version = version.filter(|version| (0..3).contains(version)).ok_or_else(|| malformed("version"))? + 1;
+        let version = tbs
+            .optional(constructed(0))
+            .and_then(|field| field.map_or(Some(0), |mut v| v.int64(INTEGER)));
+        let version = version
+            .filter(|version| (0..3).contains(version))
+            .ok_or_else(|| malformed("version"))?
+            + 1;
         let serial = tbs.integer(INTEGER).ok_or_else(|| malformed("serial number"))?;
         if der::is_negative(serial) {
             return Err("x509: negative serial number".into());
         }
-        let identifier = tbs.sequence().ok_or_else(|| malformed("signature algorithm identifier"))?;
+        let identifier =
+            tbs.sequence().ok_or_else(|| malformed("signature algorithm identifier"))?;
         if outer.sequence().is_none_or(|repeated| repeated.0 != identifier.0) {
             return Err("x509: inner and outer signature algorithm identifiers don't match".into());
         }
-        let algorithm = signature_algorithm(identifier).ok_or_else(|| malformed("signature algorithm identifier"))?;
+        let algorithm = signature_algorithm(identifier)
+            .ok_or_else(|| malformed("signature algorithm identifier"))?;
         let issuer = Name::read(&mut tbs).ok_or_else(|| malformed("issuer"))?;
         let validity = tbs.sequence().and_then(|mut times| Some((times.time()?, times.time()?)));
         let (not_before, not_after) = validity.ok_or_else(|| malformed("validity"))?;
@@ -90,13 +97,17 @@ impl Certificate {
         let key = PublicKey::parse_spki(raw_key)?;
 
         if version > 1 {
-            tbs.optional(primitive(1)).and(tbs.optional(primitive(2))).ok_or_else(|| malformed("unique ID"))?;
+            tbs.optional(primitive(1))
+                .and(tbs.optional(primitive(2)))
+                .ok_or_else(|| malformed("unique ID"))?;
         }
         let mut extensions = Extensions::default();
         if version == 3
-            && let Some(mut field) = tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?
+            && let Some(mut field) =
+                tbs.optional(constructed(3)).ok_or_else(|| malformed("extensions"))?
         {
-            extensions = Extensions::parse(field.sequence().ok_or_else(|| malformed("extensions"))?)?;
+            extensions =
+                Extensions::parse(field.sequence().ok_or_else(|| malformed("extensions"))?)?;
         }
         Ok(Certificate {
             raw: raw.to_vec(),
@@ -161,8 +172,8 @@ impl Name {
     }
 }
 
-/// Decodes an attribute value according to its string type. The common name becomes an etcd user name, so the same
-/// bytes must not mean one name to the CA and another here.
+/// Decodes an attribute value according to its string type. The common name becomes an etcd user
+/// name, so the same bytes must not mean one name to the CA and another here.
 fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
     const UTF8: u8 = 12;
     const NUMERIC: u8 = 18;
@@ -176,12 +187,17 @@ fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
     match tag {
         UTF8 => String::from_utf8(bytes.to_vec()).ok(),
         NUMERIC => latin1(|byte| byte.is_ascii_digit() || *byte == b' '),
-        // `*` and `&` are not printable characters in ASN.1, but CAs have issued them and Go accepts them.
-        PRINTABLE => latin1(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),
+        // `*` and `&` are not printable characters in ASN.1, but CAs have issued them and Go
+        // accepts them.
+        PRINTABLE => {
+            latin1(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte))
+        }
         T61 => latin1(|_| true),
         IA5 => latin1(u8::is_ascii),
         BMP => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else { return None };
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else {
+                return None;
+            };
             let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {
                 0xfdd0..=0xfdef | 0xfffe.. => None,
                 unit => char::from_u32(unit.into()),
@@ -199,7 +215,9 @@ fn signature_algorithm(identifier: Reader<'_>) -> Option<SignatureAlgorithm> {
     Some(match (oid.strip_prefix(keys::PKCS1_ARC), oid.strip_prefix(keys::X962_ARC)) {
         (Some([4]), _) => Insecure("MD5-RSA"),
         (Some([5]), _) => Insecure("SHA1-RSA"),
-        (Some([10]), _) => pss_hash(parameters).map_or(Unknown, |hash| Supported(Scheme::RsaPss(hash))),
+        (Some([10]), _) => {
+            pss_hash(parameters).map_or(Unknown, |hash| Supported(Scheme::RsaPss(hash)))
+        }
         (Some([11]), _) => Supported(Scheme::RsaPkcs1(Hash::Sha256)),
         (Some([12]), _) => Supported(Scheme::RsaPkcs1(Hash::Sha384)),
         (Some([13]), _) => Supported(Scheme::RsaPkcs1(Hash::Sha512)),
@@ -212,7 +230,8 @@ fn signature_algorithm(identifier: Reader<'_>) -> Option<SignatureAlgorithm> {
     })
 }
 
-/// Returns the hash of `RSASSA-PSS-params` (RFC 4055) if the mask uses the same hash and the salt is as long as it.
+/// Returns the hash of `RSASSA-PSS-params` (RFC 4055) if the mask uses the same hash and the salt
+/// is as long as it.
 fn pss_hash(parameters: &[u8]) -> Option<Hash> {
     /// The OID arc of the SHA-2 hash functions, 2.16.840.1.101.3.4.2.
     const SHA2_ARC: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
@@ -229,7 +248,9 @@ fn pss_hash(parameters: &[u8]) -> Option<Hash> {
     let hash = hash_of(fields.expect(constructed(0))?)?;
     let (mask, mask_hash) = keys::algorithm_identifier(fields.expect(constructed(1))?.sequence()?)?;
     let salt = fields.expect(constructed(2))?.int64(INTEGER)?;
-    let trailer = fields.optional(constructed(3))?.map_or(Some(1), |mut field| field.int64(INTEGER))?;
-    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[8]) && hash_of(Reader(mask_hash)) == Some(hash);
+    let trailer =
+        fields.optional(constructed(3))?.map_or(Some(1), |mut field| field.int64(INTEGER))?;
+    let is_mgf1 = mask.strip_prefix(keys::PKCS1_ARC) == Some(&[8])
+        && hash_of(Reader(mask_hash)) == Some(hash);
     (is_mgf1 && usize::try_from(salt) == Ok(hash.size()) && trailer == 1).then_some(hash)
 }

@@ -1,7 +1,8 @@
 //! Chain building and validation, following Go's `Certificate.Verify`.
 //!
-//! A trusted root is an ordinary certificate: its dates, CA flag, path length, key usages and name constraints all apply.
-//! It does not have to be self-signed, and a leaf that is itself trusted needs no issuer.
+//! A trusted root is an ordinary certificate: its dates, CA flag, path length, key usages and name
+//! constraints all apply. It does not have to be self-signed, and a leaf that is itself trusted
+//! needs no issuer.
 
 use super::certificate::SignatureAlgorithm;
 use super::{Certificate, constraints, policy};
@@ -9,8 +10,8 @@ use crate::errors::rfc3339;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Maximum number of candidate issuers examined for one leaf, as in Go. It bounds the CPU time and the recursion depth
-/// that an unauthenticated peer can cause.
+/// Maximum number of candidate issuers examined for one leaf, as in Go. It bounds the CPU time and
+/// the recursion depth that an unauthenticated peer can cause.
 const CANDIDATES_MAX: usize = 100;
 
 /// The extended key usage that every certificate in a chain must allow.
@@ -68,12 +69,14 @@ impl Pool {
 /// Why a chain was rejected. `Display` gives Go's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum VerifyError {
-    /// A certificate has expired or is not yet valid. Holds the current time and the violated limit, in seconds since the Unix epoch.
+    /// A certificate has expired or is not yet valid. Holds the current time and the violated
+    /// limit, in seconds since the Unix epoch.
     OutsideValidity {
         now: i64,
         limit: i64,
     },
-    /// No trusted CA signed the chain. Holds the reason and name of the first rejected candidate, if any certificate had the issuer's name.
+    /// No trusted CA signed the chain. Holds the reason and name of the first rejected candidate,
+    /// if any certificate had the issuer's name.
     UnknownAuthority(Option<(String, String)>),
     /// The certificate is not valid for the host. Holds the complete message.
     Hostname(String),
@@ -83,15 +86,16 @@ pub(crate) enum VerifyError {
     TooManyCandidates,
     IncompatibleUsage,
     NameConstraint(String),
-    /// No chain satisfies its policy constraints. Holds the numbers of chains rejected for key usage and for policies.
+    /// No chain satisfies its policy constraints. Holds the numbers of chains rejected for key
+    /// usage and for policies.
     InvalidPolicies {
         usage: usize,
         policies: usize,
     },
 }
 
-/// Verifies that `leaf` chains to one of `roots` through any of `intermediates`, and that it is valid for `host` if one
-/// is given. `now` is in seconds since the Unix epoch.
+/// Verifies that `leaf` chains to one of `roots` through any of `intermediates`, and that it is
+/// valid for `host` if one is given. `now` is in seconds since the Unix epoch.
 ///
 /// # Errors
 /// No valid chain exists.
@@ -107,7 +111,8 @@ pub(crate) fn verify(
     if let Some(host) = host {
         leaf.verify_hostname(host).map_err(VerifyError::Hostname)?;
     }
-    let mut builder = Builder { roots, intermediates, now, candidates: 0, path: vec![leaf], chains: Vec::new() };
+    let mut builder =
+        Builder { roots, intermediates, now, candidates: 0, path: vec![leaf], chains: Vec::new() };
     if roots.with_subject(&leaf.subject.raw).iter().any(|root| root.raw == leaf.raw) {
         builder.chains.push(vec![leaf]);
     } else {
@@ -146,12 +151,15 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    /// Adds the chains that continue `self.path`, whose last element is `child`. Fails if there are none.
+    /// Adds the chains that continue `self.path`, whose last element is `child`. Fails if there are
+    /// none.
     fn extend(&mut self, child: &'a Certificate) -> Result<(), VerifyError> {
         let chains_before = self.chains.len();
-        let roots = issuer_candidates(child, self.roots.with_subject(&child.issuer.raw)).map(|ca| (ca, true));
+        let roots = issuer_candidates(child, self.roots.with_subject(&child.issuer.raw))
+            .map(|ca| (ca, true));
         let intermediates = issuer_candidates(child, self.intermediates).map(|ca| (ca, false));
-        // Go reports the outcome for the last candidate whose signature was valid, and otherwise the first rejection.
+        // Go reports the outcome for the last candidate whose signature was valid, and otherwise
+        // the first rejection.
         let (mut last_error, mut first_rejection) = (None, None);
         for (issuer, is_root) in roots.chain(intermediates) {
             self.candidates += 1;
@@ -159,7 +167,8 @@ impl<'a> Builder<'a> {
                 last_error = Some(VerifyError::TooManyCandidates);
                 break;
             }
-            if issuer.key.is_none() || self.path.iter().any(|member| is_same_entity(member, issuer)) {
+            if issuer.key.is_none() || self.path.iter().any(|member| is_same_entity(member, issuer))
+            {
                 continue;
             }
             if let Err(reason) = check_signature(child, issuer) {
@@ -183,7 +192,10 @@ impl<'a> Builder<'a> {
         }
         // Unlike RFC 5280, Go counts self-issued intermediates too.
         let intermediates_below = self.path.len() - 1;
-        if constraints.and_then(|constraints| constraints.max_path_len).is_some_and(|max| intermediates_below > max) {
+        if constraints
+            .and_then(|constraints| constraints.max_path_len)
+            .is_some_and(|max| intermediates_below > max)
+        {
             return Err(VerifyError::TooManyIntermediates);
         }
         self.path.push(issuer);
@@ -198,13 +210,16 @@ impl<'a> Builder<'a> {
     }
 }
 
-/// Returns the distinct certificates that have the name of `child`'s issuer, those with a matching key ID first.
+/// Returns the distinct certificates that have the name of `child`'s issuer, those with a matching
+/// key ID first.
 fn issuer_candidates<'a>(
     child: &Certificate,
     certificates: &'a [Certificate],
 ) -> impl Iterator<Item = &'a Certificate> + use<'a> {
     let mut candidates: Vec<&Certificate> = Vec::new();
-    for certificate in certificates.iter().filter(|certificate| certificate.subject.raw == child.issuer.raw) {
+    for certificate in
+        certificates.iter().filter(|certificate| certificate.subject.raw == child.issuer.raw)
+    {
         if candidates.iter().all(|known| known.raw != certificate.raw) {
             candidates.push(certificate);
         }
@@ -217,7 +232,8 @@ fn issuer_candidates<'a>(
     candidates.into_iter()
 }
 
-/// Cross-signed copies of a certificate count as the same entity, which stops the search from looping.
+/// Cross-signed copies of a certificate count as the same entity, which stops the search from
+/// looping.
 fn is_same_entity(a: &Certificate, b: &Certificate) -> bool {
     let [a_names, b_names] =
         [a, b].map(|certificate| certificate.extensions.alt_names.as_ref().map(|names| &names.raw));
@@ -240,12 +256,19 @@ fn check_usable(certificate: &Certificate, now: i64) -> Result<(), VerifyError> 
 /// Checks that `issuer` may sign certificates and that it signed `child`.
 fn check_signature(child: &Certificate, issuer: &Certificate) -> Result<(), String> {
     // Certificates before version 3 have no extensions, so they cannot say that they are CAs.
-    let is_ca = issuer.extensions.basic_constraints.map_or(issuer.version < 3, |constraints| constraints.is_ca);
+    let is_ca = issuer
+        .extensions
+        .basic_constraints
+        .map_or(issuer.version < 3, |constraints| constraints.is_ca);
     if !is_ca || issuer.extensions.forbids_cert_sign {
-        return Err("x509: invalid signature: parent certificate cannot sign this kind of certificate".into());
+        return Err("x509: invalid signature: parent certificate cannot sign this kind of \
+                    certificate"
+            .into());
     }
     match (child.algorithm, &issuer.key) {
-        (SignatureAlgorithm::Supported(scheme), Some(key)) => key.verify(scheme, &child.signed, &child.signature),
+        (SignatureAlgorithm::Supported(scheme), Some(key)) => {
+            key.verify(scheme, &child.signed, &child.signature)
+        }
         (SignatureAlgorithm::Insecure(name), _) => {
             Err(format!("x509: cannot verify signature: insecure algorithm {name}"))
         }
@@ -274,26 +297,38 @@ impl fmt::Display for VerifyError {
                 if now < limit { "before" } else { "after" },
                 rfc3339(*limit)
             ),
-            VerifyError::UnknownAuthority(None) => f.write_str("x509: certificate signed by unknown authority"),
+            VerifyError::UnknownAuthority(None) => {
+                f.write_str("x509: certificate signed by unknown authority")
+            }
             VerifyError::UnknownAuthority(Some((reason, name))) => write!(
                 f,
-                "x509: certificate signed by unknown authority (possibly because of {} while trying to verify candidate \
-                 authority certificate {})",
+                "x509: certificate signed by unknown authority (possibly because of {} while \
+                 trying to verify candidate authority certificate {})",
                 gocompat::quote(reason),
                 gocompat::quote(name)
             ),
             VerifyError::Hostname(message) => f.write_str(message),
-            VerifyError::UnhandledCriticalExtension => f.write_str("x509: unhandled critical extension"),
+            VerifyError::UnhandledCriticalExtension => {
+                f.write_str("x509: unhandled critical extension")
+            }
             VerifyError::NotAuthorizedToSign => {
                 f.write_str("x509: certificate is not authorized to sign other certificates")
             }
-            VerifyError::TooManyIntermediates => f.write_str("x509: too many intermediates for path length constraint"),
-            VerifyError::TooManyCandidates => {
-                f.write_str("x509: signature check attempts limit reached while verifying certificate chain")
+            VerifyError::TooManyIntermediates => {
+                f.write_str("x509: too many intermediates for path length constraint")
             }
-            VerifyError::IncompatibleUsage => f.write_str("x509: certificate specifies an incompatible key usage"),
+            VerifyError::TooManyCandidates => f.write_str(
+                "x509: signature check attempts limit reached while verifying certificate chain",
+            ),
+            VerifyError::IncompatibleUsage => {
+                f.write_str("x509: certificate specifies an incompatible key usage")
+            }
             VerifyError::NameConstraint(detail) => {
-                write!(f, "x509: a root or intermediate certificate is not authorized to sign for this name: {detail}")
+                write!(
+                    f,
+                    "x509: a root or intermediate certificate is not authorized to sign for this \
+                     name: {detail}"
+                )
             }
             VerifyError::InvalidPolicies { usage, policies } => {
                 f.write_str("x509: no valid chains built: ")?;

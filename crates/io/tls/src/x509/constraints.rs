@@ -1,6 +1,7 @@
 //! Name constraints (RFC 5280, section 4.2.1.10), as Go applies them.
 //!
-//! Constraints cover the subject alternative names of every certificate below the CA. They do not cover the subject.
+//! Constraints cover the subject alternative names of every certificate below the CA. They do not
+//! cover the subject.
 
 use super::Certificate;
 use super::der::{Reader, constructed};
@@ -26,14 +27,17 @@ struct Subtrees {
     has_unknown: bool,
 }
 
-/// Checks every certificate in `chain`, which starts with the leaf, against the constraints of those above it.
+/// Checks every certificate in `chain`, which starts with the leaf, against the constraints of
+/// those above it.
 ///
 /// # Errors
 /// Returns Go's description of the first violation.
 pub(super) fn check_chain(chain: &[&Certificate]) -> Result<(), String> {
     for (position, certificate) in chain.iter().enumerate() {
         let Some(names) = &certificate.extensions.alt_names else { continue };
-        for constraints in chain[position + 1..].iter().filter_map(|ca| ca.extensions.name_constraints.as_ref()) {
+        for constraints in
+            chain[position + 1..].iter().filter_map(|ca| ca.extensions.name_constraints.as_ref())
+        {
             constraints.check(names)?;
         }
     }
@@ -45,10 +49,14 @@ impl NameConstraints {
         let mut fields = value.sequence()?;
         let permitted = fields.optional(constructed(0))?.unwrap_or_default();
         let excluded = fields.optional(constructed(1))?.unwrap_or_default();
-        if !value.is_empty() || !fields.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
+        if !value.is_empty() || !fields.is_empty() || (permitted.is_empty() && excluded.is_empty())
+        {
             return None;
         }
-        Some(NameConstraints { permitted: Subtrees::parse(permitted)?, excluded: Subtrees::parse(excluded)? })
+        Some(NameConstraints {
+            permitted: Subtrees::parse(permitted)?,
+            excluded: Subtrees::parse(excluded)?,
+        })
     }
 
     /// Returns whether all constraints can be enforced.
@@ -58,15 +66,26 @@ impl NameConstraints {
 
     fn check(&self, names: &AltNames) -> Result<(), String> {
         let NameConstraints { permitted, excluded } = self;
-        let uri_domains = names.uris.iter().map(|uri| uri.domain()).collect::<Result<Vec<_>, _>>()?;
-        let mailbox =
-            |email| Mailbox::parse(email).ok_or_else(|| format!("cannot parse rfc822Name {}", gocompat::quote(email)));
-        let mailboxes = names.emails.iter().map(|email| mailbox(email)).collect::<Result<Vec<_>, _>>()?;
+        let uri_domains =
+            names.uris.iter().map(|uri| uri.domain()).collect::<Result<Vec<_>, _>>()?;
+        let mailbox = |email| {
+            Mailbox::parse(email)
+                .ok_or_else(|| format!("cannot parse rfc822Name {}", gocompat::quote(email)))
+        };
+        let mailboxes =
+            names.emails.iter().map(|email| mailbox(email)).collect::<Result<Vec<_>, _>>()?;
 
         for ip in &names.ips {
-            let find = |subtrees: &Subtrees| subtrees.networks.iter().find(|net| net.contains(*ip)).map(Network::text);
+            let find = |subtrees: &Subtrees| {
+                subtrees.networks.iter().find(|net| net.contains(*ip)).map(Network::text)
+            };
             let is_permitted = permitted.networks.is_empty() || find(permitted).is_some();
-            decide("IP address", &ip.to_canonical().to_string(), is_permitted, find(excluded).as_deref())?;
+            decide(
+                "IP address",
+                &ip.to_canonical().to_string(),
+                is_permitted,
+                find(excluded).as_deref(),
+            )?;
         }
         for name in &names.dns {
             if !is_domain(name) {
@@ -76,13 +95,22 @@ impl NameConstraints {
         }
         for (uri, domain) in names.uris.iter().zip(uri_domains) {
             if !is_domain(domain) {
-                return Err(format!("x509: internal error: URI SAN {} failed to parse", gocompat::quote(&uri.text)));
+                return Err(format!(
+                    "x509: internal error: URI SAN {} failed to parse",
+                    gocompat::quote(&uri.text)
+                ));
             }
-            decide("URI", &uri.text, permitted.uri_domains.permits(domain), excluded.uri_domains.exclusion(domain))?;
+            decide(
+                "URI",
+                &uri.text,
+                permitted.uri_domains.permits(domain),
+                excluded.uri_domains.exclusion(domain),
+            )?;
         }
         for mailbox in &mailboxes {
             let text = format!("{}@{}", mailbox.local, mailbox.domain);
-            let is_permitted = (permitted.mailboxes.is_empty() && permitted.email_domains.is_empty())
+            let is_permitted = (permitted.mailboxes.is_empty()
+                && permitted.email_domains.is_empty())
                 || permitted.mailboxes.contains(mailbox)
                 || permitted.email_domains.find(&mailbox.domain).is_some();
             let exclusion = excluded.mailboxes.contains(mailbox).then_some(&*text);
@@ -93,11 +121,22 @@ impl NameConstraints {
     }
 }
 
-fn decide(kind: &str, name: &str, is_permitted: bool, exclusion: Option<&str>) -> Result<(), String> {
+fn decide(
+    kind: &str,
+    name: &str,
+    is_permitted: bool,
+    exclusion: Option<&str>,
+) -> Result<(), String> {
     match (is_permitted, exclusion) {
         (true, None) => Ok(()),
-        (false, _) => Err(format!("{kind} {} is not permitted by any constraint", gocompat::quote(name))),
-        (true, Some(by)) => Err(format!("{kind} {} is excluded by constraint {}", gocompat::quote(name), gocompat::quote(by))),
+        (false, _) => {
+            Err(format!("{kind} {} is not permitted by any constraint", gocompat::quote(name)))
+        }
+        (true, Some(by)) => Err(format!(
+            "{kind} {} is excluded by constraint {}",
+            gocompat::quote(name),
+            gocompat::quote(by)
+        )),
     }
 }
 
@@ -112,7 +151,9 @@ impl Subtrees {
                     subtrees.mailboxes.insert(Mailbox::parse(ascii(base)?)?);
                 }
                 EMAIL => subtrees.email_domains.insert(ascii(base)?)?,
-                URI => subtrees.uri_domains.insert(ascii(base).filter(|base| base.parse::<IpAddr>().is_err())?)?,
+                URI => subtrees
+                    .uri_domains
+                    .insert(ascii(base).filter(|base| base.parse::<IpAddr>().is_err())?)?,
                 _ => subtrees.has_unknown = true,
             }
         }
@@ -122,11 +163,14 @@ impl Subtrees {
 
 /// Returns whether `name` is empty or consists of non-empty labels of visible ASCII characters.
 pub(super) fn is_domain(name: &str) -> bool {
-    name.is_empty() || name.split('.').all(|label| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic()))
+    name.is_empty()
+        || name
+            .split('.')
+            .all(|label| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic()))
 }
 
-/// Domain constraints. `example.com` covers that name and its subdomains, `.example.com` only the subdomains, and the
-/// empty string every name.
+/// Domain constraints. `example.com` covers that name and its subdomains, `.example.com` only the
+/// subdomains, and the empty string every name.
 #[derive(Debug, Default)]
 struct Domains {
     /// The constraints as written, keyed by their lower-case form.
@@ -165,7 +209,8 @@ impl Domains {
         self.is_empty() || self.find(name).is_some()
     }
 
-    /// Returns the constraint that excludes `name`. A wildcard is excluded if any name that it matches is.
+    /// Returns the constraint that excludes `name`. A wildcard is excluded if any name that it
+    /// matches is.
     fn exclusion(&self, name: &str) -> Option<&str> {
         self.find(name).or_else(|| {
             let (_, parent) = name.strip_prefix('*')?.split_once('.')?;
@@ -189,13 +234,15 @@ impl Network {
         let (address, mask) = (ip(address)?, ip(mask)?);
         let host_bits = width(mask) - bits(mask).count_ones();
         let is_contiguous = bits(mask).trailing_zeros() >= host_bits;
-        (is_contiguous && address.is_ipv4() == mask.is_ipv4()).then_some(Network { address, host_bits })
+        (is_contiguous && address.is_ipv4() == mask.is_ipv4())
+            .then_some(Network { address, host_bits })
     }
 
     /// An IPv4-mapped address is only in ranges that are themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
         let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
-        family(ip) == family(self.address) && (bits(ip) ^ bits(self.address)).unbounded_shr(self.host_bits) == 0
+        family(ip) == family(self.address)
+            && (bits(ip) ^ bits(self.address)).unbounded_shr(self.host_bits) == 0
     }
 
     fn text(&self) -> String {

@@ -5,7 +5,8 @@ use super::der::{self, GENERALIZED_TIME, INTEGER, Reader, SEQUENCE, UTC_TIME};
 use crate::pem;
 use std::collections::BTreeSet;
 
-/// The serial numbers of revoked certificates. As in Go etcd, the list's issuer, signature and dates are not checked.
+/// The serial numbers of revoked certificates. As in Go etcd, the list's issuer, signature and
+/// dates are not checked.
 #[derive(Debug, Default)]
 pub(crate) struct Revoked(BTreeSet<Vec<u8>>);
 
@@ -16,13 +17,15 @@ impl Revoked {
     /// A list is malformed.
     pub fn parse(bytes: &[u8]) -> Result<Revoked, String> {
         let blocks: Vec<_> = pem::blocks(bytes).filter(|block| block.label == "X509 CRL").collect();
-        // The PEM reader skips damaged blocks, which here would reinstate the certificates that they revoke.
+        // The PEM reader skips damaged blocks, which here would reinstate the certificates that
+        // they revoke.
         let begin = b"-----BEGIN X509 CRL-----";
         if bytes.windows(begin.len()).filter(|window| window == begin).count() != blocks.len() {
             return Err("malformed PEM: an X509 CRL block is incomplete or damaged".into());
         }
         let mut revoked = Revoked::default();
-        for list in blocks.iter().map(|block| &*block.der).chain(blocks.is_empty().then_some(bytes)) {
+        for list in blocks.iter().map(|block| &*block.der).chain(blocks.is_empty().then_some(bytes))
+        {
             revoked.add(list).ok_or("x509: malformed crl")?;
         }
         Ok(revoked)
@@ -32,7 +35,8 @@ impl Revoked {
         let mut outer = Reader(list).sequence()?;
         let mut fields = outer.sequence()?;
         let (_algorithm, _signature) = (outer.sequence()?, outer.bits()?);
-        let (_version, _algorithm, _issuer) = (fields.optional(INTEGER)?, fields.sequence()?, fields.sequence()?);
+        let (_version, _algorithm, _issuer) =
+            (fields.optional(INTEGER)?, fields.sequence()?, fields.sequence()?);
         let _this_update = fields.time()?;
         if fields.peek(UTC_TIME) || fields.peek(GENERALIZED_TIME) {
             let _next_update = fields.time()?;
@@ -53,7 +57,9 @@ impl Revoked {
     /// # Errors
     /// Returns Go etcd's message for the first one that is.
     pub fn check(&self, certificates: &[Certificate]) -> Result<(), String> {
-        let Some(revoked) = certificates.iter().find(|certificate| self.0.contains(&certificate.serial)) else {
+        let Some(revoked) =
+            certificates.iter().find(|certificate| self.0.contains(&certificate.serial))
+        else {
             return Ok(());
         };
         let hex: String = revoked.serial.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -61,7 +67,8 @@ impl Revoked {
     }
 }
 
-/// Returns the absolute value of an integer without leading zeros, which is how Go etcd compares serial numbers.
+/// Returns the absolute value of an integer without leading zeros, which is how Go etcd compares
+/// serial numbers.
 fn absolute(integer: &[u8]) -> Vec<u8> {
     let mut bytes = integer.to_vec();
     if der::is_negative(integer) {

@@ -1,7 +1,7 @@
 //! A DER reader that is exactly as strict as Go's `cryptobyte`.
 //!
-//! General-purpose parsers enforce rules that Go does not (sorted sets, 20-byte serial numbers, dates after 1970, no
-//! trailing fields), so they reject certificates that are in use with Go etcd.
+//! General-purpose parsers enforce rules that Go does not (sorted sets, 20-byte serial numbers,
+//! dates after 1970, no trailing fields), so they reject certificates that are in use with Go etcd.
 
 use jiff::civil::DateTime;
 
@@ -17,7 +17,8 @@ pub const SET: u8 = 0x31;
 /// The complete encoding of NULL.
 pub const NULL: &[u8] = &[0x05, 0x00];
 
-/// The Unix epoch. Certificate dates are civil times because `jiff::Timestamp` ends before 9999-12-31.
+/// The Unix epoch. Certificate dates are civil times because `jiff::Timestamp` ends before
+/// 9999-12-31.
 pub const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Returns the tag of the primitive context-specific field `[number]`.
@@ -89,7 +90,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Calls `item` until the input is used up and collects the results.
-    pub fn repeat<T>(mut self, mut item: impl FnMut(&mut Reader<'a>) -> Option<T>) -> Option<Vec<T>> {
+    pub fn repeat<T>(
+        mut self,
+        mut item: impl FnMut(&mut Reader<'a>) -> Option<T>,
+    ) -> Option<Vec<T>> {
         std::iter::from_fn(|| (!self.is_empty()).then(|| item(&mut self))).collect()
     }
 
@@ -132,7 +136,8 @@ impl<'a> Reader<'a> {
     /// Reads a bit string and returns its bytes and the number of unused bits in the last byte.
     pub fn bits(&mut self) -> Option<(&'a [u8], u8)> {
         let (&unused, bytes) = self.expect(BIT_STRING)?.0.split_first()?;
-        let is_valid = unused < 8 && bytes.last().map_or(unused == 0, |last| last & ((1 << unused) - 1) == 0);
+        let is_valid =
+            unused < 8 && bytes.last().map_or(unused == 0, |last| last & ((1 << unused) - 1) == 0);
         is_valid.then_some((bytes, unused))
     }
 
@@ -162,7 +167,8 @@ impl<'a> Reader<'a> {
                 // A zero offset must be written as `Z`.
                 [0, 0] => return None,
                 [hours @ 0..=24, minutes @ 0..60] => {
-                    (i64::from(hours) * 3600 + i64::from(minutes) * 60) * if *sign == b'-' { -1 } else { 1 }
+                    (i64::from(hours) * 3600 + i64::from(minutes) * 60)
+                        * if *sign == b'-' { -1 } else { 1 }
                 }
                 _ => return None,
             },
@@ -176,7 +182,9 @@ impl<'a> Reader<'a> {
 
 fn digit_pairs(digits: &[u8]) -> Option<Vec<i8>> {
     let pair = |pair: &[u8]| match *pair {
-        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => i8::try_from((tens - b'0') * 10 + (ones - b'0')).ok(),
+        [tens @ b'0'..=b'9', ones @ b'0'..=b'9'] => {
+            i8::try_from((tens - b'0') * 10 + (ones - b'0')).ok()
+        }
         _ => None,
     };
     digits.chunks(2).map(pair).collect()

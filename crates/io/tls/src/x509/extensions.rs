@@ -1,7 +1,7 @@
 //! Certificate extensions (RFC 5280, section 4.2).
 //!
-//! Extensions that verification does not use are still checked for syntax, because Go rejects the whole certificate if
-//! one that it knows is malformed.
+//! Extensions that verification does not use are still checked for syntax, because Go rejects the
+//! whole certificate if one that it knows is malformed.
 
 use super::constraints::NameConstraints;
 use super::der::{self, INTEGER, OCTET_STRING, OID, Reader, constructed, primitive};
@@ -97,7 +97,8 @@ impl Extensions {
             [0x55, 29, 19] => ("basic constraints", true, self.set_basic_constraints(value)),
             [0x55, 29, 30] => {
                 self.name_constraints = NameConstraints::parse(value);
-                is_handled = self.name_constraints.as_ref().is_some_and(NameConstraints::is_understood);
+                is_handled =
+                    self.name_constraints.as_ref().is_some_and(NameConstraints::is_understood);
                 ("name constraints", true, self.name_constraints.as_ref().map(drop))
             }
             [0x55, 29, 31] => ("CRL distribution points", true, check_distribution_points(value)),
@@ -122,7 +123,8 @@ impl Extensions {
     }
 
     fn set_authority_key_id(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.authority_key_id = value.sequence()?.optional(primitive(0))?.unwrap_or_default().0.to_vec();
+        self.authority_key_id =
+            value.sequence()?.optional(primitive(0))?.unwrap_or_default().0.to_vec();
         Some(())
     }
 
@@ -139,19 +141,24 @@ impl Extensions {
     fn set_basic_constraints(&mut self, mut value: Reader<'_>) -> Option<()> {
         let mut fields = value.sequence()?;
         let is_ca = fields.flag()?;
-        let max_path_len = optional_int64(&mut fields, INTEGER)?.map(usize::try_from).transpose().ok()?;
+        let max_path_len =
+            optional_int64(&mut fields, INTEGER)?.map(usize::try_from).transpose().ok()?;
         self.basic_constraints = Some(BasicConstraints { is_ca, max_path_len });
         Some(())
     }
 
     fn set_extended_key_usage(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.extended_key_usage = value.sequence()?.repeat(|list| list.oid().map(<[u8]>::to_vec))?;
+        self.extended_key_usage =
+            value.sequence()?.repeat(|list| list.oid().map(<[u8]>::to_vec))?;
         Some(())
     }
 
     fn set_policies(&mut self, mut value: Reader<'_>) -> Option<()> {
         let policies = value.sequence()?.repeat(|list| list.sequence()?.expect(OID))?;
-        policies.iter().all(|oid| der::is_oid(oid.0) && self.policies.insert(oid.0.to_vec())).then_some(())
+        policies
+            .iter()
+            .all(|oid| der::is_oid(oid.0) && self.policies.insert(oid.0.to_vec()))
+            .then_some(())
     }
 
     fn set_policy_mappings(&mut self, mut value: Reader<'_>) -> Option<()> {

@@ -1,22 +1,25 @@
 //! Host name matching, following Go's `Certificate.VerifyHostname`.
 //!
-//! Only subject alternative names count. A wildcard must be the whole first label and matches exactly one label. There is
-//! no minimum number of labels after it, so `*.etcd` matches `etcd-2.etcd`.
+//! Only subject alternative names count. A wildcard must be the whole first label and matches
+//! exactly one label. There is no minimum number of labels after it, so `*.etcd` matches
+//! `etcd-2.etcd`.
 
-use super::{Certificate, CertNames};
+use super::{CertNames, Certificate};
 use std::net::IpAddr;
 
 /// An error reports the number of names instead of listing them if there are at least this many.
 const LISTED_MAX: usize = 100;
 
 impl Certificate {
-    /// Checks that the certificate is valid for `host`, a DNS name or an IP address with optional brackets.
+    /// Checks that the certificate is valid for `host`, a DNS name or an IP address with optional
+    /// brackets.
     ///
     /// # Errors
     /// Returns Go's message if no SAN matches.
     pub fn verify_hostname(&self, host: &str) -> Result<(), String> {
         let names = self.names();
-        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let unbracketed =
+            host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let (host, is_valid) = match unbracketed.parse::<IpAddr>() {
             Ok(ip) => (unbracketed, names.ips.contains(&ip.to_canonical())),
             Err(_) => (host, names.dns.iter().any(|pattern| matches(pattern, host))),
@@ -41,9 +44,14 @@ impl CertNames {
         };
         match (valid.len(), valid.join(", ").as_str()) {
             (0, _) if is_ip => {
-                format!("x509: cannot validate certificate for {host} because it doesn't contain any IP SANs")
+                format!(
+                    "x509: cannot validate certificate for {host} because it doesn't contain any \
+                     IP SANs"
+                )
             }
-            (_, "") => format!("x509: certificate is not valid for any names, but wanted to match {host}"),
+            (_, "") => {
+                format!("x509: certificate is not valid for any names, but wanted to match {host}")
+            }
             (count @ LISTED_MAX.., _) => {
                 format!("x509: certificate is valid for {count} {kind}, but none matched {host}")
             }
@@ -52,9 +60,11 @@ impl CertNames {
     }
 }
 
-/// Returns whether a DNS SAN matches `host`. Names that are not well-formed host names are compared literally.
+/// Returns whether a DNS SAN matches `host`. Names that are not well-formed host names are compared
+/// literally.
 fn matches(pattern: &str, host: &str) -> bool {
-    if is_hostname(pattern.strip_prefix("*.").unwrap_or(pattern)) && is_hostname(host.strip_suffix('.').unwrap_or(host))
+    if is_hostname(pattern.strip_prefix("*.").unwrap_or(pattern))
+        && is_hostname(host.strip_suffix('.').unwrap_or(host))
     {
         labels_match(pattern, host)
     } else {

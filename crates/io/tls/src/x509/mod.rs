@@ -1,7 +1,8 @@
 //! X.509 parsing and verification with the same results and error messages as Go's `crypto/x509`.
 //!
-//! A cluster that migrates from Go etcd keeps its certificates, so stricter rules cause an outage and laxer rules a
-//! privilege escalation. `verify/tests.rs` compares this module with Go on generated chains.
+//! A cluster that migrates from Go etcd keeps its certificates, so stricter rules cause an outage
+//! and laxer rules a privilege escalation. `verify/tests.rs` compares this module with Go on
+//! generated chains.
 
 mod certificate;
 mod chain;

@@ -1,7 +1,8 @@
 //! Certificate policy validation (RFC 5280, section 6.1).
 //!
-//! etcd accepts any policy, so a chain fails only if a CA requires an explicit policy and no policy is valid from the top
-//! of the chain to the leaf. Deciding that takes only the deepest level of the RFC's policy tree.
+//! etcd accepts any policy, so a chain fails only if a CA requires an explicit policy and no policy
+//! is valid from the top of the chain to the leaf. Deciding that takes only the deepest level of
+//! the RFC's policy tree.
 
 use super::Certificate;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,19 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The OID of `anyPolicy`, 2.5.29.32.0.
 const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
 
-/// Returns whether `chain`, which starts with the leaf and ends with the root, satisfies its policy constraints.
+/// Returns whether `chain`, which starts with the leaf and ends with the root, satisfies its policy
+/// constraints.
 pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
     // The root's own policies and policy constraints are ignored.
     let [leaf, intermediates @ .., _root] = chain else { return true };
     // Each counter is the number of certificates after which the restriction takes effect.
     let [mut require_explicit, mut inhibit_mapping, mut inhibit_any] = [chain.len(); 3];
-    // The policies that the next certificate may assert. `None` after a certificate without policies.
+    // The policies that the next certificate may assert. `None` after a certificate without
+    // policies.
     let mut expected = Some(BTreeSet::from([ANY_POLICY]));
 
     for ca in intermediates.iter().rev() {
         let extensions = &ca.extensions;
         let is_self_issued = ca.issuer.raw == ca.subject.raw;
-        expected = expected.and_then(|expected| valid_policies(ca, expected, inhibit_any > 0 || is_self_issued));
+        expected = expected
+            .and_then(|expected| valid_policies(ca, expected, inhibit_any > 0 || is_self_issued));
         if let Some(policies) = &mut expected {
             let mut mappings = BTreeMap::<&[u8], Vec<&[u8]>>::new();
             for (from, to) in &extensions.policy_mappings {
@@ -56,10 +60,12 @@ fn valid_policies<'a>(
     mut expected: BTreeSet<&'a [u8]>,
     may_assert_any: bool,
 ) -> Option<BTreeSet<&'a [u8]>> {
-    let asserted = Some(&certificate.extensions.policies).filter(|policies| !policies.is_empty())?;
+    let asserted =
+        Some(&certificate.extensions.policies).filter(|policies| !policies.is_empty())?;
     let specific = asserted.iter().map(Vec::as_slice).filter(|policy| *policy != ANY_POLICY);
-    let mut valid: BTreeSet<_> =
-        specific.filter(|policy| expected.contains(policy) || expected.contains(ANY_POLICY)).collect();
+    let mut valid: BTreeSet<_> = specific
+        .filter(|policy| expected.contains(policy) || expected.contains(ANY_POLICY))
+        .collect();
     if may_assert_any && asserted.contains(ANY_POLICY) {
         valid.append(&mut expected);
     }

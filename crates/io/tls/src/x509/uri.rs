@@ -15,13 +15,18 @@ impl Uri {
     /// Returns `None` for a URI that makes Go reject the certificate.
     pub(super) fn parse(text: &str) -> Option<Uri> {
         let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
-        if rest.starts_with(':') || rest.contains(|c: char| c.is_ascii_control()) || !has_valid_escapes(fragment) {
+        if rest.starts_with(':')
+            || rest.contains(|c: char| c.is_ascii_control())
+            || !has_valid_escapes(fragment)
+        {
             return None;
         }
         let is_scheme = |scheme: &str| {
-            scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && consists_of_alphanumerics_and(scheme, "+-.")
+            scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+                && consists_of_alphanumerics_and(scheme, "+-.")
         };
-        let (scheme, rest) = rest.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", rest));
+        let (scheme, rest) =
+            rest.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", rest));
         let rest = rest.split_once('?').map_or(rest, |(rest, _query)| rest);
         let (host, path) = match rest.strip_prefix("//") {
             Some(rest) => {
@@ -42,8 +47,12 @@ impl Uri {
     /// # Errors
     /// The URI has no host, or its host is an IP address.
     pub(super) fn domain(&self) -> Result<&str, String> {
-        let unmatchable =
-            |kind| format!("URI with {kind} ({}) cannot be matched against constraints", gocompat::quote(&self.text));
+        let unmatchable = |kind| {
+            format!(
+                "URI with {kind} ({}) cannot be matched against constraints",
+                gocompat::quote(&self.text)
+            )
+        };
         let domain = self.host.rsplit_once(':').map_or(&*self.host, |(domain, _port)| domain);
         if self.host.is_empty() {
             Err(unmatchable("empty host"))
@@ -51,7 +60,11 @@ impl Uri {
             Err(unmatchable("IP"))
         } else if domain.contains(':') || (domain != self.host && domain.contains(']')) {
             let cause = if domain.contains(':') { "too many colons" } else { "unexpected ']'" };
-            Err(format!("cannot parse URI host {}: address {}: {cause} in address", gocompat::quote(&self.host), self.host))
+            Err(format!(
+                "cannot parse URI host {}: address {}: {cause} in address",
+                gocompat::quote(&self.host),
+                self.host
+            ))
         } else {
             Ok(domain)
         }
@@ -66,18 +79,21 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
     let (name, port) = match host.strip_prefix('[') {
         Some(literal) => {
             let (address, port) = literal.rsplit_once(']')?;
-            let (address, zone) = address.split_once("%25").map_or((address, None), |(ip, zone)| (ip, Some(zone)));
+            let (address, zone) =
+                address.split_once("%25").map_or((address, None), |(ip, zone)| (ip, Some(zone)));
             address.parse::<Ipv6Addr>().ok().filter(|_| zone != Some(""))?;
             (literal, if port.is_empty() { port } else { port.strip_prefix(':')? })
         }
         None => {
-            let is_web = scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
+            let is_web =
+                scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
             let split = if is_web { host.split_once(':') } else { host.rsplit_once(':') };
             (host, split.map_or("", |(_, port)| port))
         }
     };
     // Other escapes in a host stand for non-ASCII bytes, which a domain cannot contain.
-    let is_valid = name.split("%25").all(|part| consists_of_alphanumerics_and(part, "-_.~!$&'()*+,;=:]<>\""));
+    let is_valid =
+        name.split("%25").all(|part| consists_of_alphanumerics_and(part, "-_.~!$&'()*+,;=:]<>\""));
     (is_valid && port.bytes().all(|byte| byte.is_ascii_digit())).then(|| host.replace("%25", "%"))
 }
 
@@ -86,5 +102,7 @@ fn consists_of_alphanumerics_and(text: &str, others: &str) -> bool {
 }
 
 fn has_valid_escapes(text: &str) -> bool {
-    text.split('%').skip(1).all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
+    text.split('%')
+        .skip(1)
+        .all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }

@@ -1,12 +1,14 @@
-//! JSON Web Tokens (RFC 7519), compatible with Go etcd and golang-jwt. The claims are `username`, `revision` and `exp`. Only the configured signing method is accepted, and there is no leeway for clock skew.
+//! JSON Web Tokens (RFC 7519), compatible with Go etcd and golang-jwt. The claims are `username`,
+//! `revision` and `exp`. Only the configured signing method is accepted, and there is no leeway for
+//! clock skew.
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, ParsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use serde_json::{Value, json};
 use member::access::User;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tls::keys::{Hash, PublicKey, RsaPrivateKey, Scheme};
@@ -41,15 +43,24 @@ const METHODS: &[Method] = &[
     Method { name: "PS512", kind: Kind::Rsa(Scheme::RsaPss(Hash::Sha512)) },
     Method {
         name: "ES256",
-        kind: Kind::Ec(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED),
+        kind: Kind::Ec(
+            &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
+            &signature::ECDSA_P256_SHA256_FIXED,
+        ),
     },
     Method {
         name: "ES384",
-        kind: Kind::Ec(&signature::ECDSA_P384_SHA384_FIXED_SIGNING, &signature::ECDSA_P384_SHA384_FIXED),
+        kind: Kind::Ec(
+            &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
+            &signature::ECDSA_P384_SHA384_FIXED,
+        ),
     },
     Method {
         name: "ES512",
-        kind: Kind::Ec(&signature::ECDSA_P521_SHA512_FIXED_SIGNING, &signature::ECDSA_P521_SHA512_FIXED),
+        kind: Kind::Ec(
+            &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
+            &signature::ECDSA_P521_SHA512_FIXED,
+        ),
     },
     Method { name: "EdDSA", kind: Kind::Ed },
     Method { name: "HS256", kind: Kind::Hmac(hmac::HMAC_SHA256) },
@@ -88,8 +99,10 @@ impl Jwt {
     /// # Errors
     /// An option or key is invalid.
     pub fn new(options: &BTreeMap<&str, &str>) -> Result<Jwt, String> {
-        let unknown: Vec<_> =
-            options.keys().filter(|key| !["sign-method", "pub-key", "priv-key", "ttl"].contains(key)).collect();
+        let unknown: Vec<_> = options
+            .keys()
+            .filter(|key| !["sign-method", "pub-key", "priv-key", "ttl"].contains(key))
+            .collect();
         if !unknown.is_empty() {
             warn!(keys = ?unknown, "unknown JWT options");
         }
@@ -98,20 +111,30 @@ impl Jwt {
             INVALID_OPTIONS.to_owned()
         };
         let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
-        let ttl = option("ttl").map_or(Ok(TTL_DEFAULT_NS), gocompat::parse_duration).map_err(|e| invalid(&e))?;
+        let ttl = option("ttl")
+            .map_or(Ok(TTL_DEFAULT_NS), gocompat::parse_duration)
+            .map_err(|e| invalid(&e))?;
         let read = |path: &str| tls::read_file(path).map_err(|e| invalid(&e));
         let public = option("pub-key").map(read).transpose()?.filter(|key| !key.is_empty());
         let private = option("priv-key").map(read).transpose()?.filter(|key| !key.is_empty());
-        let method = option("sign-method").and_then(|name| METHODS.iter().find(|method| method.name == name));
+        let method = option("sign-method")
+            .and_then(|name| METHODS.iter().find(|method| method.name == name));
         let method = method.ok_or_else(|| invalid("auth: invalid auth signature method"))?;
         Jwt::with_keys(method, ttl / 1_000_000_000, private.as_deref(), public.as_deref())
     }
 
-    fn with_keys(method: &Method, ttl_s: i64, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Jwt, String> {
+    fn with_keys(
+        method: &Method,
+        ttl_s: i64,
+        private: Option<&[u8]>,
+        public: Option<&[u8]>,
+    ) -> Result<Jwt, String> {
         let signer = private.map(|key| signer(method.kind, key)).transpose()?;
         let verifier = match (&signer, public) {
             (None, None) => return Err(MISSING_KEY.into()),
-            (Some(signer @ Signer::Hmac(_)), _) | (Some(signer), None) => signer.verifier(method.kind)?,
+            (Some(signer @ Signer::Hmac(_)), _) | (Some(signer), None) => {
+                signer.verifier(method.kind)?
+            }
             (_, Some(public)) => public_key(method.kind, public)?,
         };
         let jwt = Jwt { method: method.name, ttl_s, signer, verifier };
@@ -141,7 +164,8 @@ impl Jwt {
     /// # Errors
     /// See [`Jwt::sign`].
     pub fn sign_claims(&self, claims: &str) -> Result<String, api::Error> {
-        let verify_only = || api::Error::Other("auth: token signing attempted with verify-only key".into());
+        let verify_only =
+            || api::Error::Other("auth: token signing attempted with verify-only key".into());
         let signer = self.signer.as_ref().ok_or_else(verify_only)?;
         let header = json!({"alg": self.method, "typ": "JWT"}).to_string();
         let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
@@ -172,7 +196,8 @@ impl Jwt {
 /// Returns a JWT signer with a fixed, public HMAC key, for fuzzing.
 #[doc(hidden)]
 pub fn with_known_key() -> Jwt {
-    let method = METHODS.iter().find(|method| method.name == "HS256").expect("HS256 is a supported method");
+    let method =
+        METHODS.iter().find(|method| method.name == "HS256").expect("HS256 is a supported method");
     Jwt::with_keys(method, 300, Some(b"known"), None).expect("HMAC accepts any key")
 }
 
@@ -180,7 +205,8 @@ fn decode_object(text: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&BASE64.decode(text).ok()?).ok()
 }
 
-/// Checks the optional `exp` and `nbf` claims at one-second resolution. Returns `None` if the token is not valid at `now_s`.
+/// Checks the optional `exp` and `nbf` claims at one-second resolution. Returns `None` if the token
+/// is not valid at `now_s`.
 fn check_time_claims(claims: &serde_json::Map<String, Value>, now_s: i64) -> Option<()> {
     let number = |name: &str| match claims.get(name) {
         None => Some(None),
@@ -192,22 +218,28 @@ fn check_time_claims(claims: &serde_json::Map<String, Value>, now_s: i64) -> Opt
     (!expired && !early).then_some(())
 }
 
-/// Returns the contents of the first PEM block. Like golang-jwt, callers ignore its label and try each form of key.
+/// Returns the contents of the first PEM block. Like golang-jwt, callers ignore its label and try
+/// each form of key.
 fn pem(text: &[u8]) -> Result<Vec<u8>, String> {
     let block = tls::pem::blocks(text).next();
-    block.map(|block| block.der).ok_or_else(|| "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key".into())
+    block
+        .map(|block| block.der)
+        .ok_or_else(|| "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key".into())
 }
 
 /// Loads `priv-key`: an HMAC secret, or a PEM key in PKCS #1, PKCS #8 or SEC 1 form.
 fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
     let signer = match kind {
         Kind::Hmac(algorithm) => Ok(Signer::Hmac(Arc::new(hmac::Key::new(algorithm, key)))),
-        Kind::Rsa(scheme) => RsaPrivateKey::parse(&pem(key)?)
-            .and_then(|key| Ok(Signer::Rsa(key.ok_or("key is not a valid RSA private key")?, scheme))),
-        Kind::Ec(algorithm, _) => {
-            EcdsaKeyPair::from_private_key_der(algorithm, &pem(key)?).map(Signer::Ec).map_err(|e| e.to_string())
-        }
-        Kind::Ed => Ed25519KeyPair::from_pkcs8_maybe_unchecked(&pem(key)?).map(Signer::Ed).map_err(|e| e.to_string()),
+        Kind::Rsa(scheme) => RsaPrivateKey::parse(&pem(key)?).and_then(|key| {
+            Ok(Signer::Rsa(key.ok_or("key is not a valid RSA private key")?, scheme))
+        }),
+        Kind::Ec(algorithm, _) => EcdsaKeyPair::from_private_key_der(algorithm, &pem(key)?)
+            .map(Signer::Ec)
+            .map_err(|e| e.to_string()),
+        Kind::Ed => Ed25519KeyPair::from_pkcs8_maybe_unchecked(&pem(key)?)
+            .map(Signer::Ed)
+            .map_err(|e| e.to_string()),
     };
     signer.map_err(|e| format!("auth: priv-key cannot be used with this sign-method: {e}"))
 }
@@ -217,19 +249,27 @@ fn public_key(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
     match kind {
         // HMAC has no public key.
         Kind::Hmac(_) => Err(MISSING_KEY.into()),
-        _ => parse_verifier(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki()),
+        _ => {
+            parse_verifier(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki())
+        }
     }
 }
 
 /// Makes a verifier from a DER `SubjectPublicKeyInfo` or the raw form of an elliptic curve key.
 fn parse_verifier(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
-    let curve = |algorithm| ParsedPublicKey::new(algorithm, key).map(Verifier::Curve).map_err(unusable_public_key);
+    let curve = |algorithm| {
+        ParsedPublicKey::new(algorithm, key).map(Verifier::Curve).map_err(unusable_public_key)
+    };
     match kind {
         Kind::Rsa(scheme) => {
             let key = PublicKey::parse(key).map_err(unusable_public_key)?;
             key.check_scheme(scheme).map_err(unusable_public_key)?;
             // golang-jwt signs with a salt as long as the hash, but accepts any length.
-            let scheme = if let Scheme::RsaPss(hash) = scheme { Scheme::RsaPssAnySalt(hash) } else { scheme };
+            let scheme = if let Scheme::RsaPss(hash) = scheme {
+                Scheme::RsaPssAnySalt(hash)
+            } else {
+                scheme
+            };
             Ok(Verifier::Rsa(key, scheme))
         }
         Kind::Ec(_, algorithm) => curve(algorithm as &dyn signature::VerificationAlgorithm),
@@ -246,10 +286,12 @@ impl Signer {
         let failed = |_| "auth: failed to sign with priv-key".to_owned();
         Ok(match self {
             Signer::Hmac(key) => hmac::sign(key, message).as_ref().to_vec(),
-            Signer::Rsa(key, scheme) => {
-                key.sign(*scheme, message).ok_or("auth: priv-key is too small for this sign-method")?
+            Signer::Rsa(key, scheme) => key
+                .sign(*scheme, message)
+                .ok_or("auth: priv-key is too small for this sign-method")?,
+            Signer::Ec(pair) => {
+                pair.sign(&SystemRandom::new(), message).map_err(failed)?.as_ref().to_vec()
             }
-            Signer::Ec(pair) => pair.sign(&SystemRandom::new(), message).map_err(failed)?.as_ref().to_vec(),
             Signer::Ed(pair) => pair.sign(message).as_ref().to_vec(),
         })
     }
@@ -320,9 +362,14 @@ mod tests {
         for (method, private, public) in KEYS {
             let signer = jwt(method, Some(private), None).unwrap();
             let token = signer.sign("al\"ice", 7, NOW).unwrap();
-            let user = Some(User { name: "al\"ice".into(), revision: Some(7), login_revision: Some(7) });
+            let user =
+                Some(User { name: "al\"ice".into(), revision: Some(7), login_revision: Some(7) });
             let both = jwt(method, Some(private), public).unwrap();
-            for reader in [Some(&signer), Some(&both), public.map(|p| jwt(method, None, Some(p)).unwrap()).as_ref()] {
+            for reader in [
+                Some(&signer),
+                Some(&both),
+                public.map(|p| jwt(method, None, Some(p)).unwrap()).as_ref(),
+            ] {
                 let Some(reader) = reader else { continue };
                 assert_eq!(reader.user(&token, NOW + 59), user, "{method}");
                 assert_eq!(reader.user(&token, NOW + 60), None, "{method}");
@@ -335,11 +382,16 @@ mod tests {
 
     #[test]
     fn token_with_other_algorithm_is_rejected() {
-        let (small, large) =
-            (jwt("RS256", Some("rsa.key"), None).unwrap(), jwt("RS512", Some("rsa.key"), None).unwrap());
+        let (small, large) = (
+            jwt("RS256", Some("rsa.key"), None).unwrap(),
+            jwt("RS512", Some("rsa.key"), None).unwrap(),
+        );
         assert_eq!(large.user(&small.sign("root", 1, NOW).unwrap(), NOW), None);
-        let none =
-            format!("{}.{}.", BASE64.encode(r#"{"alg":"none"}"#), BASE64.encode(r#"{"username":"root","revision":1}"#));
+        let none = format!(
+            "{}.{}.",
+            BASE64.encode(r#"{"alg":"none"}"#),
+            BASE64.encode(r#"{"username":"root","revision":1}"#)
+        );
         assert_eq!(small.user(&none, NOW), None);
     }
 
@@ -348,14 +400,27 @@ mod tests {
     fn missing_or_malformed_claims_are_rejected() {
         let jwt = jwt("HS256", Some("hmac.key"), None).unwrap();
         let forge = |claims: &str| {
-            let signed = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256","typ":"JWT"}"#), BASE64.encode(claims));
+            let signed = format!(
+                "{}.{}",
+                BASE64.encode(r#"{"alg":"HS256","typ":"JWT"}"#),
+                BASE64.encode(claims)
+            );
             let signature = jwt.signer.as_ref().unwrap().sign(signed.as_bytes()).unwrap();
             format!("{signed}.{}", BASE64.encode(signature))
         };
         let user = |claims: &str| jwt.user(&forge(claims), NOW);
-        let root =
-            |revision| Some(User { name: "root".into(), revision: Some(revision), login_revision: Some(revision) });
-        assert_eq!(user(r#"{"username":"root","revision":3}"#), root(3), "the exp claim is optional");
+        let root = |revision| {
+            Some(User {
+                name: "root".into(),
+                revision: Some(revision),
+                login_revision: Some(revision),
+            })
+        };
+        assert_eq!(
+            user(r#"{"username":"root","revision":3}"#),
+            root(3),
+            "the exp claim is optional"
+        );
         assert_eq!(user(r#"{"username":"root","revision":3.9,"nbf":1800000000}"#), root(3));
         assert_eq!(user(r#"{"username":"root","revision":-1}"#), root(0));
         for claims in [
@@ -380,13 +445,19 @@ mod tests {
     #[test]
     fn invalid_keys_and_options_are_rejected() {
         let error = |method, private, public| jwt(method, private, public).err();
-        assert_eq!(error("RS256", Some("rsa.key"), Some("ec256.pub")).map(|e| e.len() > 10), Some(true));
+        assert_eq!(
+            error("RS256", Some("rsa.key"), Some("ec256.pub")).map(|e| e.len() > 10),
+            Some(true)
+        );
         assert_eq!(error("ES256", Some("ec384.key"), None).map(|e| e.len() > 10), Some(true));
         assert_eq!(error("ES256", None, None).as_deref(), Some(MISSING_KEY));
         assert_eq!(error("HS256", None, Some("rsa.pub")).as_deref(), Some(MISSING_KEY));
         assert_eq!(error("none", Some("rsa.key"), None).as_deref(), Some(INVALID_OPTIONS));
         assert_eq!(error("RS256", Some("no such file"), None).as_deref(), Some(INVALID_OPTIONS));
-        assert_eq!(Jwt::new(&BTreeMap::from([("ttl", "x")])).err().as_deref(), Some(INVALID_OPTIONS));
+        assert_eq!(
+            Jwt::new(&BTreeMap::from([("ttl", "x")])).err().as_deref(),
+            Some(INVALID_OPTIONS)
+        );
         let other = Ed25519KeyPair::generate().unwrap();
         let verifier = parse_verifier(Kind::Ed, other.public_key().as_ref()).unwrap();
         let pair = Jwt { verifier, ..jwt("EdDSA", Some("ed.key"), None).unwrap() };
@@ -408,12 +479,16 @@ mod tests {
         }
     }
 
-    /// The token was signed by `openssl dgst -sigopt rsa_pss_saltlen:max`, as golang-jwt did before version 4.
+    /// The token was signed by `openssl dgst -sigopt rsa_pss_saltlen:max`, as golang-jwt did before
+    /// version 4.
     #[test]
     fn pss_signatures_may_have_any_salt_length() {
         let token = std::fs::read_to_string(file("max-salt.token")).unwrap();
         let user = jwt("PS256", None, Some("rsa1024.crt")).unwrap().user(token.trim(), NOW);
-        assert_eq!(user, Some(User { name: "root".into(), revision: Some(1), login_revision: Some(1) }));
+        assert_eq!(
+            user,
+            Some(User { name: "root".into(), revision: Some(1), login_revision: Some(1) })
+        );
     }
 
     #[test]

@@ -1,13 +1,16 @@
-//! Verifies and hashes passwords before a request is proposed (etcd `Authenticate`, `UserAdd`, `UserChangePassword`). Plaintext passwords never reach the core thread, so they cannot appear in the raft log or in log messages.
+//! Verifies and hashes passwords before a request is proposed (etcd `Authenticate`, `UserAdd`,
+//! `UserChangePassword`). Plaintext passwords never reach the core thread, so they cannot appear in
+//! the raft log or in log messages.
 
 use super::super::handler::Handler;
 use api::Error;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use member::{Request, Response, Principal};
+use member::{Principal, Request, Response};
 use store::Applied;
 
-/// Verifies a name and password and returns a token. Starts over if the auth revision changed meanwhile, because the password may have changed.
+/// Verifies a name and password and returns a token. Starts over if the auth revision changed
+/// meanwhile, because the password may have changed.
 pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Response, Error> {
     let auth = &handler.shared.auth;
     read_barrier(handler).await?;
@@ -25,26 +28,31 @@ pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Resp
             return Err(Error::AuthFailed);
         }
         let (name, simple_token) = (r.name.clone(), auth.provider.prefix()?);
-        let assign = pb::InternalAuthenticateRequest { name, simple_token, password: String::new() };
+        let assign =
+            pb::InternalAuthenticateRequest { name, simple_token, password: String::new() };
         let Response::TokenAssigned { response, auth_revision } =
             handler.call_core(Principal::Anonymous, Request::AssignToken(assign)).await?
         else {
             return Err(Error::Other("internal error: unexpected response to a login".into()));
         };
-        let response = auth.passwords.run(auth.issue_token(response, r.name.clone(), auth_revision)).await?;
+        let response =
+            auth.passwords.run(auth.issue_token(response, r.name.clone(), auth_revision)).await?;
         if applied.auth().revision() == handler.shared.applied.load().auth().revision() {
             return Ok(Response::Authenticate(response));
         }
     }
 }
 
-/// Performs a linearizable read, so that this member has applied everything committed before the call.
+/// Performs a linearizable read, so that this member has applied everything committed before the
+/// call.
 async fn read_barrier(handler: &Handler) -> Result<(), Error> {
     let linearize = Request::MemberList(pb::MemberListRequest { linearizable: true });
     handler.call_core(Principal::Member, linearize).await.map(drop)
 }
 
-/// Checks that the caller is an administrator before a new password is hashed, so that unauthorized requests cannot delay logins in the shared bcrypt pool. The authoritative check runs at apply time.
+/// Checks that the caller is an administrator before a new password is hashed, so that unauthorized
+/// requests cannot delay logins in the shared bcrypt pool. The authoritative check runs at apply
+/// time.
 ///
 /// # Errors
 /// The caller is not authorized, even after this member has caught up.
@@ -67,7 +75,9 @@ fn stored_password(applied: &Applied, name: &str) -> Result<Bytes, Error> {
     }
     let user = applied.auth().user(name).ok_or(Error::AuthFailed)?;
     match user.options.is_some_and(|options| options.no_password) {
-        true => Err(Error::Other("auth: authentication failed, password was given for no password user".into())),
+        true => Err(Error::Other(
+            "auth: authentication failed, password was given for no password user".into(),
+        )),
         false => Ok(user.password.clone()),
     }
 }
@@ -85,7 +95,8 @@ fn has_no_password(r: &pb::AuthUserAddRequest) -> bool {
     r.options.is_some_and(|options| options.no_password)
 }
 
-/// Replaces the request's plaintext password with `hashed`. The plaintext is cleared even for a user created with `no_password`.
+/// Replaces the request's plaintext password with `hashed`. The plaintext is cleared even for a
+/// user created with `no_password`.
 pub fn with_hash(request: Request, hashed: Option<String>) -> Request {
     match request {
         Request::UserAdd(r) => Request::UserAdd(pb::AuthUserAddRequest {
@@ -93,11 +104,13 @@ pub fn with_hash(request: Request, hashed: Option<String>) -> Request {
             hashed_password: hashed.unwrap_or_default(),
             ..r
         }),
-        Request::UserChangePassword(r) => Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
-            password: String::new(),
-            hashed_password: hashed.unwrap_or(r.hashed_password),
-            ..r
-        }),
+        Request::UserChangePassword(r) => {
+            Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                password: String::new(),
+                hashed_password: hashed.unwrap_or(r.hashed_password),
+                ..r
+            })
+        }
         other => other,
     }
 }
@@ -112,15 +125,26 @@ mod tests {
         let add = |no_password| {
             let options = Some(UserAddOptions { no_password });
             let name = "alice".into();
-            Request::UserAdd(pb::AuthUserAddRequest { name, password: "secret".into(), options, ..Default::default() })
+            Request::UserAdd(pb::AuthUserAddRequest {
+                name,
+                password: "secret".into(),
+                options,
+                ..Default::default()
+            })
         };
-        let change = pb::AuthUserChangePasswordRequest { password: "secret".into(), ..Default::default() };
-        for (request, hashed) in
-            [(add(false), Some("secret")), (add(true), None), (Request::UserChangePassword(change), Some("secret"))]
-        {
+        let change =
+            pb::AuthUserChangePasswordRequest { password: "secret".into(), ..Default::default() };
+        for (request, hashed) in [
+            (add(false), Some("secret")),
+            (add(true), None),
+            (Request::UserChangePassword(change), Some("secret")),
+        ] {
             assert_eq!(new_password(&request), hashed);
             let proposed = format!("{:?}", with_hash(request, hashed.map(|_| "hash".into())));
-            assert!(!proposed.contains("secret") && proposed.contains("hash\"") == hashed.is_some(), "{proposed}");
+            assert!(
+                !proposed.contains("secret") && proposed.contains("hash\"") == hashed.is_some(),
+                "{proposed}"
+            );
         }
     }
 }

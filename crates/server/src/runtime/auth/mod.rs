@@ -6,7 +6,8 @@
 //! core: applied token changes ─► provider
 //! ```
 //!
-//! Passwords are processed only in a bounded thread pool, so a flood of logins delays only other logins.
+//! Passwords are processed only in a bounded thread pool, so a flood of logins delays only other
+//! logins.
 
 mod jwt;
 mod login;
@@ -23,14 +24,15 @@ use crate::config::Config;
 use api::pb::etcdserverpb as pb;
 use grpc::Caller;
 use member::access::{Client, User};
-use member::{Fatal, TokenChange, Principal};
+use member::{Fatal, Principal, TokenChange};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
 use store::Applied;
 use tokio::time::{Instant, sleep};
 
-/// Initial delay before rechecking a token that this member may not have applied yet. The delay doubles, because forged tokens must stay cheap.
+/// Initial delay before rechecking a token that this member may not have applied yet. The delay
+/// doubles, because forged tokens must stay cheap.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// Maximum delay between checks while waiting for this member to catch up.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -53,12 +55,14 @@ pub enum AuthOutcome {
 }
 
 impl Auth {
-    /// Creates the token provider and starts the password pool. `timeout` is the request timeout (etcd `ReqTimeout`).
+    /// Creates the token provider and starts the password pool. `timeout` is the request timeout
+    /// (etcd `ReqTimeout`).
     ///
     /// # Errors
     /// The `--auth-token` options or key files are invalid.
     pub fn new(config: &Config, clock: Clock, timeout: Duration) -> Result<Auth, Fatal> {
-        let provider = Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::new)?;
+        let provider =
+            Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::new)?;
         Ok(Auth { provider, passwords: PasswordPool::start(config.bcrypt_cost)?, clock, timeout })
     }
 
@@ -67,7 +71,8 @@ impl Auth {
         self.provider.apply_token_change(change, self.clock.now_ms());
     }
 
-    /// Returns a job that produces the final login response with the current keys. See [`Provider::issue_token`].
+    /// Returns a job that produces the final login response with the current keys. See
+    /// [`Provider::issue_token`].
     pub fn issue_token(
         &self,
         response: pb::AuthenticateResponse,
@@ -77,48 +82,71 @@ impl Auth {
         self.provider.issue_token(response, user, auth_revision, self.clock.now_ms())
     }
 
-    /// Resolves the caller's credentials to a principal. A token takes precedence over a client certificate.
+    /// Resolves the caller's credentials to a principal. A token takes precedence over a client
+    /// certificate.
     pub fn try_authenticate(&self, caller: &Caller, applied: &Applied) -> AuthOutcome {
         if let Some(principal) = &caller.principal {
             return AuthOutcome::Resolved(principal.clone());
         }
-        let Some(token) = &caller.token else { return AuthOutcome::Resolved(certificate_principal(caller)) };
+        let Some(token) = &caller.token else {
+            return AuthOutcome::Resolved(certificate_principal(caller));
+        };
         let user = match self.provider.user(token, self.clock.now_ms()) {
             Some(user) => Ok(user),
             // Wait for an unknown token only if auth is enabled; otherwise the token is irrelevant.
-            None if applied.auth().is_enabled() && self.provider.may_be_unapplied(token, applied.index()) => {
+            None if applied.auth().is_enabled()
+                && self.provider.may_be_unapplied(token, applied.index()) =>
+            {
                 return AuthOutcome::NotYetApplied;
             }
             None if applied.auth().is_enabled() => Err(invalid_token(token)),
             None => Err(api::Error::InvalidAuthToken),
         };
-        AuthOutcome::Resolved(Principal::Client(Arc::new(Client { user, token: Some(token.clone()) })))
+        AuthOutcome::Resolved(Principal::Client(Arc::new(Client {
+            user,
+            token: Some(token.clone()),
+        })))
     }
 
-    /// Rechecks a token that was unknown when its request arrived. The member may have applied `auth enable` and the login while it caught up for a linearizable read.
+    /// Rechecks a token that was unknown when its request arrived. The member may have applied
+    /// `auth enable` and the login while it caught up for a linearizable read.
     pub fn reauthenticate(&self, principal: Principal, applied: &Applied) -> Principal {
         let Principal::Client(client) = &principal else { return principal };
-        let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else { return principal };
-        match self.provider.user(token, self.clock.now_ms()).filter(|_| applied.auth().is_enabled()) {
-            Some(user) => Principal::Client(Arc::new(Client { user: Ok(user), token: Some(token.clone()) })),
+        let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else {
+            return principal;
+        };
+        match self.provider.user(token, self.clock.now_ms()).filter(|_| applied.auth().is_enabled())
+        {
+            Some(user) => {
+                Principal::Client(Arc::new(Client { user: Ok(user), token: Some(token.clone()) }))
+            }
             None => principal,
         }
     }
 
-    /// Authenticates the caller without waiting. A token that this member has not applied yet is invalid.
+    /// Authenticates the caller without waiting. A token that this member has not applied yet is
+    /// invalid.
     pub fn authenticate_now(&self, caller: &Caller, applied: &Applied) -> Principal {
         match self.try_authenticate(caller, applied) {
             AuthOutcome::Resolved(principal) => principal,
             AuthOutcome::NotYetApplied => {
-                let user = Err(caller.token.as_deref().map_or(api::Error::InvalidAuthToken, invalid_token));
+                let user = Err(caller
+                    .token
+                    .as_deref()
+                    .map_or(api::Error::InvalidAuthToken, invalid_token));
                 let client = Client { user, token: caller.token.clone() };
                 Principal::Client(Arc::new(client))
             }
         }
     }
 
-    /// Authenticates the caller, waiting up to the request timeout for this member to apply the token's entry.
-    pub async fn authenticate(&self, caller: &Caller, applied: impl Fn() -> Arc<Applied>) -> Principal {
+    /// Authenticates the caller, waiting up to the request timeout for this member to apply the
+    /// token's entry.
+    pub async fn authenticate(
+        &self,
+        caller: &Caller,
+        applied: impl Fn() -> Arc<Applied>,
+    ) -> Principal {
         let (deadline, mut backoff) = (Instant::now() + self.timeout, BACKOFF_MIN);
         while Instant::now() < deadline {
             if let AuthOutcome::Resolved(principal) = self.try_authenticate(caller, &applied()) {
@@ -131,7 +159,8 @@ impl Auth {
     }
 }
 
-/// Logs an invalid token and returns the error. As in Go etcd, only a fingerprint of the token is logged.
+/// Logs an invalid token and returns the error. As in Go etcd, only a fingerprint of the token is
+/// logged.
 fn invalid_token(token: &str) -> api::Error {
     let sum = Sha256::digest(token);
     let fingerprint: String = sum.iter().take(6).map(|byte| format!("{byte:02x}")).collect();

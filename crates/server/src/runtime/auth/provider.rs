@@ -1,11 +1,12 @@
-//! The token providers that `--auth-token` selects: simple tokens stored by each member, self-contained JWTs, or none.
+//! The token providers that `--auth-token` selects: simple tokens stored by each member,
+//! self-contained JWTs, or none.
 
 use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
-use parking_lot::Mutex;
 use grpc::metrics::KeyFileStats;
 use member::access::User;
 use member::{TokenChange, Tokens, token_index};
+use parking_lot::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;
 
@@ -24,7 +25,8 @@ pub enum Provider {
 }
 
 impl Provider {
-    /// Creates a provider from the `--auth-token` value `kind[,option=value…]`, whose syntax is already validated.
+    /// Creates a provider from the `--auth-token` value `kind[,option=value…]`, whose syntax is
+    /// already validated.
     ///
     /// # Errors
     /// An option or key is invalid. The messages match Go etcd's.
@@ -34,7 +36,8 @@ impl Provider {
             "" => Ok(Provider::None),
             "jwt" => {
                 let options = parts.filter_map(|part| part.split_once('='));
-                let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+                let options =
+                    options.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
                 JwtKeys::new(options).map(Provider::Jwt)
             }
             _ => {
@@ -71,7 +74,8 @@ impl Provider {
 
     /// Returns whether an unknown token may have been assigned by an entry that is not applied yet.
     pub fn may_be_unapplied(&self, token: &str, applied: u64) -> bool {
-        matches!(self, Provider::Simple(_)) && token_index(token).is_some_and(|index| index >= applied)
+        matches!(self, Provider::Simple(_))
+            && token_index(token).is_some_and(|index| index >= applied)
     }
 
     /// Returns the random prefix for a new simple token, or an empty string for other providers.
@@ -85,7 +89,8 @@ impl Provider {
         }
     }
 
-    /// Returns a job that turns the applied login result into the client's response. It may sign a JWT, which is slow, so run it on the password pool.
+    /// Returns a job that turns the applied login result into the client's response. It may sign a
+    /// JWT, which is slow, so run it on the password pool.
     pub fn issue_token(
         &self,
         response: pb::AuthenticateResponse,
@@ -133,9 +138,12 @@ mod tests {
 
     #[test]
     fn prefix_is_sixteen_random_letters() {
-        let prefixes: std::collections::BTreeSet<String> = (0..100).map(|_| random_prefix().unwrap()).collect();
+        let prefixes: std::collections::BTreeSet<String> =
+            (0..100).map(|_| random_prefix().unwrap()).collect();
         assert_eq!(prefixes.len(), 100);
-        assert!(prefixes.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic())));
+        assert!(
+            prefixes.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic()))
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Implements `--discovery-token`: initial members find each other through another etcd cluster (etcd `v3discovery`).
+//! Implements `--discovery-token`: initial members find each other through another etcd cluster
+//! (etcd `v3discovery`).
 //!
 //! ```text
 //! /_etcd/registry/TOKEN/_config/size       the cluster size, set in advance
@@ -14,7 +15,8 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 const PREFIX: &str = "/_etcd/registry";
-/// Maximum exponent of the retry backoff, which grows from 2 s to 256 s. As in Go etcd, retries never stop.
+/// Maximum exponent of the retry backoff, which grows from 2 s to 256 s. As in Go etcd, retries
+/// never stop.
 const MAX_BACKOFF_EXPONENT: u32 = 8;
 
 /// The reason that discovery failed.
@@ -34,22 +36,29 @@ impl fmt::Display for DiscoveryError {
     }
 }
 
-/// Registers this member with the discovery service, waits for the others, and returns all initial members. `local` and the result use the `--initial-cluster` format.
+/// Registers this member with the discovery service, waits for the others, and returns all initial
+/// members. `local` and the result use the `--initial-cluster` format.
 ///
 /// # Errors
 /// Discovery failed. The message is Go etcd's, plus a hint.
 pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
     let failed = |error: &dyn fmt::Display| {
         format!(
-            "failed to join discovery cluster ({error}): a discovery token can bootstrap only one cluster; for a new cluster, generate a new token and put the cluster size under {PREFIX}/TOKEN/_config/size at {}",
+            "failed to join discovery cluster ({error}): a discovery token can bootstrap only one \
+             cluster; for a new cluster, generate a new token and put the cluster size under \
+             {PREFIX}/TOKEN/_config/size at {}",
             config.discovery_endpoints.join(",")
         )
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| failed(&e))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|e| failed(&e))?;
     info!("discovery-token" = config.discovery_token, "Bootstrapping cluster using v3 discovery.");
     runtime
         .block_on(async {
-            let client = Client::connect(client_config(config)).await.map_err(DiscoveryError::Client)?;
+            let client =
+                Client::connect(client_config(config)).await.map_err(DiscoveryError::Client)?;
             let mut discovery = Discovery {
                 client,
                 request_timeout: config.discovery_request_timeout,
@@ -63,20 +72,24 @@ pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
 }
 
 fn client_config(config: &Config) -> client::Config {
-    // etcd's help documents `name:password`. With --discovery-password, a colon is part of the name, as in Go.
+    // etcd's help documents `name:password`. With --discovery-password, a colon is part of the
+    // name, as in Go.
     let (name, password) = match config.discovery_user.split_once(':') {
         Some(both) if config.discovery_password.is_empty() => both,
         _ => (config.discovery_user.as_str(), config.discovery_password.as_str()),
     };
     let default = client::Config::default();
-    let positive_or = |bytes: i64, default| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default);
+    let positive_or = |bytes: i64, default| {
+        usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
+    };
     client::Config {
         endpoints: config.discovery_endpoints.clone(),
         tls: tls(config),
         dial_timeout: config.discovery_dial_timeout,
         keepalive_time: Some(config.discovery_keepalive_time),
         keepalive_timeout: config.discovery_keepalive_timeout,
-        user: (!name.is_empty() && !password.is_empty()).then(|| (name.to_owned(), password.to_owned())),
+        user: (!name.is_empty() && !password.is_empty())
+            .then(|| (name.to_owned(), password.to_owned())),
         token: Some(config.discovery_auth_token.clone()).filter(|token| !token.is_empty()),
         send_bytes_max: positive_or(config.discovery_max_request_bytes, default.send_bytes_max),
         recv_bytes_max: positive_or(config.discovery_max_recv_bytes, default.recv_bytes_max),
@@ -84,7 +97,8 @@ fn client_config(config: &Config) -> client::Config {
     }
 }
 
-/// Returns the TLS settings for the discovery client. With `None`, each endpoint's scheme decides whether TLS is used.
+/// Returns the TLS settings for the discovery client. With `None`, each endpoint's scheme decides
+/// whether TLS is used.
 fn tls(config: &Config) -> Option<tls::Settings> {
     let settings = tls::Settings {
         cert: config.discovery_cert.clone(),
@@ -140,7 +154,8 @@ impl Discovery {
         tokio::time::sleep(wait).await;
     }
 
-    /// Returns the registered members, the expected cluster size and the revision of the read. Retries until the discovery service responds.
+    /// Returns the registered members, the expected cluster size and the revision of the read.
+    /// Retries until the discovery service responds.
     async fn check(&mut self) -> Result<(Registry, usize, i64), DiscoveryError> {
         loop {
             match self.fetch_registry().await {
@@ -182,8 +197,11 @@ impl Discovery {
 
     async fn register(&mut self, local: &str) {
         let key = self.own_key.clone();
-        let request =
-            pb::PutRequest { key: key.clone().into(), value: local.to_owned().into(), ..pb::PutRequest::default() };
+        let request = pb::PutRequest {
+            key: key.clone().into(),
+            value: local.to_owned().into(),
+            ..pb::PutRequest::default()
+        };
         while let Err(e) = self.client().put(request.clone()).await {
             self.back_off("register member itself", &e).await;
         }
@@ -191,7 +209,12 @@ impl Discovery {
         info!("memberKey" = key, "memberInfo" = local, "register member itself successfully");
     }
 
-    async fn wait_for_others(&self, registry: &mut Registry, size: usize, revision: i64) -> Result<(), Error> {
+    async fn wait_for_others(
+        &self,
+        registry: &mut Registry,
+        size: usize,
+        revision: i64,
+    ) -> Result<(), Error> {
         let prefix = members_prefix(&self.token);
         let request = pb::WatchCreateRequest {
             range_end: prefix_end(&prefix).into(),
@@ -200,7 +223,11 @@ impl Discovery {
             ..pb::WatchCreateRequest::default()
         };
         let mut watch = self.client.watch(request);
-        info!("clusterSize" = size, "found-peers" = registry.members.len(), "waiting for peers from discovery service");
+        info!(
+            "clusterSize" = size,
+            "found-peers" = registry.members.len(),
+            "waiting for peers from discovery service"
+        );
         while registry.members.len() < size {
             let ended = || Error::WatchCanceled("the discovery service closed the watch".into());
             let response = watch.next().await?.ok_or_else(ended)?;
@@ -221,11 +248,16 @@ fn parse_size(value: &[u8]) -> Option<usize> {
     size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size > 0)
 }
 
-/// Computes the initial cluster from raw discovery service data, for fuzzing. `local` is this member's registry key.
+/// Computes the initial cluster from raw discovery service data, for fuzzing. `local` is this
+/// member's registry key.
 ///
 /// # Errors
 /// The size or a peer URL is invalid, or the cluster is full.
-pub fn parse_discovery_members(size: &[u8], local: &str, members: &[KeyValue]) -> Result<String, String> {
+pub fn parse_discovery_members(
+    size: &[u8],
+    local: &str,
+    members: &[KeyValue],
+) -> Result<String, String> {
     let size = parse_size(size).ok_or("discovery: size key is bad")?;
     let mut registry = Registry::default();
     members.iter().for_each(|kv| registry.add(kv));
@@ -244,7 +276,8 @@ fn prefix_end(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// The members registered with the discovery service, as (create revision, key, value) in registration order.
+/// The members registered with the discovery service, as (create revision, key, value) in
+/// registration order.
 #[derive(Debug, Default)]
 struct Registry {
     members: Vec<(i64, String, String)>,
@@ -266,13 +299,15 @@ impl Registry {
         warn!("memberKey" = key, "memberInfo" = value, "{message}");
     }
 
-    /// Returns whether the member with key `local` is, or can still become, one of the first `size` to register.
+    /// Returns whether the member with key `local` is, or can still become, one of the first `size`
+    /// to register.
     fn can_join(&self, local: &str, size: usize) -> bool {
         self.members.len() < size || self.members[..size].iter().any(|(_, key, _)| key == local)
     }
 
     fn initial_cluster(&self, size: usize) -> Result<String, DiscoveryError> {
-        let initial_members: Vec<&str> = self.members.iter().take(size).map(|(.., value)| value.as_str()).collect();
+        let initial_members: Vec<&str> =
+            self.members.iter().take(size).map(|(.., value)| value.as_str()).collect();
         let text = initial_members.join(",");
         match crate::config::parse_urls_map(&text) {
             Ok(_) => Ok(text),
@@ -286,7 +321,12 @@ mod tests {
     use super::*;
 
     fn kv(key: &str, value: &str, create_revision: i64) -> KeyValue {
-        KeyValue { key: key.to_owned().into(), value: value.to_owned().into(), create_revision, ..KeyValue::default() }
+        KeyValue {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            create_revision,
+            ..KeyValue::default()
+        }
     }
 
     #[test]
@@ -295,10 +335,12 @@ mod tests {
         let plain = client_config(&config);
         assert_eq!((plain.tls, plain.user, plain.token), (None, None, None));
         assert_eq!((plain.dial_timeout.as_secs(), plain.keepalive_timeout.as_secs()), (2, 6));
-        let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    dial-timeout: 11000000000\n    \
-                    keepalive-time: 12000000000\n    keepalive-timeout: 13000000000\n    max-request-bytes: 14\n    \
-                    max-recv-bytes: 15\n    auth: {username: u, password: p, token: k}\n    secure: {cert: c, key: kk, \
-                    cacert: a, server-name: nn, insecure-skip-tls-verify: true}\n";
+        let text = "discovery-config:\n  token: t\n  client:\n    endpoints: [a:1]\n    \
+                    dial-timeout: 11000000000\n    keepalive-time: 12000000000\n    \
+                    keepalive-timeout: 13000000000\n    max-request-bytes: 14\n    \
+                    max-recv-bytes: 15\n    auth: {username: u, password: p, token: k}\n    \
+                    secure: {cert: c, key: kk, cacert: a, server-name: nn, \
+                    insecure-skip-tls-verify: true}\n";
         crate::config::read_file(text, &mut config).unwrap();
         let actual = client_config(&config);
         assert_eq!(actual.endpoints, ["a:1"]);
@@ -316,7 +358,11 @@ mod tests {
         };
         assert_eq!(actual.tls, Some(expected));
         config = Config { discovery_insecure_transport: false, ..Config::default() };
-        assert_eq!(client_config(&config).tls, Some(tls::Settings::default()), "TLS should be enabled even without certificate files");
+        assert_eq!(
+            client_config(&config).tls,
+            Some(tls::Settings::default()),
+            "TLS should be enabled even without certificate files"
+        );
         config = Config { discovery_user: "u:p".into(), ..Config::default() };
         assert_eq!(client_config(&config).user, Some(("u".into(), "p".into())));
     }
@@ -334,10 +380,19 @@ mod tests {
             registry.add(&kv(key, value, revision));
         }
         assert_eq!(registry.initial_cluster(2).unwrap(), "a=http://a:1,b=http://b:1,b=http://b:2");
-        assert!(registry.can_join("a", 2) && registry.can_join("b", 2) && !registry.can_join("c", 2));
-        assert!(registry.can_join("c", 3) && registry.can_join("new", 4) && !registry.can_join("new", 3));
+        assert!(
+            registry.can_join("a", 2) && registry.can_join("b", 2) && !registry.can_join("c", 2)
+        );
+        assert!(
+            registry.can_join("c", 3)
+                && registry.can_join("new", 4)
+                && !registry.can_join("new", 3)
+        );
         registry.add(&kv("d", "d=nowhere", 10));
-        assert!(matches!(registry.initial_cluster(4), Err(DiscoveryError::Permanent("discovery: invalid peer URL"))));
+        assert!(matches!(
+            registry.initial_cluster(4),
+            Err(DiscoveryError::Permanent("discovery: invalid peer URL"))
+        ));
     }
 
     #[test]

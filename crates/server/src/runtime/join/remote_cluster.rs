@@ -1,7 +1,8 @@
-//! Validates the bootstrap flags against the cluster that a peer reports, and suggests commands that fix a mismatch.
+//! Validates the bootstrap flags against the cluster that a peer reports, and suggests commands
+//! that fix a mismatch.
 
 use super::super::peers::url_strings;
-use crate::config::{self, Config, UrlsMap, Url};
+use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::member_id;
 use grpc::peer::MemberInfo;
 use member::member::InitialCluster;
@@ -16,27 +17,37 @@ pub struct RemoteCluster {
 }
 
 impl RemoteCluster {
-    /// Checks whether the local member may bootstrap a new cluster although this one answered at `url`. Returns a warning
-    /// if this is a different cluster. That is usually a mistake, but it is also how a cluster is rebuilt member by member
-    /// on its old addresses, and the cluster IDs keep the two apart.
+    /// Checks whether the local member may bootstrap a new cluster although this one answered at
+    /// `url`. Returns a warning if this is a different cluster. That is usually a mistake, but it
+    /// is also how a cluster is rebuilt member by member on its old addresses, and the cluster IDs
+    /// keep the two apart.
     ///
     /// # Errors
-    /// This cluster knows the local member as one that has already served (etcd `isMemberBootstrapped`).
-    pub fn check_bootstrap(&self, config: &Config, url: &Url, initial: &InitialCluster) -> Result<Option<String>, String> {
+    /// This cluster knows the local member as one that has already served (etcd
+    /// `isMemberBootstrapped`).
+    pub fn check_bootstrap(
+        &self,
+        config: &Config,
+        url: &Url,
+        initial: &InitialCluster,
+    ) -> Result<Option<String>, String> {
         let own = self.members.iter().find(|m| m.id == initial.id);
         let unstarted = self.members.iter().all(|m| m.client_urls.is_empty());
         match own {
-            Some(own) if !own.client_urls.is_empty() => Err(self.already_bootstrapped_error(own, config)),
+            Some(own) if !own.client_urls.is_empty() => {
+                Err(self.already_bootstrapped_error(own, config))
+            }
             Some(_) if self.id == initial.cluster_id => Ok(None),
             _ if unstarted => Ok(Some(format!(
-                "{url} is bootstrapping cluster {:x}, but these flags bootstrap cluster {:x}: start all initial members \
-                 with the same --initial-cluster and --initial-cluster-token, and with empty data directories. It \
-                 reports: {self}",
+                "{url} is bootstrapping cluster {:x}, but these flags bootstrap cluster {:x}: \
+                 start all initial members with the same --initial-cluster and \
+                 --initial-cluster-token, and with empty data directories. It reports: {self}",
                 self.id, initial.cluster_id
             ))),
             _ => Ok(Some(format!(
-                "--initial-cluster-state=new bootstraps cluster {:x}, but {url} belongs to the running cluster {:x}. To \
-                 join that cluster instead, stop this member, remove {}, and {}",
+                "--initial-cluster-state=new bootstraps cluster {:x}, but {url} belongs to the \
+                 running cluster {:x}. To join that cluster instead, stop this member, remove {}, \
+                 and {}",
                 initial.cluster_id,
                 self.id,
                 config.data_path().display(),
@@ -45,10 +56,13 @@ impl RemoteCluster {
         }
     }
 
-    /// Returns the error for a member that has run before but restarted without its WAL: Go etcd's text, plus recovery steps.
+    /// Returns the error for a member that has run before but restarted without its WAL: Go etcd's
+    /// text, plus recovery steps.
     fn already_bootstrapped_error(&self, own: &MemberInfo, config: &Config) -> String {
         format!(
-            "member {:x} has already been bootstrapped: it is a member of the cluster at {}, but its data directory {} has no WAL. Start it with its original data. If the data is lost, re-add the member: `etcdctl --endpoints={} member remove {:x}`, then {}",
+            "member {:x} has already been bootstrapped: it is a member of the cluster at {}, but \
+             its data directory {} has no WAL. Start it with its original data. If the data is \
+             lost, re-add the member: `etcdctl --endpoints={} member remove {:x}`, then {}",
             own.id,
             self.endpoints(),
             config.data_path().display(),
@@ -65,7 +79,8 @@ impl RemoteCluster {
 
     /// Returns the cluster's client URLs in the format of `etcdctl --endpoints`.
     fn endpoints(&self) -> String {
-        let urls: Vec<&str> = self.members.iter().flat_map(|m| &m.client_urls).map(String::as_str).collect();
+        let urls: Vec<&str> =
+            self.members.iter().flat_map(|m| &m.client_urls).map(String::as_str).collect();
         urls.join(",")
     }
 
@@ -73,7 +88,8 @@ impl RemoteCluster {
     fn join_instructions(&self, config: &Config) -> String {
         let own = url_strings(&config.initial_advertise_peer_urls);
         let member = self.members.iter().find(|m| m.peer_urls == own);
-        let mut all: Vec<String> = self.members.iter().filter(|m| m.peer_urls != own).flat_map(named_urls).collect();
+        let mut all: Vec<String> =
+            self.members.iter().filter(|m| m.peer_urls != own).flat_map(named_urls).collect();
         all.extend(own.iter().map(|url| format!("{}={url}", config.name)));
         let add = format!(
             "run `etcdctl --endpoints={} member add {} --peer-urls={}`, then ",
@@ -88,18 +104,21 @@ impl RemoteCluster {
         )
     }
 
-    /// Returns the ID that the cluster gave to the local member. Every name must have the URLs that the cluster knows (etcd
-    /// `ValidateClusterAndAssignIDs`).
+    /// Returns the ID that the cluster gave to the local member. Every name must have the URLs that
+    /// the cluster knows (etcd `ValidateClusterAndAssignIDs`).
     ///
-    /// As in Go etcd, a member that has served may rejoin without its WAL, because that can be the only way to regain a
-    /// quorum. It has forgotten its votes and acknowledgements, so this logs a warning.
+    /// As in Go etcd, a member that has served may rejoin without its WAL, because that can be the
+    /// only way to regain a quorum. It has forgotten its votes and acknowledgements, so this logs a
+    /// warning.
     ///
     /// # Errors
-    /// The configured members do not match the cluster. The message is Go etcd's, plus instructions for joining.
+    /// The configured members do not match the cluster. The message is Go etcd's, plus instructions
+    /// for joining.
     pub fn assign_ids(&self, config: &Config, urls_map: &UrlsMap) -> Result<u64, String> {
         let invalid = |reason: String| {
             format!(
-                "error validating peerURLs {self}: {reason}. To add this member to that cluster, {}",
+                "error validating peerURLs {self}: {reason}. To add this member to that cluster, \
+                 {}",
                 self.join_instructions(config)
             )
         };
@@ -134,12 +153,15 @@ impl RemoteCluster {
         urls_map: &'n UrlsMap,
         deadline: Instant,
     ) -> Result<&'n str, String> {
-        let urls: Result<Vec<Url>, String> = member.peer_urls.iter().map(|url| Url::parse(url)).collect();
+        let urls: Result<Vec<Url>, String> =
+            member.peer_urls.iter().map(|url| Url::parse(url)).collect();
         let mut urls = urls?;
         urls.sort();
         // Compare in Go etcd's order, so that the same "last resolver error" is reported.
         let mut locals: Vec<_> = urls_map.iter().collect();
-        locals.sort_by_key(|(_, urls)| member_id(&url_strings(urls), &config.initial_cluster_token, None));
+        locals.sort_by_key(|(_, urls)| {
+            member_id(&url_strings(urls), &config.initial_cluster_token, None)
+        });
         let mut last_error = String::new();
         for (name, local) in locals {
             match config::check_urls_equal(&urls, local, deadline) {
@@ -148,7 +170,8 @@ impl RemoteCluster {
             }
         }
         Err(format!(
-            "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error ({last_error})",
+            "PeerURLs: no match found for existing member ({:x}, [{}]), last resolver error \
+             ({last_error})",
             member.id,
             member.peer_urls.join(" ")
         ))
@@ -167,9 +190,11 @@ impl RemoteCluster {
     }
 }
 
-/// Returns a member's `name=url` pairs. A member that has never started has no name, so its ID is used.
+/// Returns a member's `name=url` pairs. A member that has never started has no name, so its ID is
+/// used.
 fn named_urls(member: &MemberInfo) -> Vec<String> {
-    let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
+    let name =
+        if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
     member.peer_urls.iter().map(|url| format!("{name}={url}")).collect()
 }
 
@@ -178,7 +203,8 @@ impl std::fmt::Display for RemoteCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let member = |m: &MemberInfo| {
             format!(
-                "&{{ID:{:x} RaftAttributes:{{PeerURLs:[{}] IsLearner:{}}} Attributes:{{Name:{} ClientURLs:[{}]}}}}",
+                "&{{ID:{:x} RaftAttributes:{{PeerURLs:[{}] IsLearner:{}}} Attributes:{{Name:{} \
+                 ClientURLs:[{}]}}}}",
                 m.id,
                 m.peer_urls.join(" "),
                 m.is_learner,
@@ -197,7 +223,13 @@ mod tests {
 
     fn member(id: u64, name: &str, url: &str, client: &str) -> MemberInfo {
         let client_urls = if client.is_empty() { Vec::new() } else { vec![client.to_owned()] };
-        MemberInfo { id, name: name.into(), peer_urls: vec![url.into()], client_urls, is_learner: false }
+        MemberInfo {
+            id,
+            name: name.into(),
+            peer_urls: vec![url.into()],
+            client_urls,
+            is_learner: false,
+        }
     }
 
     fn joiner() -> Config {
@@ -236,7 +268,8 @@ mod tests {
                 member(0xb, "", "http://127.0.0.1:9", ""),
             ],
         };
-        let ids = |text: &str| cluster.assign_ids(&joiner(), &config::parse_urls_map(text).unwrap());
+        let ids =
+            |text: &str| cluster.assign_ids(&joiner(), &config::parse_urls_map(text).unwrap());
         assert_eq!(ids("other=http://127.0.0.1:1,new=http://127.0.0.1:9"), Ok(0xb));
         assert_eq!(ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9"), Ok(0xa));
         let error = ids("new=http://127.0.0.1:9").unwrap_err();

@@ -1,9 +1,10 @@
-//! Queries the configured peers for their membership and versions before this member starts (etcd `cluster_util.go`).
+//! Queries the configured peers for their membership and versions before this member starts (etcd
+//! `cluster_util.go`).
 
 use super::remote_cluster::RemoteCluster;
-use crate::config::{Config, UrlsMap, Url};
+use crate::config::{Config, Url, UrlsMap};
 use api::version::{self, Version};
-use grpc::peer::{self, PeerClient, Connector, MemberInfo};
+use grpc::peer::{self, Connector, MemberInfo, PeerClient};
 use member::member::InitialCluster;
 use std::future::Future;
 use std::sync::Arc;
@@ -12,9 +13,12 @@ use tokio::task::JoinSet;
 
 /// Timeout for fetching the member list from a peer (etcd `GetClusterFromRemotePeers`).
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Dial timeout for the peers of a new cluster, which may not be running yet (etcd `BootstrapTimeoutEffective`).
+/// Dial timeout for the peers of a new cluster, which may not be running yet (etcd
+/// `BootstrapTimeoutEffective`).
 ///
-/// A peer that accepts gets [`MEMBERS_TIMEOUT`] to respond. Otherwise a member that lost its data would bootstrap again whenever its peers are busy. Members close incoming connections during this check, so they never wait for one another.
+/// A peer that accepts gets [`MEMBERS_TIMEOUT`] to respond. Otherwise a member that lost its data
+/// would bootstrap again whenever its peers are busy. Members close incoming connections during
+/// this check, so they never wait for one another.
 const BOOTSTRAP_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before querying a cluster again if it has not decided its version yet.
 const VERSION_RETRY: Duration = Duration::from_millis(200);
@@ -33,11 +37,18 @@ impl<'a> RemotePeers<'a> {
     ///
     /// # Errors
     /// The tokio runtime could not be created.
-    pub fn new(config: &'a Config, urls_map: &'a UrlsMap, connector: Arc<dyn Connector>) -> Result<RemotePeers<'a>, String> {
+    pub fn new(
+        config: &'a Config,
+        urls_map: &'a UrlsMap,
+        connector: Arc<dyn Connector>,
+    ) -> Result<RemotePeers<'a>, String> {
         let others = urls_map.iter().filter(|(name, _)| **name != config.name);
         let mut urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
         urls.sort();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|e| e.to_string())?;
         Ok(RemotePeers { config, urls, connector, runtime })
     }
 
@@ -45,7 +56,8 @@ impl<'a> RemotePeers<'a> {
         PeerClient::new(self.connector.clone(), dial_timeout, timeout)
     }
 
-    /// Asks all other initial members which cluster they belong to, and logs a warning for each that names a different one.
+    /// Asks all other initial members which cluster they belong to, and logs a warning for each
+    /// that names a different one.
     ///
     /// # Errors
     /// A peer knows the local member as one that has already served.
@@ -59,7 +71,8 @@ impl<'a> RemotePeers<'a> {
         }
         let mut responses = self.runtime.block_on(tasks.join_all());
         responses.sort_by_key(|(n, _)| *n);
-        let responses = responses.into_iter().filter_map(|(n, cluster)| Some((self.urls[n], cluster?)));
+        let responses =
+            responses.into_iter().filter_map(|(n, cluster)| Some((self.urls[n], cluster?)));
         for (url, cluster) in responses {
             if let Some(hint) = cluster.check_bootstrap(self.config, url, initial)? {
                 tracing::warn!(hint, "an initial member belongs to a different cluster");
@@ -77,20 +90,27 @@ impl<'a> RemotePeers<'a> {
         for url in &self.urls {
             match self.runtime.block_on(fetch_cluster(&client, url.as_str())) {
                 Ok(cluster) => return Ok(cluster),
-                Err(e) => tracing::warn!(address = url.as_str(), error = e, "failed to get cluster response"),
+                Err(e) => tracing::warn!(
+                    address = url.as_str(),
+                    error = e,
+                    "failed to get cluster response"
+                ),
             }
         }
-        let text =
-            "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs";
+        let text = "cannot fetch cluster info from peer urls: could not retrieve cluster \
+                    information from the given URLs";
         Err(text.into())
     }
 
-    /// Checks that this release can join: at least one peer reports a cluster version, and all reported versions are supported (etcd `isCompatibleWithCluster`). Retries while a new cluster is still deciding its version.
+    /// Checks that this release can join: at least one peer reports a cluster version, and all
+    /// reported versions are supported (etcd `isCompatibleWithCluster`). Retries while a new
+    /// cluster is still deciding its version.
     ///
     /// # Errors
     /// The cluster version is unsupported or remains undecided.
     pub fn check_versions(&self, cluster: &RemoteCluster, local: u64) -> Result<(), String> {
-        let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(self.config.election_timeout);
+        let timeout =
+            Duration::from_secs(5) + 2 * Duration::from_millis(self.config.election_timeout);
         let client = self.client(timeout, timeout);
         let others: Vec<&MemberInfo> = cluster.members.iter().filter(|m| m.id != local).collect();
         let deadline = Instant::now() + timeout;
@@ -115,7 +135,10 @@ async fn fetch_cluster(client: &PeerClient, url: &str) -> Result<RemoteCluster, 
 }
 
 /// Tries `query` on each of the member's peer URLs until it succeeds.
-async fn query_member<T, F>(member: &MemberInfo, query: impl Fn(peer::Url) -> F) -> Result<T, String>
+async fn query_member<T, F>(
+    member: &MemberInfo,
+    query: impl Fn(peer::Url) -> F,
+) -> Result<T, String>
 where
     F: Future<Output = Result<T, peer::PeerError>>,
 {
@@ -146,14 +169,19 @@ async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(
     for (id, response) in tasks.join_all().await {
         match response {
             Ok(response) => versions.push((id, response.cluster)),
-            Err(e) => tracing::warn!("remote-member-id" = format!("{id:x}"), error = e, "failed to get version"),
+            Err(e) => tracing::warn!(
+                "remote-member-id" = format!("{id:x}"),
+                error = e,
+                "failed to get version"
+            ),
         }
     }
     versions.sort();
     versions
 }
 
-/// Returns whether a downgrade is in progress. The first response is sufficient because it comes from a linearizable read.
+/// Returns whether a downgrade is in progress. The first response is sufficient because it comes
+/// from a linearizable read.
 async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
     for member in members {
         let query = |url| async move { peer::downgrade_enabled(client, &url).await };
@@ -161,7 +189,11 @@ async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
             Ok(enabled) => return enabled,
             Err(e) => {
                 let id = format!("{:x}", member.id);
-                tracing::warn!("remote-member-id" = id, error = e, "failed to get downgrade enabled status");
+                tracing::warn!(
+                    "remote-member-id" = id,
+                    error = e,
+                    "failed to get downgrade enabled status"
+                );
             }
         }
     }
@@ -172,16 +204,20 @@ async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
 enum Incompatible {
     /// No member reported a cluster version.
     Undecided,
-    /// The member's ID, the cluster version that it reported, and the lowest and highest supported versions.
+    /// The member's ID, the cluster version that it reported, and the lowest and highest supported
+    /// versions.
     OutOfRange(u64, String, Version, Version),
 }
 
 impl Incompatible {
     fn text(&self) -> String {
         let reason = match self {
-            Incompatible::Undecided => "no member reported a cluster version; retry once the cluster has decided it".to_owned(),
+            Incompatible::Undecided => "no member reported a cluster version; retry once the \
+                                        cluster has decided it"
+                .to_owned(),
             Incompatible::OutOfRange(id, reported, low, high) => format!(
-                "member {id:x} reports cluster version {reported}, but this server ({}) can only join versions {low} to {high}",
+                "member {id:x} reports cluster version {reported}, but this server ({}) can only \
+                 join versions {low} to {high}",
                 version::SERVER
             ),
         };
@@ -189,13 +225,16 @@ impl Incompatible {
     }
 }
 
-/// Checks the reported cluster versions against the supported range. During a downgrade, only a cluster that is one minor version above this server can be joined.
+/// Checks the reported cluster versions against the supported range. During a downgrade, only a
+/// cluster that is one minor version above this server can be joined.
 fn compatible(reported: &[(u64, String)], downgrading: bool) -> Result<(), Incompatible> {
     let local = Version::parse(version::CLUSTER).expect("the cluster version constant is valid");
-    let lowest = Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
+    let lowest =
+        Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
     let next_minor = Version { minor: local.minor + 1, ..local };
     let (low, high) = if downgrading { (next_minor, next_minor) } else { (lowest, local) };
-    let known: Vec<_> = reported.iter().filter_map(|(id, text)| Some((*id, Version::parse(text)?))).collect();
+    let known: Vec<_> =
+        reported.iter().filter_map(|(id, text)| Some((*id, Version::parse(text)?))).collect();
     match known.iter().find(|(_, v)| *v < low || *v > high) {
         Some((id, v)) => Err(Incompatible::OutOfRange(*id, v.to_string(), low, high)),
         None if known.is_empty() => Err(Incompatible::Undecided),
@@ -221,7 +260,10 @@ mod tests {
             [(&["3.7.0", "3.8.0"][..], false, 2), (&["2.3.0"], false, 1), (&["3.7.0"], true, 1)]
         {
             let result = compatible(&reports(versions), downgrading);
-            assert!(matches!(result, Err(Incompatible::OutOfRange(id, ..)) if id == expected_id), "{versions:?}: {result:?}");
+            assert!(
+                matches!(result, Err(Incompatible::OutOfRange(id, ..)) if id == expected_id),
+                "{versions:?}: {result:?}"
+            );
         }
         assert_eq!(compatible(&reports(&["3.8.0"]), true), Ok(()));
     }

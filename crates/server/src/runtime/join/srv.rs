@@ -1,10 +1,12 @@
-//! Implements `--discovery-srv`, which finds the initial members in DNS SRV records (etcd `client/pkg/srv`, `Config.GetDNSClusterNames`).
+//! Implements `--discovery-srv`, which finds the initial members in DNS SRV records (etcd
+//! `client/pkg/srv`, `Config.GetDNSClusterNames`).
 //!
 //! ```text
 //! _etcd-server-ssl[-NAME]._tcp.DOMAIN  SRV … port host   ─►  https members
 //! _etcd-server[-NAME]._tcp.DOMAIN      SRV … port host   ─►  http members
 //! ```
-//! SRV records carry no member names. The record that matches this member's advertised address gets its name, and the others are numbered.
+//! SRV records carry no member names. The record that matches this member's advertised address gets
+//! its name, and the others are numbered.
 
 use super::dns::{self, Record};
 use crate::config::{Config, Url};
@@ -26,7 +28,9 @@ impl Lookup for System {
     }
 
     fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        let found = (gocompat::resolvable(host), port).to_socket_addrs().map_err(|e| format!("lookup {host}: {e}"))?;
+        let found = (gocompat::resolvable(host), port)
+            .to_socket_addrs()
+            .map_err(|e| format!("lookup {host}: {e}"))?;
         // Prefer IPv4, as Go's `ResolveTCPAddr` does.
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort_by_key(SocketAddr::is_ipv6);
@@ -48,7 +52,9 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
         let service = format!("{service}{suffix}");
         match members(config, lookup, scheme, &service) {
             Ok(members) => found.extend(members),
-            Err(reason) => failures.push(format!("error querying DNS SRV records for _{service} {reason}")),
+            Err(reason) => {
+                failures.push(format!("error querying DNS SRV records for _{service} {reason}"))
+            }
         }
     }
     let reason = failures.join("\n");
@@ -62,13 +68,20 @@ pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, S
     Ok(found.join(","))
 }
 
-fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) -> Result<Vec<String>, String> {
+fn members(
+    config: &Config,
+    lookup: &dyn Lookup,
+    scheme: &str,
+    service: &str,
+) -> Result<Vec<String>, String> {
     let mut own = Vec::new();
     for url in &config.initial_advertise_peer_urls {
         own.push((lookup.address(&url.host, url.port)?, url));
     }
     let (mut found, mut last_error, mut unnamed) = (Vec::new(), None, 0);
-    for Record { target, port, .. } in lookup.records(&format!("_{service}._tcp.{}", config.discovery_srv))? {
+    for Record { target, port, .. } in
+        lookup.records(&format!("_{service}._tcp.{}", config.discovery_srv))?
+    {
         let address = match lookup.address(&target, port) {
             Ok(address) => address,
             Err(reason) => {
@@ -76,7 +89,8 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
                 continue;
             }
         };
-        let own = own.iter().find(|(local_address, _)| *local_address == address).map(|(_, url)| *url);
+        let own =
+            own.iter().find(|(local_address, _)| *local_address == address).map(|(_, url)| *url);
         let name = match own {
             Some(_) => config.name.clone(),
             None => {
@@ -97,7 +111,10 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
 }
 
 fn mismatch(scheme: &str, host: &str, service: &str, own: &Url) -> String {
-    format!("bootstrap at {scheme}://{host} from DNS for {service} has scheme mismatch with expected peer {own}")
+    format!(
+        "bootstrap at {scheme}://{host} from DNS for {service} has scheme mismatch with expected \
+         peer {own}"
+    )
 }
 
 #[cfg(test)]
@@ -133,12 +150,20 @@ mod tests {
 
     fn config(urls: &str) -> Config {
         let initial_advertise_peer_urls = Url::parse_list(urls).unwrap();
-        Config { name: "me".into(), discovery_srv: "x.org".into(), initial_advertise_peer_urls, ..Config::default() }
+        Config {
+            name: "me".into(),
+            discovery_srv: "x.org".into(),
+            initial_advertise_peer_urls,
+            ..Config::default()
+        }
     }
 
     #[test]
     fn srv_records_list_members_and_identify_local_one_by_address() {
-        let zone = Zone(&[("_etcd-server._tcp.x.org", &[("b.", 2380), ("a.", 2380), ("lost.", 1), ("b.", 2381)])]);
+        let zone = Zone(&[(
+            "_etcd-server._tcp.x.org",
+            &[("b.", 2380), ("a.", 2380), ("lost.", 1), ("b.", 2381)],
+        )]);
         let found = initial_cluster(&config("http://a:2380"), &zone).unwrap();
         assert_eq!(found, "0=http://b:2380,me=http://a:2380,1=http://b:2381");
         assert_eq!(parse_urls_map(&found).unwrap().len(), 3);
@@ -149,7 +174,10 @@ mod tests {
 
     #[test]
     fn tls_and_plaintext_services_are_combined() {
-        let zone = Zone(&[("_etcd-server-ssl._tcp.x.org", &[("b.", 1)]), ("_etcd-server._tcp.x.org", &[("a.", 2)])]);
+        let zone = Zone(&[
+            ("_etcd-server-ssl._tcp.x.org", &[("b.", 1)]),
+            ("_etcd-server._tcp.x.org", &[("a.", 2)]),
+        ]);
         let found = initial_cluster(&config("http://a:2"), &zone).unwrap();
         assert_eq!(found, "0=https://b:1,me=http://a:2");
     }
@@ -159,13 +187,13 @@ mod tests {
         let text = initial_cluster(&config("http://a:2"), &Zone(&[])).unwrap_err();
         assert_eq!(
             text,
-            "error querying DNS SRV records for _etcd-server-ssl lookup _etcd-server-ssl._tcp.x.org: no such host\n\
-             error querying DNS SRV records for _etcd-server lookup _etcd-server._tcp.x.org: no such host"
+            "error querying DNS SRV records for _etcd-server-ssl lookup \
+             _etcd-server-ssl._tcp.x.org: no such host\nerror querying DNS SRV records for \
+             _etcd-server lookup _etcd-server._tcp.x.org: no such host"
         );
         let zone = Zone(&[("_etcd-server-ssl._tcp.x.org", &[("a.", 2)])]);
         let text = initial_cluster(&config("http://a:2"), &zone).unwrap_err();
-        let mismatch =
-            "bootstrap at https://a:2 from DNS for etcd-server-ssl has scheme mismatch with expected peer http://a:2";
+        let mismatch = "bootstrap at https://a:2 from DNS for etcd-server-ssl has scheme mismatch with expected peer http://a:2";
         assert!(text.contains(mismatch), "{text}");
     }
 }

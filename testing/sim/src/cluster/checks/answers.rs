@@ -2,7 +2,7 @@
 
 use super::permissions::Window;
 use super::writes::{is_ambiguous, is_refusal};
-use crate::cluster::clients::{PendingCall, CallKind};
+use crate::cluster::clients::{CallKind, PendingCall};
 use crate::cluster::world::World;
 use crate::model::Model;
 use crate::verify::Outcome;
@@ -10,21 +10,28 @@ use api::pb::etcdserverpb as pb;
 use member::{Request, Response};
 use std::ops::RangeInclusive;
 
-/// Returns whether `e` is an acceptable error for an authorized non-write request. `faulty` is true if the member's disk may fail.
+/// Returns whether `e` is an acceptable error for an authorized non-write request. `faulty` is true
+/// if the member's disk may fail.
 fn may_fail(kind: &CallKind, e: &api::Error, faulty: bool) -> bool {
     use api::Error as E;
     match (kind, e) {
         _ if is_ambiguous(e) || is_refusal(e) => true,
         (CallKind::Read { .. }, E::NotSupportedForLearner) => true,
-        // Users, roles or the lease's keys may differ on the member that relays the leader's response.
+        // Users, roles or the lease's keys may differ on the member that relays the leader's
+        // response.
         (CallKind::TimeToLive { .. }, E::AuthOldRevision | E::PermissionDenied) => true,
-        (CallKind::Defragment | CallKind::Snapshot { .. }, E::Other(text)) if text.starts_with("not enough disk space") || text.starts_with("the disk has no room") => {
+        (CallKind::Defragment | CallKind::Snapshot { .. }, E::Other(text))
+            if text.starts_with("not enough disk space")
+                || text.starts_with("the disk has no room") =>
+        {
             faulty
         }
         // Defragmentation failed to write the new file, and the old file remains in use.
         (CallKind::Defragment, E::Other(text)) => faulty && text.starts_with("backend: "),
         (CallKind::MoveLeader, E::BadLeaderTransferee) => true,
-        (CallKind::MoveLeader, e) => e.to_string() == "etcdserver: request timed out, leader transfer took too long",
+        (CallKind::MoveLeader, e) => {
+            e.to_string() == "etcdserver: request timed out, leader transfer took too long"
+        }
         _ => false,
     }
 }
@@ -51,18 +58,25 @@ impl World {
             (CallKind::KeepAlive { id, grant }, Response::LeaseKeepAlive(r)) => {
                 self.check_renewal(pending, *id, *grant, r.ttl)
             }
-            (CallKind::TimeToLive { id }, Response::LeaseTimeToLive(r)) => self.check_time_to_live(pending, *id, r),
+            (CallKind::TimeToLive { id }, Response::LeaseTimeToLive(r)) => {
+                self.check_time_to_live(pending, *id, r)
+            }
             (CallKind::Leases, Response::LeaseLeases(r)) => {
                 let mut ids: Vec<i64> = r.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
-                self.check_any_state(pending.applied_index..=self.visible(node)?.index(), |model| model.lease_ids() == ids)
+                self.check_any_state(pending.applied_index..=self.visible(node)?.index(), |model| {
+                    model.lease_ids() == ids
+                })
             }
-            (CallKind::Status, Response::Status(r)) => self.check_status(pending, self.visible(node)?.index(), r),
+            (CallKind::Status, Response::Status(r)) => {
+                self.check_status(pending, self.visible(node)?.index(), r)
+            }
             (CallKind::MoveLeader, Response::MoveLeader(_)) => {
                 self.report.transfers_completed += 1;
                 Ok(())
             }
-            (CallKind::Defragment, Response::Defragment(_)) | (CallKind::Downgrade, Response::Downgrade(_)) => Ok(()),
+            (CallKind::Defragment, Response::Defragment(_))
+            | (CallKind::Downgrade, Response::Downgrade(_)) => Ok(()),
             _ => Err("the response type does not match the request".into()),
         }
     }
@@ -80,7 +94,9 @@ impl World {
     ) -> Result<(), String> {
         match states.any(|index| self.history.model(index).is_some_and(|model| predicate(model))) {
             true => Ok(()),
-            false => Err("the response matches no model state from while the request was in flight".into()),
+            false => Err("the response matches no model state from while the request was in \
+                          flight"
+                .into()),
         }
     }
 
@@ -99,7 +115,9 @@ impl World {
             self.report.renewed += 1;
         }
         let states = pending.history_index..=self.history.last_index();
-        self.check_any_state(states, |model| model.lease(id).is_some_and(|(granted, _)| granted == ttl))
+        self.check_any_state(states, |model| {
+            model.lease(id).is_some_and(|(granted, _)| granted == ttl)
+        })
     }
 
     pub(in crate::cluster) fn check_time_to_live(
@@ -130,7 +148,8 @@ impl World {
         }
     }
 
-    /// Checks that a status response matches the model at the applied index that the response reports.
+    /// Checks that a status response matches the model at the applied index that the response
+    /// reports.
     pub(in crate::cluster) fn check_status(
         &self,
         pending: &PendingCall,
@@ -139,12 +158,18 @@ impl World {
     ) -> Result<(), String> {
         let revision = r.header.as_ref().map_or(0, |header| header.revision);
         let alarm_count = r.errors.len() - usize::from(r.leader == 0);
-        let downgrade = r.downgrade_info.clone().filter(|info| info.enabled).map(|info| info.target_version);
+        let downgrade =
+            r.downgrade_info.clone().filter(|info| info.enabled).map(|info| info.target_version);
         if !(pending.applied_index..=last.min(r.raft_index)).contains(&r.raft_applied_index) {
-            return Err(format!("reported applied index is out of range: it was {} at request time and is {last} now", pending.applied_index));
+            return Err(format!(
+                "reported applied index is out of range: it was {} at request time and is {last} \
+                 now",
+                pending.applied_index
+            ));
         }
         self.check_any_state(r.raft_applied_index..=r.raft_applied_index, |model| {
-            (model.revision, model.alarms.len(), &model.downgrade) == (revision, alarm_count, &downgrade)
+            (model.revision, model.alarms.len(), &model.downgrade)
+                == (revision, alarm_count, &downgrade)
         })
     }
 }

@@ -8,7 +8,9 @@ use api::raft::ConfState;
 /// # Errors
 /// Fails if the voters or learners differ.
 pub fn check(conf: &ConfState, members: &[pb::Member]) -> Result<(), String> {
-    let ids = |learners: bool| sorted(members.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect());
+    let ids = |learners: bool| {
+        sorted(members.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect())
+    };
     match sorted(conf.voters.clone()) == ids(false) && sorted(conf.learners.clone()) == ids(true) {
         true => Ok(()),
         false => Err(format!("member list {members:?} does not match ConfState {conf:?}")),

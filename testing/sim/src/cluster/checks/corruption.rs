@@ -1,6 +1,8 @@
 //! Checks the corruption detection (`member::corruption`) that leaders and starting members run.
 //!
-//! On an idle cluster, it must report no member when all data is equal, and must identify a member whose data differs. Most checks alter a reported hash. The final check modifies a value in one member's database file and uses the hash that this member computes.
+//! On an idle cluster, it must report no member when all data is equal, and must identify a member
+//! whose data differs. Most checks alter a reported hash. The final check modifies a value in one
+//! member's database file and uses the hash that this member computes.
 
 use crate::cluster::faults::DATABASE;
 use crate::cluster::world::World;
@@ -8,13 +10,16 @@ use crate::model::Model;
 use crate::verify;
 use bytes::Bytes;
 use disk::Crash;
-use member::corruption::{PeerHash, HashComparison, compare_compaction, mismatched_peers, find_corrupt_member};
+use member::corruption::{
+    HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
+};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use store::{Applied, KvHash};
 
-/// Minimum length of a value to corrupt. Shorter values could match unrelated bytes in the database file.
+/// Minimum length of a value to corrupt. Shorter values could match unrelated bytes in the database
+/// file.
 const VALUE_BYTES_MIN: usize = 12;
 
 /// The revision and KV hashes of one member.
@@ -30,14 +35,16 @@ fn peer_hash(hash: KvHash, revision: i64) -> PeerHash {
     PeerHash { hash: hash.hash, compact_revision: hash.compact_revision, revision }
 }
 
-/// Runs the corruption checks of member `own`, first with the real peer hashes and then with the `nth` peer's hash altered.
+/// Runs the corruption checks of member `own`, first with the real peer hashes and then with the
+/// `nth` peer's hash altered.
 ///
 /// # Errors
 /// Fails if a healthy member is reported as corrupt, or the altered one is not.
 pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Result<(), String> {
     let MemberHashes { revision, hash, compaction } = members[&own];
     let others = || members.iter().filter(|(id, _)| **id != own);
-    let mut peers: BTreeMap<u64, PeerHash> = others().map(|(id, h)| (*id, peer_hash(h.hash, h.revision))).collect();
+    let mut peers: BTreeMap<u64, PeerHash> =
+        others().map(|(id, h)| (*id, peer_hash(h.hash, h.revision))).collect();
     let suspects = |peers: &BTreeMap<u64, PeerHash>| {
         let by_leader = find_corrupt_member(own, hash, (hash, revision), peers).map(|(id, _)| id);
         (by_leader, mismatched_peers(hash, peers))
@@ -51,15 +58,22 @@ pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Res
     let wrong = *wrong;
     peer.hash ^= 1;
     let found = suspects(&peers);
-    if peers[&wrong].compact_revision == hash.compact_revision && found != (Some(wrong), vec![wrong]) {
-        return Err(format!("{own:x} reports {found:x?} as corrupt, expected only {wrong:x}: {peers:?}"));
+    if peers[&wrong].compact_revision == hash.compact_revision
+        && found != (Some(wrong), vec![wrong])
+    {
+        return Err(format!(
+            "{own:x} reports {found:x?} as corrupt, expected only {wrong:x}: {peers:?}"
+        ));
     }
     let Some(compaction) = compaction else { return Ok(()) };
-    let of_compaction = |h: &MemberHashes| h.compaction.filter(|c| c.revision == compaction.revision);
+    let of_compaction =
+        |h: &MemberHashes| h.compaction.filter(|c| c.revision == compaction.revision);
     let mut peers: BTreeMap<u64, Option<PeerHash>> =
         others().map(|(id, h)| (*id, of_compaction(h).map(|c| peer_hash(c, h.revision)))).collect();
     if let HashComparison::Corrupt(found) = compare_compaction(own, compaction, &peers) {
-        return Err(format!("compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {members:?}"));
+        return Err(format!(
+            "compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {members:?}"
+        ));
     }
     check_incomparable(own, compaction, peers.clone(), wrong)?;
     let all_responded = peers.values().all(Option::is_some) && peers.len() > 1;
@@ -67,38 +81,51 @@ pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Res
         peer.hash ^= 1;
         let found = compare_compaction(own, compaction, &peers);
         if all_responded && found != HashComparison::Corrupt(vec![wrong]) {
-            return Err(format!("compaction hash check on {own:x} returned {found:x?}, expected {wrong:x}: {peers:?}"));
+            return Err(format!(
+                "compaction hash check on {own:x} returned {found:x?}, expected {wrong:x}: \
+                 {peers:?}"
+            ));
         }
     }
     Ok(())
 }
 
-/// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash of different revisions (T26 in docs/TESTING.md).
+/// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash
+/// of different revisions (T26 in docs/TESTING.md).
 fn check_incomparable(
     own: u64,
     compaction: KvHash,
     mut peers: BTreeMap<u64, Option<PeerHash>>,
     other: u64,
 ) -> Result<(), String> {
-    let incomparable = KvHash { hash: !compaction.hash, compact_revision: compaction.compact_revision - 1, ..compaction };
+    let incomparable = KvHash {
+        hash: !compaction.hash,
+        compact_revision: compaction.compact_revision - 1,
+        ..compaction
+    };
     for response in [None, Some(peer_hash(incomparable, compaction.revision))] {
         peers.insert(other, response);
         let found = compare_compaction(own, compaction, &peers);
         if found != HashComparison::Unknown {
-            return Err(format!("hash check on {own:x} returned {found:x?}, but {other:x} is not comparable: {peers:?}"));
+            return Err(format!(
+                "hash check on {own:x} returned {found:x?}, but {other:x} is not comparable: \
+                 {peers:?}"
+            ));
         }
     }
     Ok(())
 }
 
 impl World {
-    /// Corrupts a value in one member's database file, restarts the member, and compares hashes. This must be the last check of a run.
+    /// Corrupts a value in one member's database file, restarts the member, and compares hashes.
+    /// This must be the last check of a run.
     ///
     /// # Errors
     /// Fails if any member, including the corrupted one, misses the mismatch.
     pub(in crate::cluster) fn check_corrupted_db(&mut self) -> Result<(), String> {
         let (which, first) = (self.rng.next_u64(), self.rng.next_u64());
-        let healthy: Vec<u64> = self.nodes.values().filter(|node| !node.corrupted).map(|node| node.id).collect();
+        let healthy: Vec<u64> =
+            self.nodes.values().filter(|node| !node.corrupted).map(|node| node.id).collect();
         if healthy.len() < 2 {
             return Ok(());
         }
@@ -106,7 +133,8 @@ impl World {
         let model = self.history.newest().clone();
         let Some(corrupted) = self.corrupt_value(id, &model, first)? else { return Ok(()) };
         let at = corrupted.revision();
-        // At the compaction revision, HashKV returns the hash stored during compaction, which predates the corruption.
+        // At the compaction revision, HashKV returns the hash stored during compaction, which
+        // predates the corruption.
         if at <= model.compacted || corrupted.compact_revision() != model.compacted {
             return Ok(());
         }
@@ -119,8 +147,14 @@ impl World {
         hashes.keys().try_for_each(|own| check_identified(*own, id, &hashes))
     }
 
-    /// Corrupts a value in the member's database file, restarts the member, and returns its state. Returns `None` if no value was found in the file, or only in free pages.
-    fn corrupt_value(&mut self, id: u64, model: &Model, first: u64) -> Result<Option<Arc<Applied>>, String> {
+    /// Corrupts a value in the member's database file, restarts the member, and returns its state.
+    /// Returns `None` if no value was found in the file, or only in free pages.
+    fn corrupt_value(
+        &mut self,
+        id: u64,
+        model: &Model,
+        first: u64,
+    ) -> Result<Option<Arc<Applied>>, String> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.process = None;
@@ -129,34 +163,45 @@ impl World {
         let path = Path::new(DATABASE);
         let content = node.disk.read_whole(path).unwrap_or_default();
         let values = model.range_all().kvs.into_iter().map(|kv| kv.value);
-        let mut values: Vec<Bytes> = values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
+        let mut values: Vec<Bytes> =
+            values.filter(|value| value.len() >= VALUE_BYTES_MIN).collect();
         let from = (first % values.len().max(1) as u64) as usize;
         values.rotate_left(from);
         let offsets = |value: &Bytes| -> Vec<usize> {
-            let starts = content.windows(value.len()).enumerate().filter(|(_, window)| window == value);
+            let starts =
+                content.windows(value.len()).enumerate().filter(|(_, window)| window == value);
             starts.map(|(at, _)| at + value.len() - 1).collect()
         };
-        let Some(offsets) = values.iter().map(offsets).find(|offsets| !offsets.is_empty()) else { return Ok(None) };
+        let Some(offsets) = values.iter().map(offsets).find(|offsets| !offsets.is_empty()) else {
+            return Ok(None);
+        };
         for at in &offsets {
             node.disk.corrupt(path, *at as u64, 1);
         }
-        node.boot(now_us, &mut self.rng, &self.plan).map_err(|e| format!("{id:x} failed to start: {e}"))?;
-        self.log_event(|| format!("{id:x}: corrupted a value at database file offsets {offsets:?}"));
+        node.boot(now_us, &mut self.rng, &self.plan)
+            .map_err(|e| format!("{id:x} failed to start: {e}"))?;
+        self.log_event(|| {
+            format!("{id:x}: corrupted a value at database file offsets {offsets:?}")
+        });
         let corrupted = self.visible(id)?;
         Ok(verify::compare(model, &corrupted).is_err().then_some(corrupted))
     }
 }
 
-/// Checks that member `own` reports the right mismatches when only member `wrong` has different data.
+/// Checks that member `own` reports the right mismatches when only member `wrong` has different
+/// data.
 fn check_identified(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(), String> {
     let hash = hashes[&own];
     let others = hashes.iter().filter(|(id, _)| **id != own);
-    let peers: BTreeMap<u64, PeerHash> = others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision))).collect();
+    let peers: BTreeMap<u64, PeerHash> =
+        others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision))).collect();
     let expected = if own == wrong { peers.keys().copied().collect() } else { vec![wrong] };
     let by_leader = find_corrupt_member(own, hash, (hash, hash.revision), &peers).map(|(id, _)| id);
     let found = (by_leader, mismatched_peers(hash, &peers));
     match found == (expected.first().copied(), expected) {
         true => Ok(()),
-        false => Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}")),
+        false => {
+            Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}"))
+        }
     }
 }

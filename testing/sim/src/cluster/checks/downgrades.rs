@@ -1,4 +1,5 @@
-//! Checks that downgrade validation is linearizable: it must not use a state older than one already seen by a client.
+//! Checks that downgrade validation is linearizable: it must not use a state older than one already
+//! seen by a client.
 
 use crate::cluster::clients::PendingCall;
 use crate::cluster::world::World;
@@ -6,7 +7,8 @@ use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 
 impl World {
-    /// Checks the result of validating a downgrade against the model, and returns whether the downgrade was rejected.
+    /// Checks the result of validating a downgrade against the model, and returns whether the
+    /// downgrade was rejected.
     pub(in crate::cluster) fn check_downgrade(
         &mut self,
         node: u64,
@@ -14,9 +16,11 @@ impl World {
         r: &pb::DowngradeRequest,
         result: &Outcome,
     ) -> Result<bool, String> {
-        let states = pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index();
+        let states =
+            pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index();
         let models: Vec<_> = states.filter_map(|index| self.history.model(index)).collect();
-        let expected: Vec<_> = models.iter().map(|model| model.check_downgrade(&r.version)).collect();
+        let expected: Vec<_> =
+            models.iter().map(|model| model.check_downgrade(&r.version)).collect();
         let seen = result.as_ref().map(drop).map_err(api::Error::clone);
         self.report.downgrade_checks += 1;
         match expected.contains(&seen) {

@@ -1,14 +1,18 @@
-//! Checks that acknowledged writes are durable on a majority, and that the WAL a member recovers at startup is durable. The `shadow_wal` module checks that durable entries survive a crash.
+//! Checks that acknowledged writes are durable on a majority, and that the WAL a member recovers at
+//! startup is durable. The `shadow_wal` module checks that durable entries survive a crash.
 
 use crate::cluster::world::World;
 use disk::SimDisk;
 
-/// Checks that no WAL data exists only in the page cache, because a restarted member treats its whole WAL as durable. This needs a direct check: a random power loss rarely occurs before such a page is rewritten or released.
+/// Checks that no WAL data exists only in the page cache, because a restarted member treats its
+/// whole WAL as durable. This needs a direct check: a random power loss rarely occurs before such a
+/// page is rewritten or released.
 ///
 /// # Errors
 /// Fails if a failed sync left WAL data that never reached the disk.
 pub fn check_wal(disk: &SimDisk) -> Result<(), String> {
-    let mut segments = disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
+    let mut segments =
+        disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
     segments.try_for_each(|path| match disk.first_lost_write(&path) {
         Some(at) => Err(format!("byte {at} of {} is only in the page cache", path.display())),
         None => Ok(()),
@@ -26,9 +30,12 @@ impl World {
         };
         let voter_sets = self.history.voter_sets(index, self.plan.members);
         self.report.quorum_checks += 1;
-        match voter_sets.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2) {
+        match voter_sets.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2)
+        {
             true => Ok(()),
-            false => Err(format!("entry {index} is not durable on a majority of any voter set in {voter_sets:x?}")),
+            false => Err(format!(
+                "entry {index} is not durable on a majority of any voter set in {voter_sets:x?}"
+            )),
         }
     }
 }

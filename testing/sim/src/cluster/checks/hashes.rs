@@ -3,12 +3,14 @@
 use crate::cluster::history::History;
 use store::{Applied, KvHash};
 
-/// Checks and returns the member's current HashKV. No compaction may be in progress, because the hash can depend on its progress.
+/// Checks and returns the member's current HashKV. No compaction may be in progress, because the
+/// hash can depend on its progress.
 ///
 /// # Errors
 /// Fails if the hash differs from the model's.
 pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
-    let model = history.model(applied.index()).ok_or("applied index is beyond the recorded history")?;
+    let model =
+        history.model(applied.index()).ok_or("applied index is beyond the recorded history")?;
     let hash = applied.hash_kv(0, &|_| ()).map_err(|e| e.to_string())?;
     if hash.compact_revision < model.compacted && hash.revision == model.compacted {
         // At exactly the compaction revision, HashKV returns the hash stored by that compaction.

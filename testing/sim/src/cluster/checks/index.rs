@@ -1,32 +1,44 @@
-//! Checks that a member's consistent index never decreases, even across a crash, and never passes the durable end of its WAL. Also checks that all members apply the same entries.
+//! Checks that a member's consistent index never decreases, even across a crash, and never passes
+//! the durable end of its WAL. Also checks that all members apply the same entries.
 
 use crate::cluster::world::World;
 
-/// Checks that the consistent index has not decreased from `before`, an earlier published or persisted value.
+/// Checks that the consistent index has not decreased from `before`, an earlier published or
+/// persisted value.
 pub fn check_order(before: u64, now: u64) -> Result<(), String> {
-    if now < before { Err(format!("consistent index decreased from {before} to {now}")) } else { Ok(()) }
+    if now < before {
+        Err(format!("consistent index decreased from {before} to {now}"))
+    } else {
+        Ok(())
+    }
 }
 
 impl World {
-    /// Adds the entries that member `id` applied from index `first` to the history, checking that they match what other members applied.
+    /// Adds the entries that member `id` applied from index `first` to the history, checking that
+    /// they match what other members applied.
     pub(in crate::cluster) fn record_applied(&mut self, id: u64, first: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let (node, last) = (&self.nodes[&id], self.visible(id)?.index());
         if last > node.shadow.synced() {
-            return Err(format!("{id:x} applied entry {last}, but its WAL is durable only up to {}", node.shadow.synced()));
+            return Err(format!(
+                "{id:x} applied entry {last}, but its WAL is durable only up to {}",
+                node.shadow.synced()
+            ));
         }
         for index in first..=last {
             match node.shadow.entry(index) {
                 Some(entry) => {
                     if self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))? {
-                        self.lease_checker
-                            .update(self.history.newest(), now_us)
-                            .map_err(|e| format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry)))?;
+                        self.lease_checker.update(self.history.newest(), now_us).map_err(|e| {
+                            format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry))
+                        })?;
                     }
                 }
                 // The entry is covered by a raft snapshot.
                 None if index <= node.shadow.base() && index <= self.history.last_index() => {}
-                None => return Err(format!("{id:x} applied entry {index}, which is not in its WAL")),
+                None => {
+                    return Err(format!("{id:x} applied entry {index}, which is not in its WAL"));
+                }
             }
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Checks that leases neither expire early nor outlive their TTL, and that a revocation caused by expiry is never forwarded to another member.
+//! Checks that leases neither expire early nor outlive their TTL, and that a revocation caused by
+//! expiry is never forwarded to another member.
 
 use crate::cluster::world::MAX_STEP_US;
 use crate::model::Model;
@@ -11,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 struct LeaseClock {
     grant: u64,
     ttl_ms: u64,
-    /// Time at which the grant, or the last acknowledged renewal, was requested. The lease must last a full TTL from then.
+    /// Time at which the grant, or the last acknowledged renewal, was requested. The lease must
+    /// last a full TTL from then.
     requested_us: u64,
     /// Latest time at which the lease may have been renewed.
     renewed_us: u64,
@@ -21,15 +23,19 @@ struct LeaseClock {
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
     clocks: BTreeMap<i64, LeaseClock>,
-    /// Time of the first grant request for each lease ID. The lease must last at least a TTL from then.
+    /// Time of the first grant request for each lease ID. The lease must last at least a TTL from
+    /// then.
     requested_us: BTreeMap<i64, u64>,
-    /// Number of client revocations without a definite outcome, by lease ID. They may still take effect.
+    /// Number of client revocations without a definite outcome, by lease ID. They may still take
+    /// effect.
     revoking: BTreeMap<i64, u64>,
-    /// Request IDs of revocations already forwarded to another member, which may forward them again.
+    /// Request IDs of revocations already forwarded to another member, which may forward them
+    /// again.
     forwarded: BTreeSet<u64>,
     /// Maximum rate by which a member's clock runs fast, in parts per million.
     drift_ppm: u64,
-    /// Forward clock jumps as (time in microseconds, size in milliseconds). Any of them may have affected the leader's lessor.
+    /// Forward clock jumps as (time in microseconds, size in milliseconds). Any of them may have
+    /// affected the leader's lessor.
     jumps: Vec<(u64, u64)>,
     pub expired: u64,
 }
@@ -49,7 +55,8 @@ impl LeaseChecker {
         *self.revoking.entry(id).or_default() += 1;
     }
 
-    /// Records that a revocation succeeded or was rejected, so it cannot explain a later disappearance of the lease.
+    /// Records that a revocation succeeded or was rejected, so it cannot explain a later
+    /// disappearance of the lease.
     pub fn revocation_completed(&mut self, id: i64) {
         *self.revoking.get_mut(&id).expect("the revocation was requested") -= 1;
     }
@@ -58,23 +65,34 @@ impl LeaseChecker {
         self.revoking.get(&id).is_some_and(|open| *open > 0)
     }
 
-    /// Checks the lease revocations in an outgoing message, and returns how many are forwarded for the first time. `is_requested` returns whether one of the sender's clients is waiting for the given lease to be revoked.
+    /// Checks the lease revocations in an outgoing message, and returns how many are forwarded for
+    /// the first time. `is_requested` returns whether one of the sender's clients is waiting for
+    /// the given lease to be revoked.
     ///
     /// # Errors
-    /// Fails if no client requested a revocation. It would then be based on the clock of a former leader, which is unaware of later renewals.
-    pub fn check_sent(&mut self, message: &Message, is_requested: impl Fn(i64) -> bool) -> Result<u64, String> {
+    /// Fails if no client requested a revocation. It would then be based on the clock of a former
+    /// leader, which is unaware of later renewals.
+    pub fn check_sent(
+        &mut self,
+        message: &Message,
+        is_requested: impl Fn(i64) -> bool,
+    ) -> Result<u64, String> {
         if message.kind != MessageType::MsgProp {
             return Ok(0);
         }
         let mut revocations = 0;
         for entry in message.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-            let request = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
+            let request = pb::InternalRaftRequest::decode(entry.data.clone())
+                .map_err(|e| format!("{entry:?}: {e}"))?;
             let Some(pb::LeaseRevokeRequest { id }) = request.lease_revoke else { continue };
             if !self.forwarded.insert(request.header.map_or(0, |header| header.id)) {
                 continue;
             }
             if !is_requested(id) {
-                return Err(format!("{:x} sent {:x} an unrequested revocation of lease {id}", message.from, message.to));
+                return Err(format!(
+                    "{:x} sent {:x} an unrequested revocation of lease {id}",
+                    message.from, message.to
+                ));
             }
             revocations += 1;
         }
@@ -89,15 +107,18 @@ impl LeaseChecker {
         for id in model.lease_ids() {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
-            // The lessor starts the TTL during a step, but the simulator sees the grant only when that step ends.
-            let requested_us = self.requested_us.get(&id).copied().unwrap_or(now_us.saturating_sub(MAX_STEP_US));
+            // The lessor starts the TTL during a step, but the simulator sees the grant only when
+            // that step ends.
+            let requested_us =
+                self.requested_us.get(&id).copied().unwrap_or(now_us.saturating_sub(MAX_STEP_US));
             let new = LeaseClock { grant, ttl_ms, requested_us, renewed_us: now_us };
             let clock = self.clocks.entry(id).or_insert(new);
             if clock.grant != grant {
                 *clock = new;
             }
         }
-        let gone: Vec<i64> = self.clocks.keys().filter(|id| model.lease(**id).is_none()).copied().collect();
+        let gone: Vec<i64> =
+            self.clocks.keys().filter(|id| model.lease(**id).is_none()).copied().collect();
         for id in gone {
             let clock = self.clocks.remove(&id).expect("the ID was taken from this map");
             if self.is_revoking(id) {
@@ -127,7 +148,8 @@ impl LeaseChecker {
         clock.requested_us + (clock.ttl_ms * 1000).saturating_sub(early_us)
     }
 
-    /// Records that the renewal requested at `requested_us` was acknowledged. Ignored if the lease ID now belongs to a different grant.
+    /// Records that the renewal requested at `requested_us` was acknowledged. Ignored if the lease
+    /// ID now belongs to a different grant.
     pub fn renewed(&mut self, id: i64, grant: u64, requested_us: u64, now_us: u64) {
         if let Some(clock) = self.clocks.get_mut(&id).filter(|clock| clock.grant == grant) {
             clock.requested_us = clock.requested_us.max(requested_us);
@@ -136,10 +158,12 @@ impl LeaseChecker {
     }
 
     pub fn may_be_gone(&self, id: i64, now_us: u64) -> bool {
-        self.is_revoking(id) || self.clocks.get(&id).is_none_or(|clock| self.earliest_us(clock) <= now_us)
+        self.is_revoking(id)
+            || self.clocks.get(&id).is_none_or(|clock| self.earliest_us(clock) <= now_us)
     }
 
-    /// Returns a lease that should have expired by now, given that the cluster has been free of faults since `quiet_us`.
+    /// Returns a lease that should have expired by now, given that the cluster has been free of
+    /// faults since `quiet_us`.
     pub fn overdue(&self, quiet_us: u64, now_us: u64) -> Option<i64> {
         const GRACE_US: u64 = 5_000_000;
         let end = |clock: &LeaseClock| {

@@ -1,13 +1,16 @@
-//! Checks that users never receive keys they may not read, and that only root can perform admin operations. Comparing each state with the model separately ensures that denied requests change nothing.
+//! Checks that users never receive keys they may not read, and that only root can perform admin
+//! operations. Comparing each state with the model separately ensures that denied requests change
+//! nothing.
 //!
-//! Every response is scanned for keys regardless of the request, so a leak is found even if the model also lacks the permission check.
+//! Every response is scanned for keys regardless of the request, so a leak is found even if the
+//! model also lacks the permission check.
 
 use crate::cluster::history::History;
-use crate::model::{Auth, Access};
+use crate::model::{Access, Auth};
 use crate::ops;
 use bytes::Bytes;
+use member::{Principal, Request, Response};
 use pb::response_op::Response as Part;
-use member::{Request, Response, Principal};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
@@ -20,11 +23,17 @@ pub struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Returns whether `seen` is an auth error that the admission check, which runs before a proposal or read, yields in some state of the window.
+    /// Returns whether `seen` is an auth error that the admission check, which runs before a
+    /// proposal or read, yields in some state of the window.
     ///
     /// # Errors
     /// Fails if the request was admitted although no state in the window allows it.
-    pub fn check_admission(&self, principal: &Principal, request: &Request, seen: Option<&api::Error>) -> Result<bool, String> {
+    pub fn check_admission(
+        &self,
+        principal: &Principal,
+        request: &Request,
+        seen: Option<&api::Error>,
+    ) -> Result<bool, String> {
         let mut refusals = BTreeSet::new();
         let mut allowed = false;
         for model in self.states.clone().filter_map(|index| self.history.model(index)) {
@@ -36,7 +45,9 @@ impl Window<'_> {
         }
         match allowed {
             true => Ok(false),
-            false => Err(format!("{principal:?} was admitted, expected one of the errors {refusals:?}")),
+            false => {
+                Err(format!("{principal:?} was admitted, expected one of the errors {refusals:?}"))
+            }
         }
     }
 
@@ -46,10 +57,13 @@ impl Window<'_> {
     /// Fails if a key is not readable in any state of the window.
     pub fn check_response(&self, principal: &Principal, response: &Response) -> Result<(), String> {
         let name = ops::user_name(principal);
-        let models: Vec<_> = self.states.clone().filter_map(|index| self.history.model(index)).collect();
-        keys(response).into_iter().try_for_each(|key| match models.iter().any(|m| readable(&m.auth, name, &key)) {
-            true => Ok(()),
-            false => Err(leak(name, &key)),
+        let models: Vec<_> =
+            self.states.clone().filter_map(|index| self.history.model(index)).collect();
+        keys(response).into_iter().try_for_each(|key| {
+            match models.iter().any(|m| readable(&m.auth, name, &key)) {
+                true => Ok(()),
+                false => Err(leak(name, &key)),
+            }
         })
     }
 }
@@ -114,18 +128,29 @@ mod tests {
     fn finds_keys_in_nested_responses() {
         let kv = |key: &'static str| KeyValue { key: key.into(), ..KeyValue::default() };
         let put = pb::PutResponse { prev_kv: Some(kv("put")), ..Default::default() };
-        let delete = pb::DeleteRangeResponse { prev_kvs: vec![kv("deleted")], ..Default::default() };
+        let delete =
+            pb::DeleteRangeResponse { prev_kvs: vec![kv("deleted")], ..Default::default() };
         let range = pb::RangeResponse { kvs: vec![kv("read")], ..Default::default() };
         let op = |response| pb::ResponseOp { response: Some(response) };
-        let nested = pb::TxnResponse { responses: vec![op(Part::ResponseDeleteRange(delete))], ..Default::default() };
-        let responses = vec![op(Part::ResponsePut(put)), op(Part::ResponseRange(range)), op(Part::ResponseTxn(nested))];
+        let nested = pb::TxnResponse {
+            responses: vec![op(Part::ResponseDeleteRange(delete))],
+            ..Default::default()
+        };
+        let responses = vec![
+            op(Part::ResponsePut(put)),
+            op(Part::ResponseRange(range)),
+            op(Part::ResponseTxn(nested)),
+        ];
         let found = keys(&Response::Txn(pb::TxnResponse { responses, ..Default::default() }));
         assert_eq!(found, ["put", "read", "deleted"].map(Bytes::from));
     }
 
     #[test]
     fn unreadable_key_is_a_leak_only_with_auth_enabled() {
-        let mut auth = Auth { users: BTreeMap::from([("alice".into(), Default::default())]), ..Auth::default() };
+        let mut auth = Auth {
+            users: BTreeMap::from([("alice".into(), Default::default())]),
+            ..Auth::default()
+        };
         assert!(check_key(&auth, "alice", &"k".into()).is_ok());
         auth.enabled = true;
         assert!(check_key(&auth, "alice", &"k".into()).is_err());

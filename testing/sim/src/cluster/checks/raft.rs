@@ -1,13 +1,17 @@
 //! Checks raft's safety properties.
 //!
-//! Messages must show at most one leader per term, one vote per member and term, and acknowledgments only for durable entries. Member state must show that a leader has all committed entries, that it commits by counting replicas only for its own term, and that only committed entries are applied. The `history` module checks that all members apply the same entries.
+//! Messages must show at most one leader per term, one vote per member and term, and
+//! acknowledgments only for durable entries. Member state must show that a leader has all committed
+//! entries, that it commits by counting replicas only for its own term, and that only committed
+//! entries are applied. The `history` module checks that all members apply the same entries.
 
 use crate::cluster::shadow_wal::ShadowWal;
 use api::raft::{Message, MessageType};
 use raft::{RawNode, Role};
 use std::collections::BTreeMap;
 
-/// Records the leader and votes of each term. It survives member crashes, so it detects votes forgotten in a restart.
+/// Records the leader and votes of each term. It survives member crashes, so it detects votes
+/// forgotten in a restart.
 #[derive(Debug, Default)]
 pub struct RaftChecker {
     leaders: BTreeMap<u64, u64>,
@@ -24,25 +28,44 @@ pub struct RaftChecker {
 impl RaftChecker {
     /// Checks an outgoing message against the sender's current `term` and its `wal`.
     ///
-    /// An acknowledgment for an older term may be sent after a newer leader's entries have replaced the acknowledged ones. That is safe: the newer leader was elected without those entries, so they can never reach a majority.
+    /// An acknowledgment for an older term may be sent after a newer leader's entries have replaced
+    /// the acknowledged ones. That is safe: the newer leader was elected without those entries, so
+    /// they can never reach a majority.
     ///
     /// # Errors
     /// Fails if the message violates a safety property.
-    pub fn check_sent(&mut self, message: &Message, term: u64, wal: &ShadowWal) -> Result<(), String> {
-        self.acknowledgements += u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
+    pub fn check_sent(
+        &mut self,
+        message: &Message,
+        term: u64,
+        wal: &ShadowWal,
+    ) -> Result<(), String> {
+        self.acknowledgements +=
+            u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
         match message.kind {
-            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => self.record_leader(message),
+            MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => {
+                self.record_leader(message)
+            }
             MessageType::MsgVoteResp if !message.reject => {
                 let durable = wal.synced_ballot();
                 if durable.0 <= message.term && durable != (message.term, message.to) {
-                    return Err(format!("{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}", message.from));
+                    return Err(format!(
+                        "{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}",
+                        message.from
+                    ));
                 }
                 self.record_vote(message.term, message.from, message.to)
             }
             MessageType::MsgAppResp if !message.reject && wal.synced_ballot().0 < message.term => {
-                Err(format!("{:x} acknowledged an append, but its durable term is only {}: {message:?}", message.from, wal.synced_ballot().0))
+                Err(format!(
+                    "{:x} acknowledged an append, but its durable term is only {}: {message:?}",
+                    message.from,
+                    wal.synced_ballot().0
+                ))
             }
-            MessageType::MsgAppResp if !message.reject && message.term == term && message.index > wal.synced() => {
+            MessageType::MsgAppResp
+                if !message.reject && message.term == term && message.index > wal.synced() =>
+            {
                 Err(format!(
                     "{:x} acknowledged entry {}, but its WAL is durable only up to {}: {message:?}",
                     message.from,
@@ -57,12 +80,16 @@ impl RaftChecker {
     /// Checks a member's raft state and `applied` index after a step.
     ///
     /// # Errors
-    /// Fails if the member applied an uncommitted entry, leads without a committed entry, or committed an entry of an earlier term by counting replicas. A later leader could overwrite such an entry (Raft paper, section 5.4.2).
+    /// Fails if the member applied an uncommitted entry, leads without a committed entry, or
+    /// committed an entry of an earlier term by counting replicas. A later leader could overwrite
+    /// such an entry (Raft paper, section 5.4.2).
     pub fn check_state(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
         if commit < applied {
-            return Err(format!("{id:x} applied entry {applied}, but its commit index is {commit}"));
+            return Err(format!(
+                "{id:x} applied entry {applied}, but its commit index is {commit}"
+            ));
         }
         if status.role != Role::Leader {
             self.committed.remove(&id);
@@ -76,7 +103,9 @@ impl RaftChecker {
         let counted = before.filter(|(_, before)| *before < commit).and_then(|_| raft.term(commit));
         match counted.is_none_or(|entry_term| entry_term == term) {
             true => Ok(()),
-            false => Err(format!("leader {id:x} of term {term} committed entry {commit} of older term {counted:?}")),
+            false => Err(format!(
+                "leader {id:x} of term {term} committed entry {commit} of older term {counted:?}"
+            )),
         }
     }
 
@@ -90,13 +119,24 @@ impl RaftChecker {
         self.votes.len() as u64
     }
 
-    /// Checks the Leader Completeness property (Raft paper, figure 3). Compacted entries are covered by the state check instead.
-    fn check_leader_completeness(&mut self, id: u64, term: u64, raft: &RawNode) -> Result<(), String> {
-        let Some((index, entry_term)) = self.decided.range(..term).map(|(_, entry)| *entry).max() else { return Ok(()) };
+    /// Checks the Leader Completeness property (Raft paper, figure 3). Compacted entries are
+    /// covered by the state check instead.
+    fn check_leader_completeness(
+        &mut self,
+        id: u64,
+        term: u64,
+        raft: &RawNode,
+    ) -> Result<(), String> {
+        let Some((index, entry_term)) = self.decided.range(..term).map(|(_, entry)| *entry).max()
+        else {
+            return Ok(());
+        };
         self.completeness_checks += 1;
         match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == entry_term) {
             true => Ok(()),
-            false => Err(format!("leader {id:x} of term {term} lacks committed entry {index} of term {entry_term}")),
+            false => Err(format!(
+                "leader {id:x} of term {term} lacks committed entry {index} of term {entry_term}"
+            )),
         }
     }
 
@@ -105,7 +145,10 @@ impl RaftChecker {
         match leader == message.from {
             // A leader must have voted for itself.
             true => self.record_vote(message.term, message.from, message.from),
-            false => Err(format!("term {} has two leaders, {leader:x} and {:x}", message.term, message.from)),
+            false => Err(format!(
+                "term {} has two leaders, {leader:x} and {:x}",
+                message.term, message.from
+            )),
         }
     }
 
@@ -113,7 +156,9 @@ impl RaftChecker {
         let candidate = *self.votes.entry((term, voter)).or_insert(voted_for);
         match candidate == voted_for {
             true => Ok(()),
-            false => Err(format!("{voter:x} votes twice in term {term}, for {candidate:x} and {voted_for:x}")),
+            false => Err(format!(
+                "{voter:x} votes twice in term {term}, for {candidate:x} and {voted_for:x}"
+            )),
         }
     }
 }

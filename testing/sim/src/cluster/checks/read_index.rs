@@ -1,6 +1,8 @@
-//! Checks that a linearizable read runs only after a majority has confirmed the leader since the read was requested (Ongaro's dissertation, section 6.4).
+//! Checks that a linearizable read runs only after a majority has confirmed the leader since the
+//! read was requested (Ongaro's dissertation, section 6.4).
 //!
-//! This needs a direct check, because a read confirmed by older heartbeats returns stale data only once in thousands of runs.
+//! This needs a direct check, because a read confirmed by older heartbeats returns stale data only
+//! once in thousands of runs.
 
 use api::raft::{Message, MessageType};
 use std::collections::BTreeMap;
@@ -24,7 +26,9 @@ impl Confirmations {
         let with_leader = 1 + self.0.values().filter(|at_us| **at_us >= sent_us).count() as u64;
         match with_leader > voters / 2 {
             true => Ok(()),
-            false => Err(format!("a linearizable read was confirmed by only {with_leader} of {voters} voters")),
+            false => Err(format!(
+                "a linearizable read was confirmed by only {with_leader} of {voters} voters"
+            )),
         }
     }
 }

@@ -1,16 +1,18 @@
-//! Checks that every read path returns the model's result for the state that was read, and that a linearizable read reflects everything acknowledged before it was requested.
+//! Checks that every read path returns the model's result for the state that was read, and that a
+//! linearizable read reflects everything acknowledged before it was requested.
 
 use super::permissions;
-use crate::cluster::clients::{PendingCall, CallKind};
+use crate::cluster::clients::{CallKind, PendingCall};
 use crate::cluster::world::World;
 use crate::model::Model;
 use crate::ops;
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
-use member::{Request, Response, Principal};
+use member::{Principal, Request, Response};
 
 impl World {
-    /// Checks the result `seen` of a read against `model`, the state at `index`, and against the responses from the other read paths.
+    /// Checks the result `seen` of a read against `model`, the state at `index`, and against the
+    /// responses from the other read paths.
     pub(in crate::cluster) fn check_read(
         &mut self,
         pending: &PendingCall,
@@ -23,11 +25,19 @@ impl World {
         if let Ok(response) = seen {
             let name = ops::user_name(&pending.principal);
             self.report.non_root_responses += u64::from(model.auth.enabled && name != "root");
-            permissions::check_response(&model.auth, name, response).map_err(|e| format!("saw {response:?}: {e}"))?;
+            permissions::check_response(&model.auth, name, response)
+                .map_err(|e| format!("saw {response:?}: {e}"))?;
         }
         let expected = match (request, seen) {
-            (Request::HashKv(r), Ok(Response::HashKv(h))) if r.revision > 0 && h.compact_revision < model.compacted => {
-                self.expected_compaction_hash(index, model.check_read(&pending.principal, request), r.revision, h)?
+            (Request::HashKv(r), Ok(Response::HashKv(h)))
+                if r.revision > 0 && h.compact_revision < model.compacted =>
+            {
+                self.expected_compaction_hash(
+                    index,
+                    model.check_read(&pending.principal, request),
+                    r.revision,
+                    h,
+                )?
             }
             _ => expected(model, &pending.principal, request, seen)?,
         };
@@ -40,14 +50,18 @@ impl World {
         if matches!(pending.kind, CallKind::Read { linearizable: true }) {
             self.report.linearizable_reads += 1;
             if index < pending.observed_index {
-                return Err(format!("stale read: a client had already observed index {}", pending.observed_index));
+                return Err(format!(
+                    "stale read: a client had already observed index {}",
+                    pending.observed_index
+                ));
             }
             self.observed_index = self.observed_index.max(index);
         }
         Ok(())
     }
 
-    /// Returns the expected HashKV result for a revision at which a compaction ran. As in Go etcd, a member stores the hash of the state before each compaction and returns it later.
+    /// Returns the expected HashKV result for a revision at which a compaction ran. As in Go etcd,
+    /// a member stores the hash of the state before each compaction and returns it later.
     fn expected_compaction_hash(
         &self,
         index: u64,
@@ -59,26 +73,45 @@ impl World {
             return Ok(Err(e));
         }
         let compacted = |index: u64| self.history.model(index).map_or(-1, |model| model.compacted);
-        let before = (1..=index).rev().find(|at| compacted(*at) == revision && compacted(*at - 1) < revision);
+        let before = (1..=index)
+            .rev()
+            .find(|at| compacted(*at) == revision && compacted(*at - 1) < revision);
         let Some(model) = before.and_then(|at| self.history.model(at - 1)) else {
             return Ok(Err(api::Error::Compacted));
         };
         let hash = if model.has_hash_at(revision) { model.hash_kv(revision) } else { seen.hash };
-        let response = pb::HashKvResponse { hash, hash_revision: revision, compact_revision: model.compacted, ..*seen };
+        let response = pb::HashKvResponse {
+            hash,
+            hash_revision: revision,
+            compact_revision: model.compacted,
+            ..*seen
+        };
         Ok(Ok(Response::HashKv(response)))
     }
 }
 
-/// Returns the model's result for a read. Fields that the model cannot predict are copied from `seen`.
-fn expected(model: &Model, principal: &Principal, request: &Request, seen: &Outcome) -> Result<Outcome, String> {
+/// Returns the model's result for a read. Fields that the model cannot predict are copied from
+/// `seen`.
+fn expected(
+    model: &Model,
+    principal: &Principal,
+    request: &Request,
+    seen: &Outcome,
+) -> Result<Outcome, String> {
     if let Err(e) = model.check_read(principal, request) {
         return Ok(Err(e));
     }
     match (request, seen) {
         (Request::Range(r), _) => Ok(model.range(r).map(Response::Range)),
         (Request::Txn(r), _) => Ok(model.read_txn(r).map(Response::Txn)),
-        (Request::MemberList(_), Ok(Response::MemberList(r))) if model.members.matches(&r.members) => Ok(seen.clone()),
-        (Request::MemberList(_), _) => Err(format!("members are {seen:?}, the model has {:?}", model.members)),
+        (Request::MemberList(_), Ok(Response::MemberList(r)))
+            if model.members.matches(&r.members) =>
+        {
+            Ok(seen.clone())
+        }
+        (Request::MemberList(_), _) => {
+            Err(format!("members are {seen:?}, the model has {:?}", model.members))
+        }
         (Request::HashKv(r), Ok(Response::HashKv(h))) => {
             let at = if r.revision == 0 { model.revision } else { r.revision };
             if at > model.revision {
@@ -90,12 +123,15 @@ fn expected(model: &Model, principal: &Principal, request: &Request, seen: &Outc
             let hash = if model.has_hash_at(at) { model.hash_kv(at) } else { h.hash };
             Ok(Ok(Response::HashKv(pb::HashKvResponse { hash, hash_revision: at, ..*h })))
         }
-        // `Hash` covers the whole backend, including member-specific data, so the model cannot predict it.
+        // `Hash` covers the whole backend, including member-specific data, so the model cannot
+        // predict it.
         (Request::Hash(_), Ok(Response::Hash(_))) => Ok(seen.clone()),
         (Request::HashKv(r), Err(_)) if r.revision > 0 && r.revision < model.compacted => {
             Ok(Err(api::Error::Compacted))
         }
-        (Request::HashKv(r), Err(_)) if r.revision > model.revision => Ok(Err(api::Error::FutureRev)),
+        (Request::HashKv(r), Err(_)) if r.revision > model.revision => {
+            Ok(Err(api::Error::FutureRev))
+        }
         (other, _) => Err(format!("unexpected response to {other:?}: {seen:?}")),
     }
 }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Size in bytes at which responses are fragmented for clients that opt in: etcd's default `--max-request-bytes` plus gRPC overhead.
+/// Size in bytes at which responses are fragmented for clients that opt in: etcd's default
+/// `--max-request-bytes` plus gRPC overhead.
 const FRAGMENT_BYTES: usize = 2 << 20;
 
 /// The parameters that must match for watchers to share an upstream watch.
@@ -22,7 +23,8 @@ pub struct WatchKey {
     pub end: Bytes,
     pub prev_kv: bool,
     pub leader_required: bool,
-    /// Watchers with different credentials never share a watch, because the cluster can revoke only its creator's access.
+    /// Watchers with different credentials never share a watch, because the cluster can revoke only
+    /// its creator's access.
     pub token: Option<String>,
 }
 
@@ -109,11 +111,23 @@ impl WatchProxy {
         }
         state.last_group_id += 1;
         let (group_id, progress_request) = (state.last_group_id, Arc::new(Notify::new()));
-        let pump = Pump { watches: self.clone(), hub: hub.clone(), group_id, progress_request: progress_request.clone() };
+        let pump = Pump {
+            watches: self.clone(),
+            hub: hub.clone(),
+            group_id,
+            progress_request: progress_request.clone(),
+        };
         let watch = self.watch(&hub.range, &watcher);
         let pump = tokio::spawn(pump.run(watch)).abort_handle();
         let (next, is_synced) = (watcher.next, watcher.next == 0);
-        let group = Group { watchers: vec![watcher], next, created: false, is_synced, progress_request, pump };
+        let group = Group {
+            watchers: vec![watcher],
+            next,
+            created: false,
+            is_synced,
+            progress_request,
+            pump,
+        };
         state.groups.insert(group_id, group);
     }
 
@@ -139,19 +153,25 @@ impl WatchProxy {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let mut state = hub.state.lock();
         for group in state.groups.values_mut() {
-            group.watchers.retain(|watcher| !(watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox)));
+            group
+                .watchers
+                .retain(|watcher| !(watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox)));
         }
         state.groups.retain(|_, group| !group.watchers.is_empty());
         drop(state);
         self.remove_if_empty(&hub);
     }
 
-    /// Sends a progress request on the watcher's upstream watch. The result is reported to its outbox.
+    /// Sends a progress request on the watcher's upstream watch. The result is reported to its
+    /// outbox.
     pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let state = hub.state.lock();
-        let is_target = |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
-        if let Some(group) = state.groups.values().find(|group| group.watchers.iter().any(is_target)) {
+        let is_target =
+            |watcher: &Watcher| watcher.id == id && Arc::ptr_eq(&watcher.outbox, outbox);
+        if let Some(group) =
+            state.groups.values().find(|group| group.watchers.iter().any(is_target))
+        {
             group.progress_request.notify_one();
         }
     }
@@ -160,7 +180,12 @@ impl WatchProxy {
     pub fn coalesced(&self) -> usize {
         let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
         let shared = |hub: &Arc<Hub>| -> usize {
-            hub.state.lock().groups.values().map(|group| group.watchers.len().saturating_sub(1)).sum()
+            hub.state
+                .lock()
+                .groups
+                .values()
+                .map(|group| group.watchers.len().saturating_sub(1))
+                .sum()
         };
         hubs.iter().map(shared).sum()
     }
@@ -175,7 +200,12 @@ impl WatchProxy {
     }
 
     /// Delivers an upstream response to a group. Returns whether the group still exists.
-    fn deliver(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, mut response: pb::WatchResponse) -> bool {
+    fn deliver(
+        self: &Arc<Self>,
+        hub: &Arc<Hub>,
+        group_id: u64,
+        mut response: pb::WatchResponse,
+    ) -> bool {
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_watch(&mut response);
         }
@@ -186,8 +216,11 @@ impl WatchProxy {
             state.groups.remove(&group_id);
             match <[Watcher; 1]>::try_from(watchers) {
                 Ok([only]) => only.cancel(&response),
-                // The cancellation may not apply to every watcher, so restart each with its own upstream watch.
-                Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
+                // The cancellation may not apply to every watcher, so restart each with its own
+                // upstream watch.
+                Err(watchers) => watchers
+                    .into_iter()
+                    .for_each(|watcher| self.start_group(hub, &mut state, watcher)),
             }
             return false;
         }
@@ -202,31 +235,43 @@ impl WatchProxy {
         state.coalesce(group_id)
     }
 
-    /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several watchers each retry in their own group.
+    /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several
+    /// watchers each retry in their own group.
     fn fail(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, error: Error) {
         let mut state = hub.state.lock();
         let Some(mut group) = state.groups.remove(&group_id) else { return };
         let watchers = std::mem::take(&mut group.watchers);
         match <[Watcher; 1]>::try_from(watchers) {
             Ok([only]) => only.outbox.fail(error.into()),
-            Err(watchers) => watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher)),
+            Err(watchers) => {
+                watchers.into_iter().for_each(|watcher| self.start_group(hub, &mut state, watcher))
+            }
         }
     }
 }
 
 impl State {
-    /// Merges a group into the largest synced group that it has caught up with. Returns whether the group still exists.
+    /// Merges a group into the largest synced group that it has caught up with. Returns whether the
+    /// group still exists.
     fn coalesce(&mut self, group_id: u64) -> bool {
-        let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else { return true };
+        let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else {
+            return true;
+        };
         let next = group.next;
         let fits = |(other, candidate): &(&u64, &Group)| {
-            **other != group_id && candidate.created && candidate.is_synced && candidate.next <= next
+            **other != group_id
+                && candidate.created
+                && candidate.is_synced
+                && candidate.next <= next
         };
-        let best = self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.watchers.len());
+        let best =
+            self.groups.iter().filter(fits).max_by_key(|(_, candidate)| candidate.watchers.len());
         let Some(best) = best.map(|(best, _)| *best) else { return true };
-        let watchers = self.groups.remove(&group_id).map(|mut group| std::mem::take(&mut group.watchers));
+        let watchers =
+            self.groups.remove(&group_id).map(|mut group| std::mem::take(&mut group.watchers));
         if let (Some(watchers), Some(group)) = (watchers, self.groups.get_mut(&best)) {
-            let progress_pending = watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+            let progress_pending =
+                watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
             group.watchers.extend(watchers);
             if progress_pending {
                 group.progress_request.notify_one();
@@ -249,7 +294,8 @@ impl Group {
             self.next = self.next.max(revision + 1);
         } else if let Some(last) = last_revision(&response.events) {
             self.next = self.next.max(last + 1);
-            // The header holds the store's current revision, so the replay is complete when the events reach it.
+            // The header holds the store's current revision, so the replay is complete when the
+            // events reach it.
             self.is_synced |= last == revision;
             crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
         }
@@ -261,8 +307,10 @@ impl Group {
             }
             matches!(result, OfferResult::Queued)
         });
-        // Request progress, because otherwise an idle watch never learns that it has no history left to replay.
-        let progress_pending = self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
+        // Request progress, because otherwise an idle watch never learns that it has no history
+        // left to replay.
+        let progress_pending =
+            self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
         if response.created && (!self.is_synced || progress_pending) {
             self.progress_request.notify_one();
         }
@@ -275,19 +323,32 @@ fn last_revision(events: &[Event]) -> Option<i64> {
 }
 
 impl Watcher {
-    fn deliver(&mut self, response: &pb::WatchResponse, revision: i64, is_progress: bool) -> OfferResult {
+    fn deliver(
+        &mut self,
+        response: &pb::WatchResponse,
+        revision: i64,
+        is_progress: bool,
+    ) -> OfferResult {
         if response.created {
             return self.on_created(response, revision);
         }
         if is_progress {
             return self.on_progress(response, revision);
         }
-        let fresh = |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
-        let wanted = |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
-        let events: Vec<Event> = response.events.iter().filter(fresh).filter(wanted).cloned().collect();
+        let fresh =
+            |event: &&Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next);
+        let wanted =
+            |event: &&Event| !self.filters.iter().any(|filter| is_filtered(*filter, event));
+        let events: Vec<Event> =
+            response.events.iter().filter(fresh).filter(wanted).cloned().collect();
         let next = last_revision(&response.events).map_or(0, |last| last + 1);
         if !events.is_empty() {
-            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, events, ..Default::default() };
+            let reply = pb::WatchResponse {
+                header: response.header,
+                watch_id: self.id,
+                events,
+                ..Default::default()
+            };
             let chunks = if self.takes_fragments { fragments(reply) } else { vec![reply] };
             match self.outbox.offer_all(self.id, chunks) {
                 OfferResult::Queued => {}
@@ -298,13 +359,18 @@ impl Watcher {
         OfferResult::Queued
     }
 
-    /// Handles a `created` response. A reopened upstream watch sends another one, but the client receives only the first.
+    /// Handles a `created` response. A reopened upstream watch sends another one, but the client
+    /// receives only the first.
     fn on_created(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
         if self.created {
             return OfferResult::Queued;
         }
-        let reply =
-            pb::WatchResponse { header: response.header, watch_id: self.id, created: true, ..Default::default() };
+        let reply = pb::WatchResponse {
+            header: response.header,
+            watch_id: self.id,
+            created: true,
+            ..Default::default()
+        };
         let result = self.outbox.offer(reply);
         if let OfferResult::Queued = result {
             self.created = true;
@@ -314,12 +380,18 @@ impl Watcher {
     }
 
     fn on_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> OfferResult {
-        // As on a member, a watch on a future revision reports progress only once that revision is reached.
+        // As on a member, a watch on a future revision reports progress only once that revision is
+        // reached.
         let is_early = self.next > revision + 1;
         self.next = self.next.max(revision + 1);
-        // Forward only periodic notifications here. Requested progress is reported once for the whole stream.
+        // Forward only periodic notifications here. Requested progress is reported once for the
+        // whole stream.
         if self.wants_progress && response.watch_id >= 0 {
-            let reply = pb::WatchResponse { header: response.header, watch_id: self.id, ..Default::default() };
+            let reply = pb::WatchResponse {
+                header: response.header,
+                watch_id: self.id,
+                ..Default::default()
+            };
             match self.outbox.offer(reply) {
                 OfferResult::Queued => {}
                 refused => return refused,
@@ -333,10 +405,14 @@ impl Watcher {
 
     /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
-        let stale = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
-        if let Some(error) = stale.iter().find(|error| self.created && response.cancel_reason.ends_with(error.message())) {
-            // The watch cannot be resumed with these credentials. End the stream as a member does, so that the client
-            // authenticates again.
+        let stale =
+            [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        if let Some(error) = stale
+            .iter()
+            .find(|error| self.created && response.cancel_reason.ends_with(error.message()))
+        {
+            // The watch cannot be resumed with these credentials. End the stream as a member does,
+            // so that the client authenticates again.
             return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
         let reply = pb::WatchResponse {
@@ -353,7 +429,8 @@ impl Watcher {
     }
 }
 
-/// Splits a response into fragments of at most [`FRAGMENT_BYTES`], each with at least one event (etcd `sendFragments`).
+/// Splits a response into fragments of at most [`FRAGMENT_BYTES`], each with at least one event
+/// (etcd `sendFragments`).
 fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
     if response.encoded_len() < FRAGMENT_BYTES || response.events.len() < 2 {
         return vec![response];
@@ -433,18 +510,31 @@ mod tests {
 
     #[test]
     fn fragmentation_preserves_all_events() {
-        for sizes in [vec![10, 10], vec![3 << 20], vec![1 << 20; 5], vec![3 << 20, 10, 3 << 20, 1 << 20, 1 << 20]] {
+        for sizes in [
+            vec![10, 10],
+            vec![3 << 20],
+            vec![1 << 20; 5],
+            vec![3 << 20, 10, 3 << 20, 1 << 20, 1 << 20],
+        ] {
             let events: Vec<Event> = sizes.iter().map(|size| event(*size)).collect();
-            let whole = pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
+            let whole =
+                pb::WatchResponse { watch_id: 7, events: events.clone(), ..Default::default() };
             let chunks = fragments(whole);
             let last = chunks.len() - 1;
             for (n, chunk) in chunks.iter().enumerate() {
                 assert_eq!((chunk.watch_id, chunk.fragment), (7, n < last));
-                assert!(chunk.events.len() == 1 || chunk.encoded_len() < FRAGMENT_BYTES, "{sizes:?}");
+                assert!(
+                    chunk.events.len() == 1 || chunk.encoded_len() < FRAGMENT_BYTES,
+                    "{sizes:?}"
+                );
             }
             let all: Vec<Event> = chunks.into_iter().flat_map(|chunk| chunk.events).collect();
             assert_eq!(all, events);
         }
-        assert_eq!(fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() }).len(), 5);
+        assert_eq!(
+            fragments(pb::WatchResponse { events: vec![event(1 << 20); 5], ..Default::default() })
+                .len(),
+            5
+        );
     }
 }

@@ -1,13 +1,20 @@
-//! The proxy's Watch service. Clients that watch the same keys with the same credentials share one upstream watch.
+//! The proxy's Watch service. Clients that watch the same keys with the same credentials share one
+//! upstream watch.
 //!
 //! ```text
 //! client streams ──► stream.rs (watch IDs, outbox) ──► hub.rs (one hub per range) ──► groups (one upstream watch each)
 //! ```
 //!
-//! A watcher starts in its own group, so the cluster checks its permissions, determines its start revision and detects compaction. Once it has caught up with a synced group, it is merged into that group. Invariants:
-//! * No watcher needs a revision older than its group's next one, and each skips revisions it has already received. Events are therefore never lost, duplicated or reordered (etcd#9988, #21813).
+//! A watcher starts in its own group, so the cluster checks its permissions, determines its start
+//! revision and detects compaction. Once it has caught up with a synced group, it is merged into
+//! that group. Invariants:
+//! * No watcher needs a revision older than its group's next one, and each skips revisions it has
+//!   already received. Events are therefore never lost, duplicated or reordered (etcd#9988,
+//!   #21813).
 //! * If a shared upstream watch ends, each of its watchers resumes in its own group.
-//! * A slow client blocks no other client. A watcher with a full outbox leaves its group and resumes in a new one when the outbox drains. Go etcd's proxy instead closes the client's stream after 50 ms.
+//! * A slow client blocks no other client. A watcher with a full outbox leaves its group and
+//!   resumes in a new one when the outbox drains. Go etcd's proxy instead closes the client's
+//!   stream after 50 ms.
 
 mod hub;
 mod stream;

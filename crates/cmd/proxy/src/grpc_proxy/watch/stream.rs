@@ -1,6 +1,7 @@
-//! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers share.
+//! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers
+//! share.
 
-use super::hub::{WatchKey, Watcher, WatchProxy};
+use super::hub::{WatchKey, WatchProxy, Watcher};
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
 use pb::watch_request::RequestUnion;
@@ -14,13 +15,15 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the outbox full leaves its group.
+/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the outbox
+/// full leaves its group.
 const RESPONSES_MAX: usize = 1024;
 /// Maximum total size in bytes of the responses queued for a client.
 const BYTES_MAX: usize = 16 << 20;
 /// Maximum number of server-canceled watch IDs that a stream keeps reserved.
 const ENDED_MAX: usize = 4096;
-/// The watch ID of responses to a failed create request and of stream-wide responses (clientv3 `InvalidWatchID`).
+/// The watch ID of responses to a failed create request and of stream-wide responses (clientv3
+/// `InvalidWatchID`).
 const INVALID_WATCH_ID: i64 = -1;
 
 /// The queue of responses for one client, and the state of its watchers.
@@ -38,7 +41,8 @@ pub struct Outbox {
 struct Inner {
     watchers: HashMap<i64, WatchKey>,
     next_id: i64,
-    /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them too.
+    /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them
+    /// too.
     ended: HashSet<i64>,
     /// Watchers that found the outbox full. They restart once it has drained.
     victims: Vec<(WatchKey, Watcher)>,
@@ -57,7 +61,8 @@ struct Inner {
 #[derive(Debug)]
 struct Progress {
     waiting: HashSet<i64>,
-    /// Lowest revision reported so far. Every watcher that has reported has received all events up to it.
+    /// Lowest revision reported so far. Every watcher that has reported has received all events up
+    /// to it.
     floor: i64,
 }
 
@@ -101,7 +106,12 @@ impl Outbox {
     }
 
     /// Queues one response. The byte limit applies only if `is_bounded` is set.
-    fn push(&self, inner: &mut Inner, response: pb::WatchResponse, is_bounded: bool) -> OfferResult {
+    fn push(
+        &self,
+        inner: &mut Inner,
+        response: pb::WatchResponse,
+        is_bounded: bool,
+    ) -> OfferResult {
         let size = response.encoded_len();
         let queued = self.bytes.load(Ordering::Relaxed);
         if is_bounded && queued > 0 && queued + size > BYTES_MAX {
@@ -111,8 +121,11 @@ impl Outbox {
         self.bytes.fetch_add(size, Ordering::Relaxed);
         match self.out.try_send(Ok(response)) {
             Ok(()) => {
-                // Keep the highest revision, because a response for a compacted watch has none in its header.
-                let newest = |known: &pb::ResponseHeader| header.as_ref().is_none_or(|h| h.revision < known.revision);
+                // Keep the highest revision, because a response for a compacted watch has none in
+                // its header.
+                let newest = |known: &pb::ResponseHeader| {
+                    header.as_ref().is_none_or(|h| h.revision < known.revision)
+                };
                 if !inner.header.as_ref().is_some_and(newest) {
                     inner.header = header;
                 }
@@ -158,7 +171,9 @@ impl Outbox {
 
     /// Queues a response that must not be dropped, deferring it if the outbox is full.
     fn push_or_defer(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
-        if !inner.pending_cancels.is_empty() || self.push(inner, response.clone(), true) == OfferResult::Full {
+        if !inner.pending_cancels.is_empty()
+            || self.push(inner, response.clone(), true) == OfferResult::Full
+        {
             inner.pending_cancels.push(response);
             self.schedule_resume(inner);
         }
@@ -199,18 +214,25 @@ impl Outbox {
         let header = header.copied().or(inner.header);
         if let Some(header) = header.filter(|_| floor < i64::MAX) {
             let header = pb::ResponseHeader { revision: floor, ..header };
-            // The notification is dropped if the outbox is full. The client can request progress again.
-            let response = pb::WatchResponse { header: Some(header), watch_id: INVALID_WATCH_ID, ..Default::default() };
+            // The notification is dropped if the outbox is full. The client can request progress
+            // again.
+            let response = pb::WatchResponse {
+                header: Some(header),
+                watch_id: INVALID_WATCH_ID,
+                ..Default::default()
+            };
             self.push(inner, response, true);
         }
     }
 
     /// Returns whether the outbox is at most half full, by both count and bytes.
     fn has_capacity(&self) -> bool {
-        self.out.capacity() >= RESPONSES_MAX / 2 && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
+        self.out.capacity() >= RESPONSES_MAX / 2
+            && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
     }
 
-    /// Waits until the outbox drains or closes, then sends deferred responses and restarts the parked watchers.
+    /// Waits until the outbox drains or closes, then sends deferred responses and restarts the
+    /// parked watchers.
     async fn resume(self: Arc<Self>) {
         loop {
             let mut dequeued = std::pin::pin!(self.dequeued.notified());
@@ -274,12 +296,14 @@ impl RequestHandler {
             let request = match requests.next().await {
                 Some(Ok(request)) => request,
                 Some(Err(status)) => return self.outbox.fail(status),
-                // The client half-closed the stream. Its watchers keep running, as they do on a member.
+                // The client half-closed the stream. Its watchers keep running, as they do on a
+                // member.
                 None => return,
             };
             match request.request_union {
                 Some(RequestUnion::CreateRequest(request)) => {
-                    // The watcher keeps the token, and the proxy may open a stream of its own with the same keys and token.
+                    // The watcher keeps the token, and the proxy may open a stream of its own with
+                    // the same keys and token.
                     let token = self.options.token.as_ref().map_or(0, String::len);
                     match self.account.charge(3 * (grpc::watcher_footprint(&request) + token)) {
                         Ok(charge) => self.create(request, charge).await,
@@ -294,7 +318,8 @@ impl RequestHandler {
         }
     }
 
-    /// Queues a response, waiting for capacity. This applies backpressure to a client that does not read.
+    /// Queues a response, waiting for capacity. This applies backpressure to a client that does not
+    /// read.
     async fn reply(&self, response: pb::WatchResponse) {
         self.outbox.bytes.fetch_add(response.encoded_len(), Ordering::Relaxed);
         // Sending fails only if the client has disconnected.
@@ -317,7 +342,9 @@ impl RequestHandler {
     async fn create(&self, request: pb::WatchCreateRequest, charge: grpc::Charge) {
         let range = range_of(&request, &self.options);
         let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
-            return self.reject_create("mvcc: duplicate watch ID provided on the WatchStream").await;
+            return self
+                .reject_create("mvcc: duplicate watch ID provided on the WatchStream")
+                .await;
         };
         let watcher = Watcher {
             outbox: self.outbox.clone(),
@@ -346,10 +373,17 @@ impl RequestHandler {
             None => return,
         }
         let header = Some(header.unwrap_or_default());
-        self.reply(pb::WatchResponse { header, watch_id: id, canceled: true, ..Default::default() }).await;
+        self.reply(pb::WatchResponse {
+            header,
+            watch_id: id,
+            canceled: true,
+            ..Default::default()
+        })
+        .await;
     }
 
-    /// Requests progress for every watcher of the stream. The response carries the revision of the slowest one.
+    /// Requests progress for every watcher of the stream. The response carries the revision of the
+    /// slowest one.
     fn progress(&self) {
         let watchers = {
             let mut inner = self.outbox.inner.lock();
@@ -365,7 +399,13 @@ impl RequestHandler {
 
 fn range_of(request: &pb::WatchCreateRequest, options: &WatchOptions) -> WatchKey {
     let WatchOptions { token, leader_required } = options.clone();
-    WatchKey { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required, token }
+    WatchKey {
+        key: request.key.clone(),
+        end: request.range_end.clone(),
+        prev_kv: request.prev_kv,
+        leader_required,
+        token,
+    }
 }
 
 impl Inner {
@@ -373,7 +413,8 @@ impl Inner {
         self.watchers.contains_key(&id) || self.ended.contains(&id)
     }
 
-    /// Registers a watcher under the requested ID, or the next free ID if that is 0. Returns `None` if the ID is in use.
+    /// Registers a watcher under the requested ID, or the next free ID if that is 0. Returns `None`
+    /// if the ID is in use.
     fn register(&mut self, requested: i64, range: &WatchKey) -> Option<i64> {
         let id = match requested {
             0 => {

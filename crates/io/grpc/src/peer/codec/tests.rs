@@ -52,8 +52,8 @@ fn link_heartbeat_encoding_matches_go_3_7() {
 #[test]
 fn link_heartbeats_of_older_versions_are_recognized() {
     let gogo = [
-        8, 8, 0x10, 0, 0x18, 0, 0x20, 0, 0x28, 0, 0x30, 0, 0x40, 0, 0x4a, 8, 0x12, 6, 0x0a, 0, 0x10, 0, 0x18, 0, 0x50,
-        0, 0x58, 0, 0x68, 0,
+        8, 8, 0x10, 0, 0x18, 0, 0x20, 0, 0x28, 0, 0x30, 0, 0x40, 0, 0x4a, 8, 0x12, 6, 0x0a, 0,
+        0x10, 0, 0x18, 0, 0x50, 0, 0x58, 0, 0x68, 0,
     ];
     let mut bytes = (gogo.len() as u64).to_be_bytes().to_vec();
     bytes.extend_from_slice(&gogo);
@@ -67,8 +67,14 @@ fn message_encoding_matches_go_3_7() {
     for (message, bytes) in [
         (from_to(T::MsgPreVoteResp), &[8, 0x12, 0x10, 5, 0x18, 6, 0x20, 7][..]),
         (from_to(T::MsgVoteResp), &[8, 6, 0x10, 5, 0x18, 6, 0x20, 7]),
-        (Message { index: 9, ..from_to(T::MsgAppResp) }, &[8, 4, 0x10, 5, 0x18, 6, 0x20, 7, 0x30, 9]),
-        (Message { commit: 9, ..from_to(T::MsgHeartbeat) }, &[8, 8, 0x10, 5, 0x18, 6, 0x20, 7, 0x40, 9]),
+        (
+            Message { index: 9, ..from_to(T::MsgAppResp) },
+            &[8, 4, 0x10, 5, 0x18, 6, 0x20, 7, 0x30, 9],
+        ),
+        (
+            Message { commit: 9, ..from_to(T::MsgHeartbeat) },
+            &[8, 8, 0x10, 5, 0x18, 6, 0x20, 7, 0x40, 9],
+        ),
         (from_to(T::MsgHeartbeatResp), &[8, 9, 0x10, 5, 0x18, 6, 0x20, 7]),
     ] {
         let mut buffer = BytesMut::new();
@@ -95,13 +101,17 @@ fn msgapp_stream_sends_full_message_then_entry_frames() {
     assert_eq!(
         second,
         [
-            &[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0x10, 3, 0x18, 12, 0x22, 1, b'x'][..],
+            &[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 7, 0x10, 3, 0x18, 12, 0x22, 1, b'x']
+                [..],
             &11u64.to_be_bytes()
         ]
         .concat()
     );
     // A MsgApp without entries carries only the commit index.
-    assert_eq!(frame(&app(3, 3, 12, vec![], 12)), [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &12u64.to_be_bytes()].concat());
+    assert_eq!(
+        frame(&app(3, 3, 12, vec![], 12)),
+        [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &12u64.to_be_bytes()].concat()
+    );
     // An earlier index, a different log term or a new term each require a full message.
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
@@ -146,7 +156,14 @@ fn entry_frames_decode_to_original_messages() {
 fn snapshot_body_is_message_followed_by_database() {
     let metadata = SnapshotMetadata { index: 8, term: 2, ..SnapshotMetadata::default() };
     let snapshot = Some(Snapshot { data: Bytes::from_static(b"{}"), metadata });
-    let message = Message { kind: MessageType::MsgSnap, to: 1, from: 2, term: 2, snapshot, ..Message::default() };
+    let message = Message {
+        kind: MessageType::MsgSnap,
+        to: 1,
+        from: 2,
+        term: 2,
+        snapshot,
+        ..Message::default()
+    };
     let mut buffer = BytesMut::new();
     put_message(&mut buffer, &message);
     buffer.put_slice(b"image");
@@ -178,7 +195,10 @@ fn oversized_lengths_are_rejected_immediately() {
     assert_eq!(app_frames(&[&[2][..], &be_u64(MESSAGE_MAX + 1)].concat(), 64), Err(too_long));
     let mut head = MessageDecoder::snapshot();
     head.push(be_u64(SNAPSHOT_MESSAGE_MAX + 1).into());
-    assert_eq!(head.next(), Err(CodecError::TooLong { len: SNAPSHOT_MESSAGE_MAX + 1, max: SNAPSHOT_MESSAGE_MAX }));
+    assert_eq!(
+        head.next(),
+        Err(CodecError::TooLong { len: SNAPSHOT_MESSAGE_MAX + 1, max: SNAPSHOT_MESSAGE_MAX })
+    );
 
     let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
     decoder.push([&[1][..], &be_u64(u64::MAX)].concat().into());
@@ -216,8 +236,14 @@ fn entry_frame_before_first_message_is_rejected() {
 
 #[test]
 fn malformed_protobuf_returns_error() {
-    assert!(matches!(message_frames(&[&be_u64(1)[..], &[0xff]].concat(), 99), Err(CodecError::Malformed(_))));
-    assert!(matches!(app_frames(&[&[2][..], &be_u64(1), &[0xff]].concat(), 99), Err(CodecError::Malformed(_))));
+    assert!(matches!(
+        message_frames(&[&be_u64(1)[..], &[0xff]].concat(), 99),
+        Err(CodecError::Malformed(_))
+    ));
+    assert!(matches!(
+        app_frames(&[&[2][..], &be_u64(1), &[0xff]].concat(), 99),
+        Err(CodecError::Malformed(_))
+    ));
     let mut bytes = BytesMut::new();
     AppEncoder::default().put(&mut bytes, &app(1, 1, 1, vec![], 1));
     bytes.put_slice(&[&[1][..], &be_u64(1), &be_u64(1), &[0xff]].concat());
@@ -235,12 +261,9 @@ fn max_index_does_not_overflow() {
 }
 
 fn any_entry() -> impl Strategy<Value = Entry> {
-    (0..4u64, 0..9u64, proptest::collection::vec(any::<u8>(), 0..40)).prop_map(|(term, index, data)| Entry {
-        term,
-        index,
-        kind: EntryKind::Normal,
-        data: data.into(),
-    })
+    (0..4u64, 0..9u64, proptest::collection::vec(any::<u8>(), 0..40)).prop_map(
+        |(term, index, data)| Entry { term, index, kind: EntryKind::Normal, data: data.into() },
+    )
 }
 
 /// Generates MsgApp messages with terms and indexes close enough that both frame types occur.

@@ -11,7 +11,12 @@ struct GatedSnapshot {
 
 impl GatedSnapshot {
     fn new(bytes: Vec<u8>, open: bool) -> Arc<GatedSnapshot> {
-        Arc::new(GatedSnapshot { bytes, open: Mutex::new(open), opened: Condvar::new(), fails_at: u64::MAX })
+        Arc::new(GatedSnapshot {
+            bytes,
+            open: Mutex::new(open),
+            opened: Condvar::new(),
+            fails_at: u64::MAX,
+        })
     }
 }
 
@@ -42,7 +47,10 @@ fn bytes(n: usize) -> Vec<u8> {
 async fn body_is_head_followed_by_database() {
     let db: Arc<dyn DbSnapshotSource> = GatedSnapshot::new(bytes(300_000), true);
     let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding = tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await });
+    let feeding =
+        tokio::spawn(
+            async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await },
+        );
     let mut body = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         body.extend_from_slice(&chunk.unwrap());
@@ -56,7 +64,10 @@ async fn slow_disk_trickles_bytes() {
     let slow = GatedSnapshot::new(bytes(10), false);
     let db: Arc<dyn DbSnapshotSource> = slow.clone();
     let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding = tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await });
+    let feeding =
+        tokio::spawn(
+            async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await },
+        );
     let begin = Instant::now();
     assert_eq!(chunks.recv().await.unwrap().unwrap(), "h");
     assert!(begin.elapsed() < 2 * TRICKLE_INTERVAL);
@@ -72,8 +83,12 @@ async fn slow_disk_trickles_bytes() {
 
 #[tokio::test]
 async fn read_error_aborts_body() {
-    let db: Arc<dyn DbSnapshotSource> =
-        Arc::new(GatedSnapshot { fails_at: CHUNK_SIZE, bytes: bytes(300_000), open: Mutex::new(true), opened: Condvar::new() });
+    let db: Arc<dyn DbSnapshotSource> = Arc::new(GatedSnapshot {
+        fails_at: CHUNK_SIZE,
+        bytes: bytes(300_000),
+        open: Mutex::new(true),
+        opened: Condvar::new(),
+    });
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding = tokio::spawn(async move { feed(&sender, Bytes::new(), &db, u64::MAX).await });
     let mut last = None;
