@@ -367,8 +367,8 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
         assert_eq!((response.id, response.ttl), (7, 600));
     }
     let counted = |address: &str, path: &str, name: &str| {
-        let kind = "grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\\
-                    "bidi_stream\"";
+        let kind = "grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\
+                    \"bidi_stream\"";
         metric(address, path, &format!("{name}{{{kind}}}"))
     };
     let member_count = |name: &str| counted(&server.client_address(), "/metrics", name);

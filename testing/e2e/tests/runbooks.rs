@@ -299,8 +299,8 @@ impl RunbookEnv {
 fn secure_settings() -> String {
     let sides = [("", "server"), ("PEER_", "peer")].map(|(side, file)| {
         format!(
-            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\\
-             nETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
+            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\
+             \nETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
         )
     });
     sides.concat()

@@ -311,8 +311,8 @@ fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> S
         .collect();
     let quoted = |text: &str| gocompat::quote(text);
     format!(
-        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\\
-         nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
+        "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\
+         \nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
         quoted(name),
         quoted(&cluster.join(",")),
         quoted(urls)

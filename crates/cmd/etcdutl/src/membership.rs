@@ -10,8 +10,8 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 
 fn node(path: &str, index: usize, value: &str, children: &str) -> String {
     format!(
-        "{{\"Path\":\"{path}\",\"CreatedIndex\":{index},\"ModifiedIndex\":{index},\"ExpireTime\":\\
-         "{NEVER}\",\"Value\":{},\"Children\":{children}}}",
+        "{{\"Path\":\"{path}\",\"CreatedIndex\":{index},\"ModifiedIndex\":{index},\"ExpireTime\":\
+         \"{NEVER}\",\"Value\":{},\"Children\":{children}}}",
         json_string(value)
     )
 }
@@ -71,8 +71,8 @@ pub fn v2_json(members: &[Member]) -> String {
 
 fn stats(created: usize) -> String {
     format!(
-        "{{\"getsSuccess\":0,\"getsFail\":1,\"setsSuccess\":0,\"setsFail\":0,\"deleteSuccess\":0,\\
-         "deleteFail\":0,\"updateSuccess\":0,\"updateFail\":0,\"createSuccess\":{created},\"\
+        "{{\"getsSuccess\":0,\"getsFail\":1,\"setsSuccess\":0,\"setsFail\":0,\"deleteSuccess\":0,\
+         \"deleteFail\":0,\"updateSuccess\":0,\"updateFail\":0,\"createSuccess\":{created},\"\
          createFail\":0,\"compareAndSwapSuccess\":0,\"compareAndSwapFail\":0,\"\
          compareAndDeleteSuccess\":0,\"compareAndDeleteFail\":0,\"expireCount\":0,\"watchers\":0}}"
     )

@@ -193,7 +193,7 @@ impl Handler {
         let (out, renewed) = oneshot::channel();
         let responder = Responder::unary(out, self.worker);
         #[cfg(not(feature = "failpoints"))]
-        self.admit(caller, ticket, request);
+        self.admit(caller, responder, request);
         // The renewal is atomic on the core, so a revocation can only overtake it here.
         #[cfg(feature = "failpoints")]
         {
