@@ -1,10 +1,10 @@
 //! The Raft consensus algorithm, as a deterministic state machine without I/O or a clock.
 //!
 //! It matches the behavior, messages and log output of etcd-io/raft v3.7, and passes that project's
-//! interaction tests (`tests/interaction`). The application feeds inputs to a [`RawNode`] and
-//! collects the resulting work with [`RawNode::ready`]. By default storage writes are asynchronous:
-//! `MsgStorageAppend` and `MsgStorageApply` carry the responses to deliver once the work is done.
-//! Synchronous handling of [`Ready`] with [`RawNode::advance`] is also supported.
+//! interaction tests (`tests/integration/interaction`). The application feeds inputs to a
+//! [`RawNode`] and collects the resulting work with [`RawNode::ready`]. By default storage writes
+//! are asynchronous: `MsgStorageAppend` and `MsgStorageApply` carry the responses to deliver once
+//! the work is done. Synchronous handling of [`Ready`] with [`RawNode::advance`] is also supported.
 //!
 //! | Modules | Contents |
 //! |---|---|

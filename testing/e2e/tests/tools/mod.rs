@@ -1,6 +1,5 @@
 //! Shared helpers for testing the command-line tools: locating binaries, running commands and
 //! normalizing their output.
-#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 
 use oxetcd_e2e::paths::build_binaries;
 use oxetcd_e2e::process::{run_with_input, text};

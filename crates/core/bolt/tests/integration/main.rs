@@ -1,0 +1,6 @@
+//! Integration tests of the backend.
+
+mod full_disk;
+mod meta_pages;
+mod model;
+mod reference;

@@ -1,0 +1,430 @@
+//! Tests with disks that are full, stall or lose data.
+
+use super::harness::*;
+use api::pb::etcdserverpb as pb;
+use api::raft::{Message, MessageType};
+use disk::Fault;
+use member::{Request, Response};
+use std::collections::BTreeSet;
+
+#[test]
+fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.stalled.insert(leader);
+    let waiting = cluster.submit(leader, put("k"));
+    cluster.advance(TICK_MS * (ELECTION_TICKS - 2));
+    assert_eq!(
+        cluster.node(leader).member.leader(),
+        leader,
+        "a short stall must not transfer leadership"
+    );
+    cluster.advance(5 * TICK_MS);
+    let next = cluster.node(leader).member.leader();
+    assert!(next != leader && next != 0, "{next}");
+    assert!(
+        !cluster.responses.contains_key(&waiting),
+        "no response may be sent before the entry is in the local WAL"
+    );
+    let revision = cluster.put(next, "later");
+    cluster.stalled.clear();
+    cluster.advance(300);
+    assert!(cluster.responses[&waiting].is_ok());
+    assert_eq!(
+        (cluster.hashes().len(), cluster.node(leader).member.applied().revision()),
+        (1, revision)
+    );
+}
+
+#[test]
+fn leader_with_full_disk_serves_deletes_and_transfers_leadership() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.node(leader).disk.inject(Fault::Full(0));
+    // Puts succeed until they reach the last quarter of the current WAL segment.
+    let filled = (0..200).find(|n| {
+        let big = pb::PutRequest {
+            key: format!("k{n}").into(),
+            value: vec![7; 2000].into(),
+            ..Default::default()
+        };
+        cluster.call(leader, Request::Put(big)) == Err(api::Error::NoSpace)
+    });
+    assert!(filled.is_some_and(|n| n > 5), "refused at {filled:?}");
+    assert_eq!(
+        cluster.node(leader).member.leader(),
+        leader,
+        "leadership should not move before the next tick"
+    );
+    let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
+    assert!(cluster.call(leader, Request::DeleteRange(delete)).is_ok());
+    cluster.advance(2 * TICK_MS);
+    let next = cluster.node(leader).member.leader();
+    assert!(next != leader && next != 0, "{next}");
+    let revision = cluster.put(next, "later");
+    cluster.node(leader).disk.inject(Fault::Heal);
+    cluster.advance(300);
+    assert!(cluster.put(leader, "through the one that was full") > revision);
+    assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
+fn follower_with_full_disk_catches_up_after_space_is_freed() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let full = if leader == 1 { 2 } else { 1 };
+    cluster.connect_all();
+    cluster.node(full).disk.inject(Fault::Full(0));
+    let mut revision = 0;
+    for n in 0..300 {
+        let big = pb::PutRequest {
+            key: format!("k{}", n % 9).into(),
+            value: vec![7; 2000].into(),
+            ..Default::default()
+        };
+        assert!(cluster.call(leader, Request::Put(big)).is_ok());
+        revision = cluster.node(leader).member.applied().revision();
+    }
+    cluster.advance(1000);
+    assert!(
+        cluster.node(full).member.applied().revision() < revision,
+        "the follower with a full disk should lag"
+    );
+    let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
+    assert_eq!(
+        cluster.call(full, Request::DeleteRange(delete)),
+        Err(api::Error::NoSpace),
+        "a follower that cannot append must reject deletes too"
+    );
+    cluster.node(full).disk.inject(Fault::Heal);
+    for _ in ["remaining entries", "possible snapshot"] {
+        cluster.advance(3000);
+        cluster.run_jobs();
+    }
+    cluster.advance(3000);
+    assert_eq!(
+        (cluster.hashes().len(), cluster.node(full).member.applied().revision()),
+        (1, revision)
+    );
+}
+
+#[test]
+fn full_cluster_accepts_delete_and_compact_after_rejecting_put() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let other = if leader == 1 { 2 } else { 1 };
+    cluster.connect_all();
+    cluster.nodes.values().for_each(|node| node.disk.inject(Fault::Full(0)));
+    let put = |bytes| {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; bytes].into(),
+            ..Default::default()
+        })
+    };
+    let refused = (0..20).find(|_| cluster.call(leader, put(20_000)) == Err(api::Error::NoSpace));
+    assert!(
+        refused.is_some_and(|n| n > 1),
+        "some puts should fit in the preallocated segments: {refused:?}"
+    );
+    assert_eq!(
+        cluster.call(leader, put(1)),
+        Err(api::Error::NoSpace),
+        "puts must not use the reserved WAL space"
+    );
+    let delete =
+        || Request::DeleteRange(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
+    for at in [leader, other] {
+        let response = cluster.call(at, delete());
+        assert!(response.is_ok(), "delete via member {at} (leader {leader}) failed: {response:?}");
+    }
+    let revision = cluster.node(leader).member.applied().revision();
+    let compact = |revision| Request::Compact(pb::CompactionRequest { revision, physical: false });
+    assert!(cluster.call(other, compact(revision)).is_ok());
+    assert_eq!(cluster.hashes().len(), 1);
+}
+
+#[test]
+fn full_cluster_backs_off_leadership_transfers() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.nodes.values().for_each(|node| node.disk.inject(Fault::Full(0)));
+    let big = || {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 2000].into(),
+            ..Default::default()
+        })
+    };
+    let refused = (0..200).any(|_| cluster.call(leader, big()) == Err(api::Error::NoSpace));
+    assert!(refused, "the WALs should have filled up");
+    let term = cluster.node(leader).member.applied().term();
+    cluster.advance(8 * TICK_MS * ELECTION_TICKS);
+    let now = cluster.leader();
+    let later = cluster.node(now).member.applied().term();
+    assert!(
+        (1..=3).contains(&(later - term)),
+        "each member should transfer leadership at most once: term {term} to {later}"
+    );
+}
+
+/// A flush rewrites the records that share a page with deleted ones. With large values, that is far
+/// more data than was deleted.
+#[test]
+fn compaction_among_large_values_spans_several_flushes() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    let put = |key: String, bytes| {
+        Request::Put(pb::PutRequest {
+            key: key.into(),
+            value: vec![7; bytes].into(),
+            ..Default::default()
+        })
+    };
+    for n in 0..900 {
+        assert!(cluster.call(leader, put("often".into(), 1)).is_ok());
+        assert!(cluster.call(leader, put(format!("k{n}"), 50_000)).is_ok());
+        cluster.run_jobs();
+    }
+    assert!(
+        cluster
+            .call(
+                leader,
+                Request::Compact(pb::CompactionRequest { revision: 1801, physical: false })
+            )
+            .is_ok()
+    );
+    for _ in ["the first batch", "16 MiB", "16 MiB"] {
+        cluster.advance(1000);
+        cluster.run_jobs();
+        assert!(
+            cluster.node(leader).member.is_compacting(),
+            "rewriting 45 MB should take more than three flushes"
+        );
+    }
+    cluster.run_jobs();
+    assert!(!cluster.node(leader).member.is_compacting());
+}
+
+#[test]
+fn compaction_frees_space_on_nearly_full_disk() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    let put = || {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 20_000].into(),
+            ..Default::default()
+        })
+    };
+    for _ in 0..900 {
+        assert!(cluster.call(leader, put()).is_ok());
+        cluster.run_jobs();
+    }
+    cluster.node(leader).disk.inject(Fault::Full(3 << 20));
+    assert!(
+        cluster
+            .call(
+                leader,
+                Request::Compact(pb::CompactionRequest { revision: 901, physical: false })
+            )
+            .is_ok()
+    );
+    for _ in ["the first batch", "the rest"] {
+        cluster.advance(3000);
+        cluster.run_jobs();
+    }
+    assert!(!cluster.node(leader).member.is_compacting());
+    let response = cluster.call(leader, put());
+    assert!(response.is_ok(), "{response:?}");
+}
+
+#[test]
+fn puts_resume_after_snapshot_request_fails_on_full_disk() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    cluster.advance(6000);
+    cluster.run_jobs();
+    cluster.node(leader).disk.inject(Fault::Full(0));
+    let snapshot = cluster.call(leader, Request::Snapshot(pb::SnapshotRequest::default()));
+    assert!(
+        matches!(&snapshot, Err(e) if e.to_string().contains("free some space")),
+        "{snapshot:?}"
+    );
+    cluster.node(leader).disk.inject(Fault::Heal);
+    cluster.advance(2 * TICK_MS);
+    cluster.put(leader, "k");
+}
+
+#[test]
+fn flush_is_retried_after_space_is_freed() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    let put = |n| {
+        Request::Put(pb::PutRequest {
+            key: format!("k{n}").into(),
+            value: vec![7; 20_000].into(),
+            ..Default::default()
+        })
+    };
+    // Write enough to start a flush.
+    (0..70).for_each(|n| assert!(cluster.call(leader, put(n)).is_ok()));
+    assert_eq!(cluster.node(leader).jobs.len(), 1);
+    cluster.node(leader).disk.inject(Fault::Full(0));
+    let (hashes, snapshot) = (
+        cluster.hashes(),
+        cluster.submit(leader, Request::Snapshot(pb::SnapshotRequest::default())),
+    );
+    cluster.run_jobs();
+    assert_eq!(cluster.hashes(), hashes);
+    assert!(
+        matches!(&cluster.responses[&snapshot], Err(e) if e.to_string().contains("free some space"))
+    );
+    assert_eq!(cluster.call(leader, put(0)), Err(api::Error::NoSpace));
+    let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
+    assert!(cluster.call(leader, Request::DeleteRange(delete)).is_ok());
+    let hashes = cluster.hashes();
+    cluster.node(leader).disk.inject(Fault::Heal);
+    for _ in ["retried flush", "later changes"] {
+        cluster.advance(6000);
+        cluster.run_jobs();
+    }
+    assert_eq!(cluster.hashes(), hashes);
+    assert!(cluster.call(leader, put(0)).is_ok());
+    let node = cluster.nodes.remove(&leader).unwrap();
+    let hash = node.member.applied().hash_kv(0, &|_| ()).unwrap();
+    drop((node.member, node.wal));
+    node.disk.reboot(disk::Crash::Lose);
+    let (member, _log) = boot(&node.disk, leader, &[1], cluster.now_ms, 1000).unwrap();
+    assert_eq!(member.applied().hash_kv(0, &|_| ()).unwrap(), hash);
+}
+
+/// The time that the process was paused must not count as time spent waiting for the WAL.
+#[test]
+fn process_pause_is_not_mistaken_for_disk_stall() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.advance(10 * TICK_MS);
+    cluster.now_ms += TICK_MS * ELECTION_TICKS;
+    cluster.stalled.insert(leader);
+    cluster.submit(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    let now_ms = cluster.now_ms;
+    cluster.node(leader).member.tick(now_ms);
+    assert_eq!(cluster.node(leader).member.raft().basic_status().transferee, 0);
+}
+
+#[test]
+fn follower_with_stalled_disk_does_not_disrupt_cluster() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    let term = cluster.node(leader).member.applied().term();
+    let follower = if leader == 1 { 2 } else { 1 };
+    cluster.stalled.insert(follower);
+    for n in 0..5 {
+        cluster.put(leader, &format!("k{n}"));
+        cluster.advance(TICK_MS * ELECTION_TICKS);
+    }
+    cluster.stalled.clear();
+    cluster.advance(300);
+    let leaders: BTreeSet<u64> = cluster.nodes.values().map(|node| node.member.leader()).collect();
+    assert_eq!(
+        (leaders, cluster.node(follower).member.applied().term()),
+        (BTreeSet::from([leader]), term)
+    );
+    assert_eq!(cluster.hashes().len(), 1);
+}
+
+/// The commit index is not synced on its own, so a restart must raise it to the backend's
+/// consistent index. Otherwise a `.snap` file could be ahead of the WAL's commit index. Found by
+/// simulation seed 671.
+#[test]
+fn restart_raises_commit_index_to_consistent_index() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let follower = if leader == 1 { 2 } else { 1 };
+    for n in 0..50 {
+        cluster.put(leader, &format!("k{n}"));
+    }
+    cluster.advance(6000);
+    let now_ms = cluster.now_ms;
+    let job = cluster.node(follower).jobs.pop_front().expect("a flush is due");
+    let done = job.run(&|_| ()).unwrap();
+    cluster.node(follower).member.on_flush_done(now_ms, done).unwrap();
+    cluster.isolated.insert(follower);
+    cluster.restart(follower);
+    let Ok(Response::Status(status)) =
+        cluster.call(follower, Request::Status(pb::StatusRequest {}))
+    else {
+        panic!()
+    };
+    assert!(
+        status.raft_applied_index > 50 && status.raft_index >= status.raft_applied_index,
+        "{status:?}"
+    );
+}
+
+/// Simulates a data directory that was restored from an older copy.
+#[test]
+fn member_that_lost_acknowledged_entries_stops() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.put(leader, "k");
+    let follower = if leader == 1 { 2 } else { 1 };
+    let member = &mut cluster.node(follower).member;
+    let (term, last) = (member.raft().basic_status().hard_state.term, member.raft().last_index());
+    let heartbeat = |commit| Message {
+        kind: MessageType::MsgHeartbeat,
+        from: leader,
+        to: follower,
+        term,
+        commit,
+        ..Message::default()
+    };
+    member.receive(heartbeat(last));
+    member.step().unwrap();
+    member.receive(heartbeat(last + 1));
+    let text = member.step().unwrap_err().to_string();
+    assert!(
+        text.starts_with(&format!("tocommit({}) is out of range [lastIndex({last})]", last + 1)),
+        "{text}"
+    );
+}
+
+#[test]
+fn compaction_drops_unflushed_records_on_full_disk() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    let put = || {
+        Request::Put(pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 2000].into(),
+            ..Default::default()
+        })
+    };
+    // Write nine compaction batches of revisions without flushing them.
+    (0..900).for_each(|_| assert!(cluster.call(leader, put()).is_ok()));
+    cluster.node(leader).disk.inject(Fault::Full(512 << 10));
+    cluster.run_jobs();
+    cluster.advance(2000);
+    assert_eq!(cluster.call(leader, put()), Err(api::Error::NoSpace));
+    assert!(
+        cluster
+            .call(
+                leader,
+                Request::Compact(pb::CompactionRequest { revision: 901, physical: false })
+            )
+            .is_ok()
+    );
+    for _ in ["one batch", "maximum batches"] {
+        cluster.advance(3000);
+        cluster.run_jobs();
+    }
+    assert!(!cluster.node(leader).member.is_compacting());
+    let response = cluster.call(leader, put());
+    assert!(response.is_ok(), "{response:?}");
+}

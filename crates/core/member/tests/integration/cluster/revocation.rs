@@ -1,0 +1,252 @@
+//! Tests that revoking access takes effect, whether a member learns of it from the raft log or from
+//! a database snapshot.
+
+use super::harness::*;
+use api::Error;
+use api::pb::authpb::{Permission, permission::Type};
+use api::pb::etcdserverpb as pb;
+use member::access::{Client, User};
+use member::{Principal, Request, WatchAccess};
+use std::sync::Arc;
+use store::watch::{Config, Effect, Hub, Input, StreamId};
+
+/// The password hashes "x" and "y" in base64.
+const HASH: &str = "eA==";
+const NEW_HASH: &str = "eQ==";
+
+fn add_user(name: &str, hash: &str) -> Request {
+    Request::UserAdd(pb::AuthUserAddRequest {
+        name: name.into(),
+        hashed_password: hash.into(),
+        ..Default::default()
+    })
+}
+
+fn delete_user(name: &str) -> Request {
+    Request::UserDelete(pb::AuthUserDeleteRequest { name: name.into() })
+}
+
+fn change_password(name: &str) -> Request {
+    let (name, hashed_password) = (name.into(), NEW_HASH.into());
+    Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+        name,
+        hashed_password,
+        ..Default::default()
+    })
+}
+
+fn add_role(name: &str) -> Request {
+    Request::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
+}
+
+fn delete_role(role: &str) -> Request {
+    Request::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() })
+}
+
+fn grant_role(user: &str, role: &str) -> Request {
+    Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
+}
+
+fn revoke_role(name: &str, role: &str) -> Request {
+    Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name: name.into(), role: role.into() })
+}
+
+fn grant_key(role: &str, key: &'static str) -> Request {
+    let perm =
+        Some(Permission { perm_type: Type::Read as i32, key: key.into(), ..Default::default() });
+    Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm })
+}
+
+fn revoke_key(role: &str, key: &'static str) -> Request {
+    let request = pb::AuthRoleRevokePermissionRequest {
+        role: role.into(),
+        key: key.into(),
+        ..Default::default()
+    };
+    Request::RoleRevokePermission(request)
+}
+
+const ENABLE: Request = Request::AuthEnable(pb::AuthEnableRequest {});
+const DISABLE: Request = Request::AuthDisable(pb::AuthDisableRequest {});
+
+fn apply(cluster: &mut Cluster, leader: u64, requests: impl IntoIterator<Item = Request>) {
+    for request in requests {
+        let outcome = cluster.call(leader, request.clone());
+        assert!(outcome.is_ok(), "{request:?}: {outcome:?}");
+    }
+}
+
+/// Enables authentication. User `alice` has role `r`, which may read the keys `a` and `b`.
+fn set_up(cluster: &mut Cluster, leader: u64) {
+    let users = [add_user("root", HASH), grant_role("root", "root"), add_user("alice", HASH)];
+    let role = [add_role("r"), grant_key("r", "a"), grant_key("r", "b"), grant_role("alice", "r")];
+    apply(cluster, leader, users.into_iter().chain(role).chain([ENABLE]));
+}
+
+fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Principal {
+    Principal::Client(Arc::new(Client {
+        user: Ok(User { name: name.into(), revision, login_revision }),
+        token: None,
+    }))
+}
+
+#[test]
+fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
+    let unrelated =
+        vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
+    // The skipped entries, and whether the simple tokens of alice and root remain valid.
+    let cases = [
+        (vec![], [true, true]),
+        (unrelated.clone(), [true, true]),
+        (vec![revoke_key("r", "a")], [true, true]),
+        (vec![delete_role("r")], [true, true]),
+        (vec![change_password("alice")], [false, true]),
+        (vec![delete_user("alice")], [false, true]),
+        (vec![delete_user("alice"), add_user("alice", NEW_HASH)], [false, true]),
+        (
+            vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")],
+            [false, false],
+        ),
+        (vec![DISABLE, ENABLE], [false, false]),
+        ([unrelated, vec![DISABLE, ENABLE]].concat(), [false, false]),
+    ];
+    for (skipped, expected) in cases {
+        let mut cluster = Cluster::with_catchup_entries(10, &[1, 2, 3]);
+        let leader = cluster.leader();
+        let lagging = if leader == 1 { 2 } else { 1 };
+        set_up(&mut cluster, leader);
+        cluster.advance(200);
+        let login = cluster.node(lagging).member.applied().auth().revision();
+        cluster.isolated.insert(lagging);
+        apply(&mut cluster, leader, skipped.clone());
+        for n in 0..250 {
+            cluster.put(leader, &format!("k{n}"));
+        }
+        cluster.advance(200);
+        cluster.isolated.clear();
+        for _ in 0..5 {
+            cluster.advance(1000);
+            cluster.run_jobs();
+        }
+        assert_eq!((cluster.snapshots, cluster.hashes().len()), (1, 1));
+        let dropped = cluster.tokens_dropped.contains(&lagging);
+        let auth = cluster.node(lagging).member.applied().auth();
+        let valid = ["alice", "root"]
+            .map(|name| !dropped && client(name, None, Some(login)).claim(auth).is_ok());
+        assert_eq!(valid, expected, "{skipped:?}");
+    }
+}
+
+#[test]
+fn jwt_admin_access_ends_on_password_change_but_survives_unrelated_changes() {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    set_up(&mut cluster, leader);
+    let revision = Some(cluster.node(leader).member.applied().auth().revision());
+    let call = |cluster: &mut Cluster, name: &str, request: Request| {
+        let request_id = cluster.submit_as(leader, &client(name, revision, revision), request);
+        cluster.responses.remove(&request_id).unwrap().map(drop)
+    };
+    let grant = || Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 0 });
+    assert_eq!(call(&mut cluster, "root", add_role("one")), Ok(()));
+    assert_eq!(call(&mut cluster, "alice", grant()), Ok(()));
+    assert_eq!(call(&mut cluster, "root", delete_user("alice")), Ok(()));
+    assert_eq!(call(&mut cluster, "alice", grant()), Err(Error::AuthOldRevision));
+    apply(&mut cluster, leader, [change_password("root")]);
+    assert_eq!(call(&mut cluster, "root", add_role("two")), Err(Error::AuthOldRevision));
+}
+
+/// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies
+/// `changes`, and returns the canceled watchers or the error that ended the stream.
+fn watch_through(
+    principal: impl Fn(u64) -> Principal,
+    before: &[Request],
+    changes: &[Request],
+) -> Result<Vec<i64>, Error> {
+    let mut cluster = Cluster::new(&[1]);
+    let leader = cluster.leader();
+    set_up(&mut cluster, leader);
+    apply(&mut cluster, leader, before.to_vec());
+    let mut hub = Hub::new(Config {
+        member_id: 1,
+        cluster_id: 1,
+        revision: 1,
+        term: 1,
+        max_request_bytes: 1 << 20,
+        progress_interval_ms: 1000,
+        outbox_max: 16,
+    });
+    let (mut access, stream, mut out) = (WatchAccess::default(), StreamId(1), Vec::new());
+    let auth = cluster.node(leader).member.applied().auth();
+    hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
+    access.review(auth, &mut hub, &mut out);
+    access.permitted(stream, &principal(auth.revision()));
+    for key in ["a", "b"] {
+        let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+        let request = pb::WatchRequest {
+            request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
+        };
+        hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
+    }
+    out.clear();
+    apply(&mut cluster, leader, changes.to_vec());
+    if let Some((_, reason)) =
+        access.review(cluster.node(leader).member.applied().auth(), &mut hub, &mut out).pop()
+    {
+        assert_eq!(hub.counts().watchers, 0);
+        return Err(reason);
+    }
+    assert_eq!(hub.counts().watchers + out.len(), 2);
+    let canceled = out.into_iter().map(|effect| match effect {
+        Effect::Send { response, .. }
+            if response.canceled && response.cancel_reason.ends_with("permission denied") =>
+        {
+            response.watch_id
+        }
+        other => panic!("{other:?}"),
+    });
+    Ok(canceled.collect())
+}
+
+#[test]
+fn watches_end_exactly_when_their_access_is_revoked() {
+    let recreate = vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")];
+    let (none, both, ended) = (Ok(vec![]), Ok(vec![0, 1]), Err(Error::InvalidAuthToken));
+    // The changes, and the outcomes for a token and for a client certificate.
+    let cases = [
+        (
+            vec![add_role("s"), add_user("bob", HASH), change_password("root")],
+            none.clone(),
+            none.clone(),
+        ),
+        (vec![DISABLE, ENABLE], none.clone(), none.clone()),
+        (vec![DISABLE, delete_user("alice")], none.clone(), none.clone()),
+        (vec![revoke_key("r", "b")], Ok(vec![1]), Ok(vec![1])),
+        (vec![revoke_role("alice", "r")], both.clone(), both.clone()),
+        (vec![delete_role("r")], both.clone(), both.clone()),
+        (vec![delete_user("alice")], ended.clone(), both),
+        (vec![change_password("alice")], ended.clone(), none.clone()),
+        (recreate, ended, none),
+    ];
+    for (changes, token, certificate) in cases {
+        assert_eq!(
+            watch_through(|now| client("alice", None, Some(now)), &[], &changes),
+            token,
+            "{changes:?}"
+        );
+        assert_eq!(
+            watch_through(|now| client("alice", Some(now), Some(now)), &[], &changes),
+            token,
+            "{changes:?}"
+        );
+        assert_eq!(
+            watch_through(|_| client("alice", None, None), &[], &changes),
+            certificate,
+            "{changes:?}"
+        );
+    }
+    assert_eq!(
+        watch_through(|_| Principal::Anonymous, &[DISABLE], &[ENABLE]),
+        Err(Error::UserEmpty)
+    );
+}

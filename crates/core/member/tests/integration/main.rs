@@ -1,0 +1,7 @@
+//! Integration tests of a member on a simulated disk.
+
+mod boot;
+mod cluster;
+mod physical_compactions;
+mod tuning;
+mod verify;

@@ -1,0 +1,5 @@
+//! Integration tests of the Raft implementation.
+
+mod interaction;
+mod oracle;
+mod rules;

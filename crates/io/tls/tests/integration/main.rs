@@ -1,0 +1,4 @@
+//! Integration tests of TLS connections.
+
+mod cork;
+mod handshakes;

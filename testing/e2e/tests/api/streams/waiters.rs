@@ -1,0 +1,178 @@
+//! Long waits in the Lock and Election services.
+
+use super::TIMEOUT;
+use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
+use bytes::Bytes;
+use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::request::{self, Op as _};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::{Metadata, Stream, Wire};
+use prost::Message as _;
+use std::time::Instant;
+
+pub const LOCK: &str = "/v3lockpb.Lock/Lock";
+pub const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
+pub const OBSERVE: &str = "/v3electionpb.Election/Observe";
+
+/// Waits until `key` exists, or until it does not.
+pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists: bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let found = wire
+            .bytes(request::RANGE, request::get(key).encode_to_vec().into(), metadata)
+            .await
+            .expect("range request failed");
+        if pb::RangeResponse::decode(found).expect("expected a response").kvs.is_empty() != exists {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{key} should exist: {exists}");
+    }
+}
+
+/// Grants `lease`, calls Lock or Campaign on the name `k/q` with it, and returns once the key
+/// `k/q/LEASE` is queued.
+pub async fn enqueue(
+    wire: &Wire,
+    metadata: Metadata<'_>,
+    path: &'static str,
+    lease: i64,
+) -> Stream {
+    wire.bytes(request::GRANT, request::grant(lease, 600).encode_to_vec().into(), metadata)
+        .await
+        .expect("lease grant failed");
+    // A CampaignRequest without a value has the same encoding.
+    let request = lock::LockRequest { name: "k/q".into(), lease };
+    let mut call = wire.stream(path, request.encode_to_vec().into(), metadata);
+    call.half_close();
+    until_exists(wire, metadata, &format!("k/q/{lease:x}"), true).await;
+    call
+}
+
+/// Returns `Ok` if the call acquired the lock or won the election, and its error message otherwise.
+pub async fn outcome(mut call: Stream) -> Result<(), String> {
+    call.next::<()>()
+        .await
+        .map(|won| won.expect("expected a response"))
+        .map_err(|status| status.message().to_owned())
+}
+
+async fn call(wire: &Wire, path: &'static str, request: impl prost::Message) -> Bytes {
+    wire.bytes(path, request.encode_to_vec().into(), &[])
+        .await
+        .unwrap_or_else(|e| panic!("{path}: {e}"))
+}
+
+async fn revoke(wire: &Wire, id: i64) {
+    call(wire, request::REVOKE, pb::LeaseRevokeRequest { id }).await;
+}
+
+#[tokio::test]
+async fn a_waiter_that_loses_its_key_never_wins() {
+    for (path, lost) in [(CAMPAIGN, "election: not leader"), (LOCK, "mutex: session is expired")] {
+        let dir = TempDir::new("waiters");
+        let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+        let wire = Wire::connect(&server.client_url()).await;
+        assert_eq!(outcome(enqueue(&wire, &[], path, 1).await).await, Ok(()));
+        let revoked = enqueue(&wire, &[], path, 2).await;
+        let recreated = enqueue(&wire, &[], path, 3).await;
+        call(&wire, request::GRANT, request::grant(4, 600)).await;
+        let (client, request) = (wire.clone(), lock::LockRequest { name: "k/q".into(), lease: 4 });
+        let canceled = tokio::spawn(async move { call(&client, path, request).await });
+        until_exists(&wire, &[], "k/q/4", true).await;
+        let last = enqueue(&wire, &[], path, 5).await;
+        revoke(&wire, 2).await;
+        call(&wire, request::DELETE, request::delete("k/q/3", "")).await;
+        call(&wire, request::PUT, pb::PutRequest { lease: 3, ..request::put("k/q/3", "") }).await;
+        canceled.abort();
+        until_exists(&wire, &[], "k/q/4", false).await;
+        revoke(&wire, 1).await;
+        assert_eq!(outcome(revoked).await, Err(lost.into()));
+        assert_eq!(outcome(recreated).await, Err(lost.into()));
+        assert_eq!(outcome(last).await, Ok(()));
+
+        // A waiter fails as soon as its lease is revoked, even while the holder still has the lock
+        // or leadership.
+        let waiter = enqueue(&wire, &[], path, 6).await;
+        revoke(&wire, 6).await;
+        assert_eq!(outcome(waiter).await, Err(lost.into()));
+    }
+}
+
+#[tokio::test]
+async fn proclaim_neither_creates_a_leader_nor_detaches_its_lease() {
+    let dir = TempDir::new("proclaim");
+    let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    let won: elect::CampaignResponse =
+        enqueue(&wire, &[], CAMPAIGN, 1).await.next().await.unwrap().unwrap();
+    let leader = won.leader.expect("the response has no leader key");
+    let proclaim = async |leader| {
+        let request = elect::ProclaimRequest { leader: Some(leader), value: "v".into() };
+        wire.unary::<_, ()>("/v3electionpb.Election/Proclaim", &request)
+            .await
+            .map_err(|e| e.message().to_owned())
+    };
+    assert_eq!(proclaim(elect::LeaderKey { lease: 0, ..leader.clone() }).await, Ok(()));
+    revoke(&wire, 1).await;
+    let left: pb::RangeResponse =
+        wire.unary(request::RANGE, &request::all_keys()).await.expect("range request failed");
+    assert_eq!(left.count, 0);
+    assert_eq!(
+        proclaim(elect::LeaderKey { lease: 0, rev: 0, ..leader }).await,
+        Err("election: not leader".into())
+    );
+}
+
+/// The paused member misses the change of election leader and the compaction, so its internal
+/// watches resume at a compacted revision.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_survive_a_leader_change_and_a_compaction() {
+    let dir = TempDir::for_cluster("waiters-cluster");
+    let flags = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
+    let cluster = TestCluster::bootstrap(
+        &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
+        dir.path(),
+        &flags,
+    );
+    let paused = cluster.leader().await;
+    let (paused_client, other) = (cluster.retrying(paused), cluster.retrying((paused + 1) % 3));
+    call(&other, request::PUT, request::put("k/q/first", "v")).await;
+    let waiter = enqueue(&paused_client, &[], CAMPAIGN, 2).await;
+    let mut observer = paused_client.stream(
+        OBSERVE,
+        elect::LeaderRequest { name: "k/q".into() }.encode_to_vec().into(),
+        &[],
+    );
+    observer.half_close();
+    let mut observed = async || {
+        observer
+            .next::<elect::LeaderResponse>()
+            .await
+            .expect("the stream failed")
+            .expect("the stream ended unexpectedly")
+            .kv
+            .expect("the response has no leader key")
+            .key
+    };
+    assert_eq!(observed().await, "k/q/first");
+    cluster.server(paused).pause();
+    cluster.leader_among(&[(paused + 1) % 3, (paused + 2) % 3]).await;
+    call(&other, request::DELETE, request::delete("k/q/first", "")).await;
+    // Write more raft log entries than a leader retains, to force a database snapshot.
+    let mut revision = 0;
+    for _ in 0..250 {
+        let put = request::txn(vec![], vec![request::put("other", "v").op()], vec![]);
+        revision = pb::TxnResponse::decode(call(&other, request::TXN, put).await)
+            .unwrap()
+            .header
+            .unwrap()
+            .revision;
+    }
+    // Ignore the result, because a retried compaction fails if the first attempt succeeded.
+    drop(other.unary::<_, ()>(request::COMPACT, &request::compact(revision)).await);
+    cluster.server(paused).signal(rustix::process::Signal::CONT);
+    assert_eq!(outcome(waiter).await, Ok(()), "{}", cluster.logs());
+    assert_eq!(observed().await, "k/q/2");
+}

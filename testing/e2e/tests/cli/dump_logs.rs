@@ -1,0 +1,394 @@
+//! Tests `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.5 panics on any entry
+//! other than a configuration change, so outputs are compared only for WALs without such entries.
+//! Other output is checked against the requests that were sent.
+
+use crate::tools::{ToolOutput, our_etcdctl, our_etcdutl, run_tool, split_args};
+use oxetcd_e2e::certs::{CertSpec, TestCa};
+use oxetcd_e2e::cluster::initial_cluster;
+use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::temp::TempDir;
+use std::path::PathBuf;
+
+fn tool(name: &str) -> PathBuf {
+    our_etcdutl().with_file_name(name)
+}
+
+fn dump(dir: &TempDir, line: &str) -> ToolOutput {
+    run_tool(&tool("etcd-dump-logs"), dir.path(), &[], &split_args(line), b"")
+}
+
+/// Runs a fixed set of commands against `server` and returns a directory that has the resulting
+/// data directory in `data`.
+fn populated_data_dir(label: &str, server: &std::path::Path) -> TempDir {
+    let dir = TempDir::new(label);
+    let server = Launch::new(server, &dir.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+    for line in [
+        "put a 1",
+        "put b '\u{e9} \"x\"'",
+        "del a",
+        "lease grant 1000",
+        "compaction 3",
+        "role add r",
+        "user add u:secret",
+        "user passwd u",
+        "snapshot save image.db",
+    ] {
+        let line = format!("--endpoints={} {line}", server.client_address());
+        let interactive = if line.ends_with("passwd u") { " --interactive=false" } else { "" };
+        let output = run_tool(
+            &our_etcdctl(),
+            dir.path(),
+            &[],
+            &split_args(&(line.clone() + interactive)),
+            b"secret\nsecret\n",
+        );
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    }
+    server.stop();
+    dir
+}
+
+#[test]
+fn entries_are_printed_with_decoded_requests() {
+    let mut servers = vec![oxetcd_binary()];
+    servers.extend(Reference::find().map(|reference| reference.program("3.7", "etcd")));
+    for server in servers {
+        let dir = populated_data_dir("dump-logs", &server);
+        let all = dump(&dir, "data");
+        assert_eq!((all.code, all.err.as_str()), (Some(0), ""), "{all:?}");
+        let lines: Vec<&str> = all.out.lines().collect();
+        assert_eq!(
+            lines[..4],
+            ["Snapshot:", "empty", "Start dumping log entries from snapshot.", "WAL metadata:"]
+        );
+        assert!(lines[4].starts_with("nodeID=") && lines[4].contains(" commitIndex="), "{all:?}");
+        assert_eq!(lines[7], "term\t     index\ttype\tdata");
+        assert!(
+            lines[8].starts_with("   1\t         1\tconf\tmethod=ConfChangeAddNode id="),
+            "{}",
+            lines[8]
+        );
+        for expected in [
+            "put:<key:\"a\" value:\"1\" > \n",
+            "put:<key:\"b\" value:\"\\303\\251 \\\"x\\\"\" > \n",
+            "delete_range:<key:\"a\" > \n",
+            "lease_grant:<TTL:1000 ID:",
+            "compaction:<revision:3 > \n",
+            "auth_role_add:<name:\"r\" > \n",
+            "auth_user_change_password:<name:\"u\" ",
+        ] {
+            assert_eq!(all.out.matches(expected).count(), 1, "{expected}: {}", all.out);
+        }
+        assert!(!all.out.contains("secret") && !all.out.contains("authenticate:"), "{}", all.out);
+        assert!(lines.iter().any(|line| line.contains("\tnorm\theader:<ID:")), "{}", all.out);
+        let count = lines[5].strip_prefix("WAL entries: ").expect("failed to get the count");
+        assert!(
+            all.out.ends_with(&format!("\nEntry types (Normal,ConfigChange) count is : {count}\n")),
+            "{}",
+            all.out
+        );
+        assert_eq!(lines[6], format!("lastIndex={count}"));
+
+        for (types, expected) in [
+            ("IRRPut", 2),
+            ("IRRDeleteRange,IRRCompaction", 2),
+            ("IRRLeaseGrant", 1),
+            ("IRRTxn", 0),
+            ("Request", 0),
+            ("ConfigChange,IRRPut", 3),
+        ] {
+            let output = dump(&dir, &format!("-entry-type {types} data"));
+            let end = format!("\nEntry types ({types}) count is : {expected}\n");
+            assert!(output.code == Some(0) && output.out.ends_with(&end), "{types}: {output:?}");
+        }
+        check_flags(&dir);
+        check_stream_decoders(&dir);
+        check_raw_mode(&dir);
+    }
+}
+
+/// Checks index ranges, `-wal-dir` and the errors for invalid arguments.
+fn check_flags(dir: &TempDir) {
+    let part = dump(dir, "-start-index=3 --end-index=6 data");
+    let lines: Vec<&str> = part.out.lines().collect();
+    assert_eq!(lines[0], "Start dumping log entries from index 3.");
+    assert_eq!(lines[3..5], ["WAL entries: 3", "lastIndex=5"]);
+    assert!(
+        lines[6].contains("\t         3\tnorm\t") && lines[8].contains("\t         5\tnorm\t"),
+        "{lines:?}"
+    );
+    std::fs::rename(dir.join("data/member/wal"), dir.join("moved")).expect("rename failed");
+    let moved = dump(dir, "-wal-dir moved data");
+    assert!(moved.code == Some(0) && moved.out.contains("compaction:<"), "{moved:?}");
+    std::fs::rename(dir.join("moved"), dir.join("data/member/wal")).expect("rename failed");
+    for (line, code, text) in [
+        ("", 1, "Must provide data-dir argument (got [])"),
+        ("a b", 1, "Must provide data-dir argument (got [a b])"),
+        (
+            "-start-snap x -start-index 3 data",
+            1,
+            "start-snap and start-index flags cannot be used together.",
+        ),
+        ("-raw -entry-type Normal data", 1, "not supported in the RAW mode."),
+        ("-start-snap no-such.snap data", 1, "Failed loading snapshot: "),
+        (
+            "no-such-folder",
+            1,
+            "Failed loading snapshot: no-such-folder/member/snap: no such file or directory; pass ",
+        ),
+        (
+            "-start-index 99999 -wal-dir no-such-folder data",
+            1,
+            "Failed reading WAL: no-such-folder: no such file or directory; pass ",
+        ),
+        ("-no-such-flag data", 2, "flag provided but not defined: -no-such-flag"),
+        ("-entry-type Foo data", 0, "[Foo] is not a valid entry-type, ignored."),
+    ] {
+        let output = dump(dir, line);
+        assert!(output.code == Some(code) && output.err.contains(text), "{line}: {output:?}");
+        assert!(!output.err.contains("the disk's health"), "{line}: {output:?}");
+    }
+}
+
+fn check_stream_decoders(dir: &TempDir) {
+    for (script, status, data) in [
+        ("while read line; do echo \"OK|$line\"; done", "OK", "61"),
+        (
+            "while read line; do echo $line; done",
+            "decoder output format is not right, print output anyway",
+            "61",
+        ),
+        (
+            "while read line; do echo \"OK|$line|more\"; done",
+            "OK(*WARNING: data might contain deliminator used by etcd-dump-logs)",
+            "61",
+        ),
+    ] {
+        std::fs::write(dir.join("decoder.sh"), script).expect("failed to write the file");
+        let output = dump(dir, "-entry-type IRRDeleteRange -stream-decoder 'sh decoder.sh' data");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.out.contains("\ttype\tdata\tdecoder_status\tdecoded_data\n"), "{output:?}");
+        let line = output
+            .out
+            .lines()
+            .find(|line| line.contains("delete_range"))
+            .expect("an expected output line is missing");
+        let fields: Vec<&str> = line.split('\t').collect();
+        assert!(fields[4] == status && fields[5].contains(data), "{line}");
+    }
+    let missing = dump(dir, "-stream-decoder no-such-program data");
+    assert!(
+        missing.code == Some(1) && missing.err.contains("-stream-decoder no-such-program: "),
+        "{missing:?}"
+    );
+}
+
+fn check_raw_mode(dir: &TempDir) {
+    let output = dump(dir, "-raw data");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let lines: Vec<&str> = output.out.lines().collect();
+    assert_eq!(lines[0], "CRC: 0");
+    assert!(
+        lines[1].starts_with("Metadata: NodeID:") && lines[1].contains(" ClusterID:"),
+        "{}",
+        lines[1]
+    );
+    assert_eq!(lines[2], "Snapshot: index:0 term:0");
+    assert!(output.out.contains("Type:EntryConfChange Data:\""), "{}", output.out);
+    assert!(output.out.contains("\\n\\001b\\022\\006\\303\\251 \\\"x\\\"\\242"), "{}", output.out);
+    assert_eq!(lines.last(), Some(&"EOF: All entries were processed."));
+    let later = dump(dir, "-raw -start-index 5 data").out;
+    assert!(
+        !later.contains("Index:4") && later.contains("Index:5 ") && later.contains("HardState: "),
+        "{later}"
+    );
+
+    // A corrupted byte is reported as a CRC error, and the following records are still printed.
+    let wal = dir.join("data/member/wal");
+    let name = std::fs::read_dir(&wal)
+        .expect("failed to list the WAL directory")
+        .flatten()
+        .find(|file| file.path().extension().is_some_and(|e| e == "wal"));
+    let path = name.expect("no WAL segment found").path();
+    let original = std::fs::read(&path).expect("failed to read the file");
+    let at = original
+        .windows(4)
+        .position(|bytes| bytes == b"\n\x01b\x12")
+        .expect("the key is missing from the WAL");
+    let mut corrupted = original.clone();
+    corrupted[at + 2] = b'c';
+    std::fs::write(&path, &corrupted).expect("failed to write the file");
+    let output = dump(dir, "-raw data");
+    assert!(
+        output.code == Some(0) && output.err.contains("Reading entry failed with CRC error: "),
+        "{output:?}"
+    );
+    assert!(
+        output.out.contains("\\n\\001c\\022")
+            && output.out.contains("EOF: All entries were processed."),
+        "{output:?}"
+    );
+    std::fs::write(wal.join("note.txt"), "").expect("failed to write the file");
+    std::fs::write(&path, &original[..at]).expect("failed to write the file");
+    let output = dump(dir, "-raw data");
+    assert!(
+        output.out.contains("ErrUnexpectedEOF: The last record might be corrupted, error: "),
+        "{output:?}"
+    );
+    assert!(output.err.contains("Warning: Ignoring not .wal file: note.txt"), "{output:?}");
+    assert!(
+        std::fs::read(&path).expect("failed to read the file") == original[..at],
+        "etcd-dump-logs modified the WAL"
+    );
+}
+
+/// Compares the output with Go's `etcd-dump-logs` on WALs restored by either etcdutl, which contain
+/// only configuration changes.
+#[test]
+fn conf_change_output_matches_go() {
+    let Some(reference) = Reference::find() else { return };
+    let dir = populated_data_dir("dump-logs-restored", &oxetcd_binary());
+    let launches: Vec<Launch> =
+        (1..=3).map(|n| Launch::new(&oxetcd_binary(), &dir.join(&format!("unused{n}")))).collect();
+    for (label, program) in [("go", reference.program("3.7", "etcdutl")), ("ours", our_etcdutl())] {
+        let line = format!(
+            "snapshot restore image.db --name m1 --initial-cluster {} \
+             --initial-advertise-peer-urls {} --data-dir {label}",
+            initial_cluster(&launches),
+            launches[0].peer_url()
+        );
+        let output = run_tool(&program, dir.path(), &[], &split_args(&line), b"");
+        assert_eq!(output.code, Some(0), "{output:?}");
+        for line in ["-raw", "-raw -start-index=2"] {
+            let line = format!("{line} {label}");
+            let go_result = run_tool(
+                &reference.tool("etcd-dump-logs"),
+                dir.path(),
+                &[],
+                &split_args(&line),
+                b"",
+            );
+            let plain = |text: &str| text.replace("  ", " ");
+            assert_eq!(
+                plain(&go_result.out),
+                plain(&dump(&dir, &line).out),
+                "etcd-dump-logs {line}"
+            );
+        }
+        let snapshot = dump(&dir, label).out;
+        assert!(snapshot.starts_with("Snapshot:\nterm=1 index=3 nodes=["), "{snapshot}");
+        assert!(
+            snapshot.contains("] confstate={\"voters\":[") && snapshot.contains("WAL entries: 0\n"),
+            "{snapshot}"
+        );
+        let named =
+            dump(&dir, &format!("-start-snap 0000000000000001-0000000000000003.snap {label}")).out;
+        assert_eq!(named, snapshot);
+        let changes = dump(&dir, &format!("-start-index 1 {label}")).out;
+        assert_eq!(changes.matches("\tconf\tmethod=ConfChangeAddNode id=").count(), 3, "{changes}");
+    }
+}
+
+#[test]
+fn metrics_are_listed_by_name_and_help() {
+    let dir = TempDir::new("dump-metrics");
+    let mut servers = vec![oxetcd_binary()];
+    servers.extend(Reference::find().map(|reference| reference.program("3.7", "etcd")));
+    let tool = tool("etcd-dump-metrics");
+    for (n, server) in servers.iter().enumerate() {
+        let server = Launch::new(server, &dir.join(&format!("data{n}"))).start();
+        let line = format!("-addr {}/metrics", server.client_url());
+        let output = run_tool(&tool, dir.path(), &[], &split_args(&line), b"");
+        assert_eq!((output.code, output.err.as_str()), (Some(0), ""), "{output:?}");
+        assert!(
+            output
+                .out
+                .starts_with("# server version: etcd_server_version{server_version=\"3.7.5\"}\n\n"),
+            "{output:?}"
+        );
+        // Check only that a description exists, because oxetcd's wording may differ from Go etcd's.
+        let leader = output
+            .out
+            .split("\n\n# name: \"etcd_server_has_leader\"\n# description: \"")
+            .nth(1)
+            .expect("the metric is missing");
+        let (help, rest) = leader.split_once("\"\n# type: ").expect("the metric has no type");
+        assert!(
+            help.len() > 10 && rest.starts_with("\"gauge\"\netcd_server_has_leader\n\n"),
+            "{leader}"
+        );
+        let handled = output
+            .out
+            .split("# name: \"grpc_server_handled_total\"")
+            .nth(1)
+            .expect("the metric is missing");
+        assert!(
+            handled.starts_with("\n# description: \"")
+                && handled.contains("\n# gRPC codes: \n#  - \""),
+            "{handled}"
+        );
+        let puts = handled
+            .lines()
+            .filter(|line| line.contains("grpc_code=\"CODE\"") && line.contains("=\"Put\""));
+        assert_eq!(puts.count(), 1, "{handled}");
+        let names: Vec<&str> =
+            output.out.lines().filter(|line| line.starts_with("# name: ")).collect();
+        assert!(names.len() > 100 && names.is_sorted(), "{names:?}");
+    }
+    for (line, code, text) in [
+        ("-addr ftp://127.0.0.1:1/metrics", 1, "is not a valid http:// or https:// URL"),
+        ("-addr http://127.0.0.1:1/metrics", 1, "failed to write test key: "),
+        ("-download-ver v3.6.0", 1, "downloading is not supported."),
+        (
+            "-addr http://127.0.0.1:1 -download-ver v3.6.0",
+            1,
+            "specify either 'addr' or 'download-ver'",
+        ),
+        ("-no-such-flag", 2, "flag provided but not defined: -no-such-flag"),
+    ] {
+        let output = run_tool(&tool, dir.path(), &[], &split_args(line), b"");
+        assert!(output.code == Some(code) && output.err.contains(text), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn metrics_are_fetched_over_https_from_a_trusted_server() {
+    let dir = TempDir::new("dump-metrics-tls");
+    let ca = TestCa::new(dir.path(), "ca");
+    let pair =
+        ca.issue(&CertSpec::both("server", "etcd", &["127.0.0.1"])).flags("cert-file", "key-file");
+    let launch = Launch::new(&oxetcd_binary(), &dir.join("data")).with_tls(true, false);
+    let server = launch.with_flags(&[&pair[0], &pair[1]]).start();
+    let dump = |trusted: &TestCa| {
+        let (file, line) = (trusted.file(), format!("-addr {}/metrics", server.client_url()));
+        run_tool(
+            &tool("etcd-dump-metrics"),
+            dir.path(),
+            &[("SSL_CERT_FILE", &file)],
+            &split_args(&line),
+            b"",
+        )
+    };
+    let refused = dump(&TestCa::new(dir.path(), "other"));
+    assert!(refused.code == Some(1) && refused.err.contains("unknown authority"), "{refused:?}");
+    let output = dump(&ca);
+    assert!(
+        output.code == Some(0) && output.out.contains("# name: \"etcd_server_has_leader\""),
+        "{output:?}"
+    );
+}
+
+/// Without `-addr`, the tool starts its own two-member cluster so that peer metrics are included.
+#[test]
+fn metrics_of_two_members_are_listed() {
+    let dir = TempDir::new("dump-metrics-two");
+    assert!(oxetcd_binary().exists());
+    let output = run_tool(&tool("etcd-dump-metrics"), dir.path(), &[], &[], b"");
+    assert_eq!((output.code, output.err.as_str()), (Some(0), ""), "{output:?}");
+    let count = "\netcd_network_peer_round_trip_time_seconds_count{To=\"REMOTE_PEER_NODE_ID\"}\n";
+    assert_eq!(output.out.matches(count).count(), 1, "{output:?}");
+    assert!(output.out.contains(
+        "\netcd_network_active_peers{Local=\"LOCAL_NODE_ID\",Remote=\"REMOTE_PEER_NODE_ID\"}\n"
+    ));
+}

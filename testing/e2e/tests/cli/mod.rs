@@ -1,0 +1,13 @@
+//! etcdctl, etcdutl and the dump tools.
+
+mod command_lines;
+mod doctor;
+mod dump_logs;
+mod etcdctl;
+mod etcdctl_cluster;
+mod etcdctl_mirror;
+mod etcdutl;
+mod etcdutl_bbolt;
+mod etcdutl_cluster;
+mod etcdutl_rescue;
+mod hints;

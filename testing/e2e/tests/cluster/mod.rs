@@ -1,0 +1,11 @@
+//! Clusters of several members, including clusters shared with Go etcd.
+
+mod bootstrap;
+mod bootstrap_dns;
+mod catch_up;
+mod corruption;
+mod failover;
+mod learners;
+mod leases;
+mod replication;
+mod rolling;

@@ -1,0 +1,462 @@
+//! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is
+//! simulated by a directory and an IP address in a network namespace, which requires root.
+
+use crate::tools::{ToolOutput, our_etcdctl, retry_on_election};
+use oxetcd_e2e::cluster::CLUSTER_TIMEOUT;
+use oxetcd_e2e::net::{self, Net};
+use oxetcd_e2e::paths::{oxetcd_binary, read_source, source};
+use oxetcd_e2e::process::{Launch, Server, run, text};
+use oxetcd_e2e::temp::TempDir;
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+const DOCUMENT: &str = "docs/operations/runbooks.md";
+const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
+/// A key and value that must survive every runbook.
+const KEPT: (&str, &str) = ("/registry/kept", "this");
+/// Paths in the runbooks that are mapped into each simulated machine's own directory.
+const MACHINE_PATHS: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
+
+/// Returns the code block of the document that starts with `prefix`.
+fn block(prefix: &str) -> String {
+    let doc = read_source(DOCUMENT);
+    let at = doc
+        .find(&format!("```\n{prefix}"))
+        .unwrap_or_else(|| panic!("no block begins with {prefix}"));
+    doc[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
+}
+
+/// Returns the machine index and command of each line in a section's code blocks.
+fn lines(heading: &str) -> Vec<(usize, String)> {
+    let doc = read_source(DOCUMENT);
+    let (_, after) = doc
+        .split_once(&format!("\n## {heading}\n"))
+        .unwrap_or_else(|| panic!("no chapter {heading}"));
+    let section = after.split("\n## ").next().expect("split yields at least one item");
+    // Every second part is the inside of a fenced code block.
+    let commands = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
+        let (machine, command) =
+            line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
+        let n: usize = machine
+            .trim_start_matches('m')
+            .parse()
+            .unwrap_or_else(|_| panic!("{line}: invalid machine name"));
+        (n - 1, command.to_owned())
+    });
+    let commands: Vec<_> = commands.collect();
+    assert!(!commands.is_empty(), "{heading} has no commands");
+    commands
+}
+
+/// Writes an executable shell script, used as a stand-in for an installed program.
+fn script(path: &Path, body: &str) {
+    std::fs::create_dir_all(path.parent().expect("the path has no parent"))
+        .expect("failed to create the directory");
+    std::fs::write(path, format!("#!/bin/sh\n{body}\n")).expect("failed to write the file");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .expect("failed to set permissions");
+}
+
+/// Simulated machines with the binaries, configuration and systemd unit that the runbooks assume.
+struct RunbookEnv {
+    dir: TempDir,
+    secure: bool,
+    running: Vec<Option<Server>>,
+    /// Servers that were started with `systemctl start --no-block` and may not be ready yet.
+    starting: Vec<Option<JoinHandle<Server>>>,
+    members: usize,
+}
+
+impl RunbookEnv {
+    /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a
+    /// backup.
+    fn new(members: usize, secure: bool, settings: &str) -> RunbookEnv {
+        let dir = TempDir::for_cluster("runbook");
+        let none = || (0..members).map(|_| None).collect();
+        let mut env = RunbookEnv {
+            dir,
+            secure,
+            running: none(),
+            starting: (0..members).map(|_| None).collect(),
+            members,
+        };
+        env.install(settings);
+        if secure {
+            let hosts = ADDRESSES.join(",");
+            env.shell_ok(0, &format!("tls-setup --out /backup/pki {hosts}"));
+            for n in 0..members {
+                env.shell_ok(
+                    n,
+                    "cp /backup/pki/ca.crt /backup/pki/server.* /backup/pki/peer.* /etc/etcd/",
+                );
+            }
+        }
+        for n in 0..members {
+            env.systemctl(n, if n + 1 < members { "start --no-block etcd" } else { "start etcd" });
+        }
+        env.etcdctl(&format!("put {} {}", KEPT.0, KEPT.1));
+        if !secure {
+            env.shell_ok(
+                0,
+                "etcdctl --endpoints=http://10.0.0.11:2379 snapshot save /backup/etcd.db",
+            );
+        }
+        env.etcdctl("put /registry/later that");
+        env
+    }
+
+    /// Installs the binaries and configuration on each simulated machine.
+    fn install(&self, settings: &str) {
+        let shared = self.dir.path();
+        std::fs::create_dir_all(shared.join("backup")).expect("failed to create the directory");
+        let etcd = oxetcd_binary();
+        // Simulate a newer release with a different wrapper script for the same binary.
+        script(&shared.join("backup/etcd"), &format!("# newer\nexec {} \"$@\"", etcd.display()));
+        script(
+            &shared.join("bin/tls-setup"),
+            &format!("exec {} \"$@\"", source("contrib/tls-setup/tls-setup").display()),
+        );
+        // Stub `chown`, because the `etcd` user may not exist. The stub still checks that the
+        // directory does.
+        script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
+        let common = block("ETCD_NAME=m1");
+        for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {
+            let for_member = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
+                true if self.members == 1 => {
+                    line.split(',').next().expect("split yields at least one item").to_owned()
+                }
+                true => line.to_owned(),
+                false => line.replace("m1", &format!("m{}", n + 1)).replace(ADDRESSES[0], address),
+            };
+            let mut file =
+                common.lines().map(for_member).collect::<Vec<_>>().join("\n") + "\n" + settings;
+            if self.secure {
+                file = file.replace("http:", "https:") + &secure_settings();
+            }
+            for dir in ["etc/default", "etc/etcd", "var/lib/etcd"] {
+                std::fs::create_dir_all(self.machine(n).join(dir))
+                    .expect("failed to create the directory");
+            }
+            std::fs::write(self.machine(n).join("etc/default/etcd"), file)
+                .expect("failed to write the file");
+            script(
+                &self.machine(n).join("usr/local/bin/etcd"),
+                &format!("exec {} \"$@\"", etcd.display()),
+            );
+        }
+    }
+
+    fn machine(&self, n: usize) -> PathBuf {
+        self.dir.join(&format!("m{}", n + 1))
+    }
+
+    /// Rewrites the absolute paths in `line` to those of simulated machine `n`.
+    fn map_paths(&self, n: usize, line: &str) -> String {
+        let mut line = line.replace("/backup", &self.dir.join("backup").display().to_string());
+        for path in MACHINE_PATHS {
+            line = line.replace(path, &format!("{}{path}", self.machine(n).display()));
+        }
+        line
+    }
+
+    /// Runs a shell command as root on simulated machine `n`.
+    fn shell(&self, n: usize, line: &str) -> ToolOutput {
+        let tools = our_etcdctl().parent().expect("the path has no parent").to_owned();
+        let system = std::env::var("PATH").expect("PATH is not set");
+        let bin = [self.machine(n).join("usr/local/bin"), self.dir.join("bin"), tools];
+        let path = bin.map(|dir| dir.display().to_string()).join(":") + ":" + &system;
+        let mut command = Command::new("env");
+        command.current_dir(self.machine(n)).args([format!("PATH={path}"), self.endpoints()]);
+        command.args(["bash", "-e", "-o", "pipefail", "-c", &self.map_paths(n, line)]);
+        let output = run(&mut command);
+        ToolOutput {
+            code: output.status.code(),
+            out: text(&output.stdout),
+            err: text(&output.stderr),
+        }
+    }
+
+    /// Returns the document's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
+    fn endpoints(&self) -> String {
+        let line = block("export ETCDCTL_ENDPOINTS");
+        let (name, all) =
+            line.trim().trim_start_matches("export ").split_once('=').expect("expected NAME=VALUE");
+        let first = all.split(',').take(self.members).collect::<Vec<_>>().join(",");
+        let first = if self.secure { first.replace("http:", "https:") } else { first };
+        format!("{name}={first}")
+    }
+
+    /// Runs a shell command, retrying transient errors. Asserts success and returns its stdout.
+    fn shell_ok(&self, n: usize, line: &str) -> String {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        loop {
+            let output = retry_on_election(|| self.shell(n, line));
+            // Membership changes are rejected until the peers have been connected for 5 s.
+            let retry =
+                output.err.contains("unhealthy cluster") || output.err.contains("unhealthy:");
+            if !retry || Instant::now() > deadline {
+                assert_eq!(output.code, Some(0), "m{}$ {line}\n{output:?}\n{}", n + 1, self.logs());
+                return output.out;
+            }
+        }
+    }
+
+    /// Runs etcdctl with all members as endpoints, asserts success and returns its stdout.
+    fn etcdctl(&self, line: &str) -> String {
+        let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
+                   /backup/pki/client.key ";
+        self.shell_ok(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
+    }
+
+    /// Simulates `systemctl start` and `systemctl stop` for the etcd unit on machine `n`.
+    fn systemctl(&mut self, n: usize, verb: &str) {
+        match verb {
+            "stop etcd" => {
+                self.server(n).stop();
+            }
+            "start etcd" => {
+                let server = self.spawn_server(n).join();
+                self.running[n] =
+                    Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+                for (n, start) in self.starting.iter_mut().enumerate() {
+                    let server =
+                        start.take().map(|start| start.join().expect("the thread panicked"));
+                    self.running[n] = self.running[n].take().or(server);
+                }
+            }
+            "start --no-block etcd" => self.starting[n] = Some(self.spawn_server(n)),
+            other => panic!("systemctl {other}"),
+        }
+    }
+
+    fn spawn_server(&self, n: usize) -> JoinHandle<Server> {
+        let machine = self.machine(n);
+        let mut launch = Launch::bare(&machine.join("usr/local/bin/etcd"), ADDRESSES[n]);
+        let data = machine.join("var/lib/etcd/default").display().to_string();
+        launch.env = BTreeMap::from([("ETCD_DATA_DIR".to_owned(), data)]);
+        let file = std::fs::read_to_string(machine.join("etc/default/etcd"))
+            .expect("failed to read the file");
+        let settings = file.lines().filter_map(|line| line.split_once('='));
+        launch
+            .env
+            .extend(settings.map(|(name, value)| (name.to_owned(), self.map_paths(n, value))));
+        std::thread::spawn(move || launch.try_start().unwrap_or_else(|failure| panic!("{failure}")))
+    }
+
+    fn server(&mut self, n: usize) -> Server {
+        self.running[n].take().unwrap_or_else(|| panic!("m{} is not running", n + 1))
+    }
+
+    fn logs(&self) -> String {
+        self.running.iter().flatten().map(Server::log).collect::<Vec<_>>().join("\n")
+    }
+
+    fn run_section(&mut self, heading: &str) {
+        for (n, line) in lines(heading) {
+            match line.strip_prefix("systemctl ") {
+                Some(verb) => self.systemctl(n, verb),
+                None => drop(self.shell_ok(n, &line)),
+            }
+        }
+    }
+
+    /// Asserts that exactly `running` members are running and that each returns `value` for `key`.
+    fn check(&self, running: usize, flags: &str, key: &str, value: Option<&str>) {
+        let indexes: Vec<usize> =
+            (0..self.members).filter(|n| self.running[*n].is_some()).collect();
+        assert_eq!(indexes.len(), running);
+        let scheme = if self.secure { "https" } else { "http" };
+        for n in indexes {
+            let endpoint = format!("--endpoints={scheme}://{}:2379", ADDRESSES[n]);
+            let found = self
+                .shell_ok(n, &format!("etcdctl {flags} {endpoint} get {key} --print-value-only"));
+            assert_eq!(found.trim_end(), value.unwrap_or_default(), "{key} at m{}", n + 1);
+        }
+    }
+
+    /// Asserts that data written before the backup is present and that later data is gone.
+    fn check_restored(&self, running: usize) {
+        self.check(running, "", KEPT.0, Some(KEPT.1));
+        self.check(running, "", "/registry/later", None);
+        // The revision must be bumped past any that watchers of the old cluster have seen.
+        let status =
+            self.shell_ok(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
+        let revision =
+            status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
+        assert!(
+            revision.and_then(|n| n.parse::<u64>().ok()).is_some_and(|n| n >= 1_000_000_000),
+            "{status}"
+        );
+    }
+}
+
+fn secure_settings() -> String {
+    let sides = [("", "server"), ("PEER_", "peer")].map(|(side, file)| {
+        format!(
+            "ETCD_{side}CERT_FILE=/etc/etcd/{file}.crt\nETCD_{side}KEY_FILE=/etc/etcd/{file}.key\
+             \nETCD_{side}TRUSTED_CA_FILE=/etc/etcd/ca.crt\nETCD_{side}CLIENT_CERT_AUTH=true\n"
+        )
+    });
+    sides.concat()
+}
+
+/// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is
+/// unavailable.
+fn on_machines(work: impl FnOnce() + Send) {
+    let Some(net) = Net::with_addresses(&ADDRESSES) else { return };
+    net::run(Some(&net), async { work() });
+}
+
+#[test]
+fn backup_runbook_saves_snapshot() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        std::fs::remove_file(env.dir.join("backup/etcd.db")).expect("failed to remove the file");
+        env.run_section("Back up");
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        assert!(env.dir.join("backup/etcd.db").is_file());
+    });
+}
+
+#[test]
+fn one_member_is_restored() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(1, false, "");
+        env.run_section("Restore a cluster of one member");
+        env.check_restored(1);
+    });
+}
+
+#[test]
+fn three_members_are_restored() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        env.run_section("Restore a cluster of three members");
+        env.check_restored(3);
+    });
+}
+
+#[test]
+fn quorum_is_restored_by_restarting_a_member() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        env.server(1).kill();
+        env.server(2).kill();
+        // Leave the third member down and exclude it from the endpoints.
+        env.members = 2;
+        env.run_section("Lost quorum");
+        env.check(2, "", "/registry/later", Some("that"));
+    });
+}
+
+#[test]
+fn cluster_is_rebuilt_after_permanent_quorum_loss() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        env.check(3, "", "/registry/later", Some("that"));
+        env.server(1).kill();
+        env.server(2).kill();
+        env.run_section("Lost quorum for good");
+        env.check(2, "", KEPT.0, Some(KEPT.1));
+        env.check(2, "", "/registry/later", Some("that"));
+    });
+}
+
+#[test]
+fn a_member_is_replaced() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        env.server(2).kill();
+        env.run_section("Replace a member");
+        env.check(3, "", "/registry/later", Some("that"));
+        assert_eq!(env.etcdctl("member list").matches("started").count(), 3);
+    });
+}
+
+#[test]
+fn cluster_recovers_from_exceeded_quota() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "ETCD_QUOTA_BACKEND_BYTES=2000000\n");
+        let fill = |env: &RunbookEnv| {
+            env.shell(0, "head -c 100000 /dev/zero | tr '\\0' v | etcdctl put /junk/$RANDOM")
+        };
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        loop {
+            let output = fill(&env);
+            if output.err.contains("database space exceeded") {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{output:?}");
+        }
+        env.run_section("The quota is full");
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        env.check(3, "", "/probe", Some("ok"));
+        assert_eq!(env.etcdctl("alarm list"), "");
+    });
+}
+
+#[test]
+fn certificates_are_renewed() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, true, "");
+        let before =
+            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file");
+        env.run_section("Renew certificates");
+        assert_ne!(
+            std::fs::read(env.dir.join("backup/pki/server.crt")).expect("failed to read the file"),
+            before
+        );
+        let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key \
+                     /backup/pki/client.key";
+        env.check(3, flags, KEPT.0, Some(KEPT.1));
+    });
+}
+
+#[test]
+fn ca_is_rotated() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, true, "");
+        env.run_section("Change the authority");
+        let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key \
+                   /backup/new/client.key";
+        env.check(3, new, KEPT.0, Some(KEPT.1));
+        // A client certificate from the old CA is now rejected.
+        let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key \
+                   /backup/pki/client.key";
+        let output = env.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
+        assert_ne!(output.code, Some(0), "{output:?}");
+    });
+}
+
+#[test]
+fn binaries_are_upgraded() {
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "");
+        env.run_section("Upgrade and downgrade");
+        env.check(3, "", "/registry/later", Some("that"));
+        for n in 0..3 {
+            let program = std::fs::read(env.machine(n).join("usr/local/bin/etcd"))
+                .expect("failed to read the file");
+            assert_eq!(
+                program,
+                std::fs::read(env.dir.join("backup/etcd")).expect("failed to read the file")
+            );
+        }
+    });
+}
+
+#[test]
+fn every_runbook_has_a_test() {
+    let doc = read_source(DOCUMENT);
+    let tests = read_source("testing/e2e/tests/docs/runbooks.rs");
+    let headings: Vec<&str> =
+        doc.split("\n## ").skip(1).filter_map(|heading| heading.lines().next()).collect();
+    assert!(headings.len() > 9, "{headings:?}");
+    for heading in headings {
+        assert!(tests.contains(&format!("(\"{heading}\")")), "runbook {heading} has no test");
+    }
+}

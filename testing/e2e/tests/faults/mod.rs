@@ -1,0 +1,10 @@
+//! Crashes, partitions, failing disks and misbehaving clients.
+
+mod fairness;
+mod full_disk;
+mod hostile;
+mod kills;
+mod partitions;
+mod recovery;
+mod slow_disk;
+mod tolerance;

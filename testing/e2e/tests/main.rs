@@ -1,0 +1,11 @@
+//! End-to-end tests, which run the real programs. They form one binary to keep the build short.
+//! Select tests by module path, for example `cargo test --workspace --test e2e cli::etcdctl`.
+
+mod api;
+mod cli;
+mod cluster;
+mod docs;
+mod faults;
+mod proxy;
+mod server;
+mod tools;
