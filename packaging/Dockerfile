@@ -1,7 +1,7 @@
 # Follows etcd's image layout (binaries in /usr/local/bin, no entrypoint) and includes /bin/sh and
 # mv.
 #   docker build -f packaging/Dockerfile -t etcd .
-# Without a daemon: cargo run -p oxetcd-xtask -- release image
+# Without a daemon: cargo xtask release image
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .

@@ -1,5 +1,5 @@
 # Runs a control plane on oxetcd. kubeadm uses `imageRepository/etcd:imageTag` for its static pod.
-#   cargo run -p oxetcd-xtask -- release image          # then push the image to your registry
+#   cargo xtask release image          # then push the image to your registry
 #   kubeadm init --config kubeadm-config.yaml
 # To migrate an existing control plane, make the same change to etcd.local in the ConfigMap
 # kube-system/kubeadm-config, and run `kubeadm upgrade node` on one node at a time. Data is

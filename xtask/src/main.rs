@@ -1,22 +1,25 @@
 //! Project maintenance tasks that cargo alone cannot perform.
 //!
-//! `cargo run -p oxetcd-xtask -- protos` writes the protobuf messages into
+//! `cargo xtask protos` writes the protobuf messages into
 //! `crates/core/api/src/pb/`. They are checked in, so a user builds neither protoc nor a generator.
-//! `cargo run -p oxetcd-xtask -- protos --check` fails when the checked-in code is stale. There are
+//! `cargo xtask protos --check` fails when the checked-in code is stale. There are
 //! no service stubs: `crates/io/grpc/src/methods.rs` is the table of methods.
 //!
-//! `cargo run -p oxetcd-xtask -- docs` generates `docs/configuration.md`,
+//! `cargo xtask docs` generates `docs/configuration.md`,
 //! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`
 //! fails if one of them is stale.
 //!
-//! `cargo run -p oxetcd-xtask -- dependencies` checks the licenses, sources and bans of everything
+//! `cargo xtask dependencies` checks the licenses, sources and bans of everything
 //! in Cargo.lock.
 //!
-//! `cargo run -p oxetcd-xtask -- release` builds the tarball, the Debian package and the container
+//! `cargo xtask tidy` checks terminology, comment width, Markdown links and cited paths.
+//!
+//! `cargo xtask release` builds the tarball, the Debian package and the container
 //! images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod dependencies;
 mod release;
+mod tidy;
 
 use protox::prost::Message as _;
 use protox::prost_reflect::prost_types;
@@ -49,10 +52,11 @@ fn main() -> ExitCode {
         ["docs"] => docs(false),
         ["docs", "--check"] => docs(true),
         ["dependencies"] => dependencies::check(),
+        ["tidy"] => tidy::check(),
         ["release", rest @ ..] => release::run(rest),
         ["train", file] => release::train::run(Path::new(file)),
         _ => Err(format!(
-            "usage: xtask protos [--check] | docs [--check] | dependencies | train FILE | {}",
+            "usage: xtask protos [--check] | docs [--check] | dependencies | tidy | train FILE | {}",
             release::USAGE
         )
         .into()),
@@ -106,11 +110,7 @@ fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bo
         false => std::fs::write(target, generated)?,
         true if std::fs::read(target).ok().as_ref() == Some(&generated) => {}
         true => {
-            return Err(format!(
-                "{} is stale: run `cargo run -p oxetcd-xtask -- protos`",
-                target.display()
-            )
-            .into());
+            return Err(format!("{} is stale: run `cargo xtask protos`", target.display()).into());
         }
     }
     Ok(())
@@ -131,11 +131,7 @@ fn install(from: &Path, to: &Path, check: bool) -> Result<()> {
         if !check {
             std::fs::write(&target, generated)?;
         } else if std::fs::read_to_string(&target).ok().as_deref() != Some(&generated) {
-            return Err(format!(
-                "{} is stale: run `cargo run -p oxetcd-xtask -- protos`",
-                target.display()
-            )
-            .into());
+            return Err(format!("{} is stale: run `cargo xtask protos`", target.display()).into());
         }
     }
     Ok(())

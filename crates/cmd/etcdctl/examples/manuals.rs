@@ -22,7 +22,7 @@ fn main() -> ExitCode {
             continue;
         }
         if check {
-            eprintln!("{path} is stale: run `cargo run -p oxetcd-xtask -- docs`");
+            eprintln!("{path} is stale: run `cargo xtask docs`");
             stale = true;
         } else if let Err(e) = std::fs::write(root.join(path), fresh) {
             eprintln!("{path}: {e}");

@@ -2,7 +2,7 @@
 //! I/O.
 //!
 //! * [`pb`]: protobuf message types, generated from `proto/` by
-//!   `cargo run -p oxetcd-xtask -- protos`.
+//!   `cargo xtask protos`.
 //! * [`raft`]: raft's message types and their exact wire format. Other crates use these instead of
 //!   `pb::raftpb`, in which every field is optional (proto2).
 //! * [`recipes`]: request builders for locks and elections.

@@ -1,5 +1,5 @@
 //! Generated protobuf messages, with one module per package. Regenerate them with
-//! `cargo run -p oxetcd-xtask -- protos`.
+//! `cargo xtask protos`.
 #![allow(clippy::all, clippy::pedantic)]
 
 macro_rules! packages {
