@@ -206,7 +206,8 @@ impl Client {
     /// let client = client::Client::connect(client::Config::default()).await?;
     /// let team = client.namespaced("team/");
     /// // The key in the store is team/color.
-    /// let put = api::pb::etcdserverpb::PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
+    /// # use api::pb::etcdserverpb::PutRequest;
+    /// let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
     /// team.put(put).await?;
     /// # Ok(())
     /// # }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Client (cheap to clone: connection pool, token, deadline)
-//!   ├─ kv, lease, cluster, maintenance, auth   unary calls      methods.rs ─► call.rs ─► pool.rs ─► dial.rs
+//!   ├─ unary calls     methods.rs ─► call.rs ─► pool.rs ─► dial.rs
 //!   ├─ Failures        last failure cause of each endpoint                       cause.rs
 //!   ├─ Watch           watch stream that resumes after the last revision seen    watch.rs
 //!   ├─ KeepAlive       renews a lease every third of its TTL                     lease.rs
@@ -45,7 +45,11 @@
 //!
 //! // Watch from that revision. The watch survives reconnects and ends with a `canceled` response.
 //! let start_revision = written.header.map_or(0, |header| header.revision);
-//! let mut watch = client.watch(pb::WatchCreateRequest { key: "color".into(), start_revision, ..Default::default() });
+//! let mut watch = client.watch(pb::WatchCreateRequest {
+//!     key: "color".into(),
+//!     start_revision,
+//!     ..Default::default()
+//! });
 //! while let Some(response) = watch.next().await?.filter(|response| response.events.is_empty()) {
 //!     assert!(!response.canceled, "{}", response.cancel_reason);
 //! }
@@ -70,7 +74,8 @@
 //!
 //! // Serializable reads that any member may serve, but never at an older revision than before.
 //! let ordered = client.ordered();
-//! ordered.range(pb::RangeRequest { key: "color".into(), serializable: true, ..Default::default() }).await?;
+//! let get = pb::RangeRequest { key: "color".into(), serializable: true, ..Default::default() };
+//! ordered.range(get).await?;
 //! # Ok(())
 //! # }
 //! ```

@@ -2,7 +2,8 @@
 //! clientv3's `naming/endpoints` and etcd's gRPC resolver.
 //!
 //! ```text
-//! TARGET/NAME  =  {"Op":0,"Addr":"ADDRESS","Metadata":ANYTHING}     one key per instance, usually with a lease
+//! one key per instance, usually with a lease:
+//! TARGET/NAME  =  {"Op":0,"Addr":"ADDRESS","Metadata":ANYTHING}
 //! ```
 //!
 //! There are two differences from Go's endpoint manager. A value that stops being a valid endpoint

@@ -78,7 +78,8 @@ impl Client {
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
     /// let client = client::Client::connect(client::Config::default()).await?;
-    /// let saved = client.with_endpoint("127.0.0.1:2379").save_snapshot("backup.db".as_ref()).await?;
+    /// let member = client.with_endpoint("127.0.0.1:2379");
+    /// let saved = member.save_snapshot("backup.db".as_ref()).await?;
     /// println!("{} bytes", saved.size);
     /// # Ok(())
     /// # }

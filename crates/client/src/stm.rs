@@ -5,7 +5,7 @@
 //! ```text
 //! apply(stm) ──► get ──► store, at the revision of the first read        (read set)
 //!            └─► put, delete ──► buffered locally                        (write set)
-//!       then ──► If(read set unchanged) Then(writes) Else(reload read set) ──► done, or apply(stm) again
+//!       then ──► If(read set unchanged) Then(writes) Else(reload read set) ──► done or retry
 //! ```
 //!
 //! Invariants:

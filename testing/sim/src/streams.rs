@@ -418,8 +418,7 @@ impl Streams {
         self.inbox.push_back(Input::HistoryRead(result));
     }
 
-    // ---- clients
-    // ----------------------------------------------------------------------------------------------
+    // ---- clients ----
 
     /// Makes a random client create a watch, cancel one, request progress, or reconnect.
     pub fn act(&mut self, generator: &mut Generator<'_>, now_ms: u64) {

@@ -5,8 +5,8 @@
 //! ```text
 //! key   leasing key        state
 //! a     -                  not owned: any client may write `a`
-//! a     PREFIXa = ""       owned by the holder of the attached lease, which reads `a` from its cache
-//! a     PREFIXa = REVOKE   a writer waits for the owner to delete the leasing key, or for its lease to expire
+//! a     PREFIXa = ""       owned by the holder of the attached lease, which caches `a`
+//! a     PREFIXa = REVOKE   a writer waits until the leasing key is deleted or expires
 //! ```
 //!
 //! Keys, values and comparisons match clientv3, so this client interoperates with its users, such

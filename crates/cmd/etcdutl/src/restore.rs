@@ -2,9 +2,9 @@
 //! cluster's member.
 //!
 //! ```text
-//! DATA/member/snap/db                      the snapshot, with the new members, index = number of members, term 1
-//! DATA/member/snap/…1-….snap               the membership, for releases before 3.8
-//! WAL/0000000000000000-0000000000000000.wal   a committed conf change per member, then a snapshot record
+//! DATA/member/snap/db          the snapshot with the new members; index = member count, term 1
+//! DATA/member/snap/…1-….snap   the membership, for releases before 3.8
+//! WAL/…0-…0.wal                a committed conf change per member, then a snapshot record
 //! ```
 //!
 //! The checksum is verified before any file is created, so a rejected snapshot leaves nothing

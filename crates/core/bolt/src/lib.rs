@@ -4,7 +4,7 @@
 //! ```text
 //! page 0, 1   meta pages: the valid one with the higher txid is current
 //! page 2..    B+tree pages, each with a 16-byte header and optional overflow pages
-//! hwm         high-water mark: the first page never allocated; the rest of the file is preallocated
+//! hwm         high-water mark: the first page never allocated; the rest is preallocated space
 //! ```
 //!
 //! Invariants:

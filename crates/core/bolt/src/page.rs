@@ -5,8 +5,8 @@
 //! header   id u64 | flags u16 | count u16 | overflow u32
 //! branch   count × (pos u32 | ksize u32 | child u64), keys          pos is relative to its element
 //! leaf     count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
-//! meta     magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64 | hwm u64
-//!          | txid u64 | FNV-1a 64 of the preceding 56 bytes
+//! meta     magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64
+//!          | freelist u64 | hwm u64 | txid u64 | FNV-1a 64 of the preceding 56 bytes
 //! ```
 
 use crate::Error;

@@ -2,7 +2,7 @@
 //! requests, the current time and the disk are inputs, and replies and jobs are outputs.
 //!
 //! ```text
-//! Call ─► Member ── WalTask ──────────► WalWriter ─► wal       Member owns raft, lease timers, pending requests
+//! Call ─► Member ── WalTask ──────────► WalWriter ─► wal
 //!           │ ◄──── WalSynced ───────────┘
 //!           ├── committed entries ────► apply ─► store ─► Applied   (published, immutable)
 //!           └── Output: Reply · Read · Published · Flush · Snapshot …

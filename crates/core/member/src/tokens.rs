@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! abcdefghijklmnop.1234
-//! └─ random        └─ raft index before the assigning entry; a member that is behind does not know the token yet
+//! └─ random        └─ raft index before the assigning entry; a member that is behind
+//!                     does not know the token yet
 //! ```
 
 use crate::access::User;

@@ -8,7 +8,7 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | `raw_node`, `config`, `logging` | the application interface: inputs, [`Ready`], settings, log output |
+//! | `raw_node`, `config`, `logging` | the public interface: inputs, [`Ready`], settings, logs |
 //! | `state`, `step` | node state and message dispatch |
 //! | `election`, `follower`, `leader`, `replication`, `membership` | the behavior of each role |
 //! | `log`, `unstable`, `storage` | the log and its durable, committed and applied indexes |

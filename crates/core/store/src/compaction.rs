@@ -2,7 +2,7 @@
 //! the backend.
 //!
 //! ```text
-//! apply ─► Index phase: a few keys per step ─► Records phase: a range of revisions per flush ─► finished
+//! apply ─► Index phase: a few keys per step ─► Records phase: a range of revisions per flush
 //! ```
 //!
 //! The index phase computes the revisions to keep (`KeepSet`), which is all that a sweep needs. The

@@ -2,8 +2,9 @@
 //! readers and watchers.
 //!
 //! ```text
-//! entry ─► apply ─► key index + overlay of changes ─► publish: Applied (immutable) + Change per revision ─► watch
-//!                                └── freeze ─► Flush (one backend transaction, including compaction deletes)
+//! entry ─► apply ─► key index + overlay of changes
+//!                     ├── publish ─► Applied (immutable) + Change per revision ─► watch
+//!                     └── freeze ─► Flush (one backend transaction, with compaction deletes)
 //! ```
 //!
 //! Invariants:

@@ -2,8 +2,10 @@
 //! bytes, which determines the memory cost of uncompacted history.
 //!
 //! ```text
-//! tag: 2 bits │ sub: 6 bits │ main - previous main │ if sub ≥ 63: sub │ if tag is Other: created │ version
-//!          one byte         │ varint               │ varint           │ varint                   │ varint
+//! one byte     tag: 2 bits │ sub: 6 bits
+//! varint       main - previous main
+//! varint       sub, if sub ≥ 63
+//! two varints  created │ version, if tag is Other
 //! ```
 
 use crate::index::{Item, Rev};

@@ -499,8 +499,7 @@ impl Store {
         self.counts = from.clone();
     }
 
-    // ---- flush
-    // -----------------------------------------------------------------------------------------------
+    // ---- flush ----
 
     /// Freezes the pending changes and returns a job that flushes them, or `None` if there are
     /// none. Only one flush may be in progress.

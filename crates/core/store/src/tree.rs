@@ -2,8 +2,8 @@
 //! Unshared nodes are mutated in place.
 //!
 //! ```text
-//! Inner: lows [a  k  r]  weights [3 2 4]  children ─┐ Column: shared base ◄── a few private changes
-//! Leaf:  keys [a  c  f]  values ──────────────────── ┘
+//! Inner: lows [a  k  r]  weights [3 2 4]  children ─┬─ Column: shared base + private changes
+//! Leaf:  keys [a  c  f]  values ────────────────────┘
 //! ```
 //!
 //! Each inner node stores the weights of its subtrees, so counting a range takes O(log n). A write

@@ -1,11 +1,11 @@
 //! The write-ahead log (WAL) and raft snapshot (`.snap`) files, byte-compatible with Go etcd.
 //!
 //! ```text
-//! segment = frame*                         name: %016x-%016x.wal = <sequence>-<first raft index in it>
+//! segment = frame*                         name: %016x-%016x.wal = <sequence>-<first raft index>
 //! frame   = length i64 LE | Record | 0..7 zero bytes      (8-aligned; low 56 bits: size of Record;
 //!                                                          top byte: 0x80 | padding, or 0)
-//! Record  = 1 type · 2 crc · 3 data        crc: CRC-32C over the data of all records of the WAL so far
-//! head    = crc, metadata, snapshot{0,0} in the first segment · crc, metadata, hard state in later ones
+//! Record  = 1 type · 2 crc · 3 data        crc: CRC-32C over the data of all records so far
+//! head    = crc, metadata, then snapshot{0,0} in the first segment or hard state in later ones
 //! end     = a zero length, or the end of the file at a frame boundary
 //! ```
 //!

@@ -1,8 +1,9 @@
 //! Appending to the WAL, and recovering it at startup.
 //!
 //! ```text
-//! segments  [released, unlocked] … [locked] … [tail: written ≤ offset | zeros]      N.tmp: the next one, prepared
-//! buffer    records appended and not yet written; `flush` writes it, `sync` makes all of it durable
+//! segments  [released, unlocked] … [locked] … [tail: written ≤ offset | zeros]
+//! N.tmp     the next segment, prepared in advance
+//! buffer    records appended but not yet written; `flush` writes them, `sync` makes them durable
 //! ```
 
 use crate::error::io_at;

@@ -4,11 +4,12 @@
 //! client may open any number of streams, and gzip, HPACK and protobuf decoding each expand their
 //! input.
 //!
-//! | budget | counts | when it is exhausted |
-//! |---|---|---|
-//! | [`REQUESTS`] | requests from their first byte until the member has responded, with their decoded size and token | the call fails |
-//! | [`STREAM_STATE`] | watchers, and the queues of Watch and LeaseKeepAlive streams | the Watch stream fails; keepalives are read more slowly |
-//! | [`CONNECTIONS`] | open streams, their headers, and connection buffers | the growing connection is closed |
+//! * [`REQUESTS`] counts requests, with their decoded size and token, from their first byte until
+//!   the member has responded. When it is exhausted, the call fails.
+//! * [`STREAM_STATE`] counts watchers and the queues of Watch and LeaseKeepAlive streams. When it
+//!   is exhausted, the Watch stream fails and keepalives are read more slowly.
+//! * [`CONNECTIONS`] counts open streams, their headers and connection buffers. When it is
+//!   exhausted, the growing connection is closed.
 //!
 //! Unsent responses are counted here too, but have their own rules; see [`crate::responses`].
 //!

@@ -1,7 +1,7 @@
 //! HTTP/2 framing (RFC 9113, section 4.1), as far as we need it outside the h2 crate.
 //!
 //! ```text
-//! | length: 3 | type: 1 | flags: 1 | stream: 4, first bit reserved | payload |      sizes in bytes, big endian
+//! | length: u24 BE | type: u8 | flags: u8 | stream: u32 BE, first bit reserved | payload |
 //! ```
 
 /// The first bytes that a client sends on an HTTP/2 connection.

@@ -2,9 +2,10 @@
 //!
 //! | field | grpc-go | h2 |
 //! |---|---|---|
-//! | `:authority` that is not a URI authority, such as `#initially=[a:1]`, `a:1,b:1` or `/run/etcd.sock` | ignored | reset |
+//! | invalid `:authority`: `#initially=[a:1]`, `a:1,b:1`, `/run/etcd.sock` | ignored | reset |
 //! | `:scheme` that is missing or invalid | ignored | reset |
-//! | `te` other than `trailers`; `keep-alive`, `proxy-connection`, `transfer-encoding`, `upgrade` | ignored | reset |
+//! | `te` other than `trailers` | ignored | reset |
+//! | `keep-alive`, `proxy-connection`, `transfer-encoding`, `upgrade` | ignored | reset |
 //! | `content-length` that does not match the body | ignored | reset |
 //! | invalid field name | reset | closes the connection |
 //!

@@ -2,7 +2,7 @@
 //! messages match grpc-go.
 //!
 //! ```text
-//! | compressed flag: 1 byte | length: 4 bytes, big endian | message |      independent of DATA frame boundaries
+//! | compressed flag: 1 byte | length: 4 bytes, big endian | message |    may span DATA frames
 //! ```
 //!
 //! A message within a single frame is returned as a slice of that frame. Otherwise, frames are

@@ -29,12 +29,13 @@
 //! | resource | limit | when exceeded |
 //! |---|---|---|
 //! | messages queued for a stream | 4096 | dropped; the peer is reported unreachable |
-//! | messages of a pipeline | 64 queued, 4 in flight | as above; a MsgSnap is also reported as failed |
+//! | messages of a pipeline | 64 queued, 4 in flight | as above; a MsgSnap is reported as failed |
 //! | outgoing database snapshots per peer | 1 | reported as failed |
 //! | incoming database snapshots | 4 | rejected with status 500 |
 //! | buffered snapshot chunks | 2 for the network, 16 for the disk | the producer waits |
 //! | POST bodies being read | 1 GiB | rejected with status 400 |
-//! | message size; snapshot message size | 512 MiB; 64 MiB | the stream is closed; rejected with status 400 |
+//! | message size | 512 MiB | the stream is closed |
+//! | snapshot message size | 64 MiB | rejected with status 400 |
 //! | connections per listener | 1024 | the longest idle one is closed, or the new one waits |
 //! | remotes | 64 | further remotes get no messages |
 //!

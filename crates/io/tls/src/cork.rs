@@ -6,7 +6,8 @@
 //! instead.
 //!
 //! ```text
-//! Cork::drive ─ polls ─► hyper ─ writes ─► Corked ─► buffer ─ full, shutdown, end of the poll ─► socket
+//! Cork::drive ─ polls ─► hyper ─ writes ─► Corked ─► buffer ─► socket
+//!                                                    (flushed when full, on shutdown, after poll)
 //! ```
 //!
 //! Invariants: bytes are sent in order. They wait only for the socket, never for a timer or more

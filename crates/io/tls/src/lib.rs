@@ -2,8 +2,8 @@
 //! `client/pkg/transport`).
 //!
 //! ```text
-//! Settings (flags) ─► material (chain, key, CA, CRL) ─► CertStore ─┬─► Server: handshake ─► stream, client identity
-//!                         ▲ checked for changes on each handshake  └─► Client: handshake ─► stream
+//! Settings ─► material (chain, key, CA, CRL) ─► CertStore ─┬─► Server ─► stream, client identity
+//!                 ▲ checked for changes on each handshake  └─► Client ─► stream
 //! ```
 //! | module | responsibility |
 //! |---|---|

@@ -2,7 +2,7 @@
 //! bootstraps a new cluster or joins an existing one.
 //!
 //! ```text
-//! flags, DNS ─► peer URLs ─┬─ new ──────► optional discovery ─► check not bootstrapped ─► initial members
+//! flags, DNS ─► peer URLs ─┬─ new ─► [discovery] ─► check not bootstrapped ─► initial members
 //!                          └─ existing ─► fetch members, check version ─► assigned member ID
 //! ```
 

@@ -3,7 +3,7 @@
 //! `--distributed-tracing-sampling-rate`.
 //!
 //! ```text
-//! RPC ends ─► queue (2048 spans, excess dropped) ─► SDK thread (every 5 s or 512 spans) ─► collector
+//! RPC ─► queue (2048 spans, excess dropped) ─► SDK thread (every 5 s or 512 spans) ─► collector
 //! ```
 //!
 //! Spans contain keys, but no values or credentials.

@@ -7,7 +7,7 @@
 //! ```text
 //! GOFAIL_FAILPOINTS ─┐                    ┌── point!("raftBeforeSave")      in the server code
 //! GOFAIL_HTTP ─ http ┴─► Registry ◄─ hit ─┴── point!("defragdbFail", |v| …)
-//!                          └ one slot per failpoint: text, hit count, Terms (each hit picks one term of the chain)
+//!                          └ one slot per failpoint: text, hit count, chain of Terms
 //! ```
 //!
 //! `docs/failpoints.md` lists the failpoints, their locations and the differences from gofail.

@@ -1,7 +1,7 @@
 //! Splits a response body into gRPC messages.
 //!
 //! ```text
-//! | compressed: u8 | length: u32, big-endian | length bytes of protobuf fields | the next message …
+//! | compressed: u8 | length: u32, big-endian | length bytes of protobuf fields | next message …
 //! ```
 
 use super::Failure;

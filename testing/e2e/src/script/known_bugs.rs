@@ -2,10 +2,12 @@
 //! requests are adjusted according to the version of the oldest member. See also
 //! docs/operations/migrate.md.
 //!
-//! | Fixed in | Request | Effect | Go etcd source |
-//! |---|---|---|---|
-//! | 3.7 | A transaction that writes and has a range at a compacted or future revision | The receiving member rejects it. The others drop the ranges, except in nested transactions, and apply the writes. | `removeNeedlessRangeReqs` in etcdserver/server.go (3.5: apply.go) |
-//! | 3.6 | A range with an invalid sort target | The member crashes. In a nested transaction, all members crash, and do so again on every restart. | `Range` in etcdserver/apply.go has no sorter for it |
+//! * Fixed in 3.7: a transaction that writes and has a range at a compacted or future revision is
+//!   rejected by the receiving member. The others drop the ranges, except in nested transactions,
+//!   and apply the writes. See `removeNeedlessRangeReqs` in etcdserver/server.go (3.5: apply.go).
+//! * Fixed in 3.6: a range with an invalid sort target crashes the member, because `Range` in
+//!   etcdserver/apply.go has no sorter for it. In a nested transaction it crashes all members,
+//!   again on every restart.
 
 use api::pb::etcdserverpb as pb;
 use pb::range_request::SortTarget;

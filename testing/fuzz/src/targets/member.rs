@@ -48,8 +48,7 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
     Ok(completed)
 }
 
-// ---- clients
-// ---------------------------------------------------------------------------------------------------
+// ---- clients ----
 
 pub const REQUESTS: Target = Target {
     name: "requests",
@@ -183,8 +182,7 @@ fn calls(input: &[u8]) -> bool {
     drive(&mut node, now_ms).is_ok()
 }
 
-// ---- watches
-// ---------------------------------------------------------------------------------------------------
+// ---- watches ----
 
 pub const WATCHES: Target = Target {
     name: "watches",
@@ -289,8 +287,7 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
     panic!("the watch hub did not stop producing effects");
 }
 
-// ---- peers
-// -----------------------------------------------------------------------------------------------------
+// ---- peers ----
 
 pub const STEPS: Target = Target {
     name: "raft-steps",
@@ -380,8 +377,7 @@ fn steps(input: &[u8]) -> bool {
     accepted
 }
 
-// ---- data directories
-// ------------------------------------------------------------------------------------------
+// ---- data directories ----
 
 pub const BOOT: Target = Target {
     name: "boot",

@@ -69,8 +69,7 @@ async fn send_and_receive(
     response
 }
 
-// ---- the client port
-// -------------------------------------------------------------------------------------------
+// ---- the client port ----
 
 /// A stateless stub member that fails requests immediately.
 struct StubMember {
@@ -544,8 +543,7 @@ fn has_headers_frame(mut response: &[u8]) -> bool {
     false
 }
 
-// ---- the peer port
-// ---------------------------------------------------------------------------------------------
+// ---- the peer port ----
 
 /// A stub member that ignores raft messages and returns fixed responses to peer requests.
 struct StubPeerHandler;
@@ -754,8 +752,7 @@ fn requests(input: &[u8]) -> bool {
     !response.is_empty()
 }
 
-// ---- peer responses
-// --------------------------------------------------------------------------------------------
+// ---- peer responses ----
 
 /// A connector whose connections respond to any request with the same bytes.
 struct FixedResponseConnector(Bytes);

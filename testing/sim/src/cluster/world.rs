@@ -909,8 +909,7 @@ impl World {
         self.schedule_arrival(delay, id, Packet::Local(incarnation, Input::Versions(versions)));
     }
 
-    // ---- watch streams
-    // ----------------------------------------------------------------------------------------
+    // ---- watch streams ----
 
     fn watch(&mut self, id: u64) -> Result<(), String> {
         let (now_us, plan) = (self.queue.now_us(), &self.plan);

@@ -2,7 +2,7 @@
 //! remedies.
 //!
 //! ```text
-//! gather:   newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
+//! gather:   newest member list ─► Status, /metrics of each member ─► alarms, HashKV of voters
 //! diagnose: Diagnostics (plain data) ─► findings, most severe first
 //! report:   text or JSON
 //! ```

@@ -1,8 +1,8 @@
 //! Decodes and encodes bbolt meta pages, including invalid ones.
 //!
 //! ```text
-//! magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64 | end u64 | txid u64
-//! | FNV-1a 64 of the 56 bytes before
+//! magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64
+//! | end u64 | txid u64 | FNV-1a 64 of the preceding 56 bytes
 //! ```
 
 use super::{HEADER, read_u32, read_u64};

@@ -2,8 +2,8 @@
 //! backend to open.
 //!
 //! ```text
-//! page      id u64 | flags u16 | count u16 | overflow u32, then elements; overflow pages follow the page
-//! branch    count × (pos u32 | ksize u32 | child u64), keys                 pos is relative to its element
+//! page      id u64 | flags u16 | count u16 | overflow u32, then elements and overflow pages
+//! branch    count × (pos u32 | ksize u32 | child u64), keys; pos is relative to its element
 //! leaf      count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
 //! freelist  count × page u64; if count is 65535, the first u64 is the real count
 //! ```

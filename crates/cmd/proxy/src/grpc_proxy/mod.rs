@@ -2,12 +2,13 @@
 //! watches and lease keepalives.
 //!
 //! ```text
-//! clients ─► grpc::relay (TLS, limits, pings) ─► dispatch ─┬─ kv       namespacing, read ordering, range cache
-//!                                                         ├─ watch    one upstream watch for many watchers
-//!                                                         ├─ lease    shared upstream keepalive streams
-//!                                                         ├─ cluster  lists proxies instead of members
-//!                                                         ├─ web      /metrics, /health, /proxy/…
-//!                                                         └─ other RPCs, unchanged ─► client::Client::relay ─► members
+//! clients ─► relay (TLS, limits, pings)
+//!              └─► dispatch ─┬─ kv       namespacing, read ordering, range cache
+//!                            ├─ watch    one upstream watch for many watchers
+//!                            ├─ lease    shared upstream keepalive streams
+//!                            ├─ cluster  lists proxies instead of members
+//!                            ├─ web      /metrics, /health, /proxy/…
+//!                            └─ other RPCs, unchanged ─► client::Client::relay ─► members
 //! ```
 //! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no
 //! permissions of its own. A slow client never blocks other clients. See docs/COMPAT.md for

@@ -2,7 +2,8 @@
 //! peers are permanently lost (etcd `bootstrapWALFromSnapshot`).
 //!
 //! ```text
-//! WAL  … │ committed │ tail │  →  … │ committed, including the tail │ make this member a voter │ remove all others
+//! WAL before   … │ committed │ tail │
+//! WAL after    … │ committed        │ make this member a voter │ remove all others
 //! ```
 //! Entries that remove all other members are appended and marked committed. The member and cluster
 //! IDs do not change. A learner is promoted first, because a configuration needs a voter.

@@ -281,8 +281,7 @@ impl Hub {
         }
     }
 
-    // ---- requests
-    // --------------------------------------------------------------------------------------------
+    // ---- requests ----
 
     fn request(
         &mut self,
@@ -434,8 +433,7 @@ impl Hub {
         }
     }
 
-    // ---- synced watchers
-    // -------------------------------------------------------------------------------------
+    // ---- synced watchers ----
 
     fn publish(&mut self, revision: i64, term: u64, changes: &[Change], out: &mut Vec<Effect>) {
         self.term = term;
@@ -547,8 +545,7 @@ impl Hub {
         }
     }
 
-    // ---- unsynced watchers
-    // -----------------------------------------------------------------------------------
+    // ---- unsynced watchers ----
 
     fn resync(&mut self, revision: i64, term: u64) {
         let before = self.revision;

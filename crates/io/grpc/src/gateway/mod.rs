@@ -1,7 +1,7 @@
 //! The HTTP/JSON gateway (`POST /v3/...`), which translates requests into in-process gRPC calls.
 //!
 //! ```text
-//! body ─► values ─► json::decode_request ─► dispatch::grpc ─► response ─► json::encode_response ─► body
+//! body ─► values ─► decode_request ───────► dispatch::grpc ─► response ─► encode_response ─► body
 //! websocket ─┘      (once per message)      (same checks, limits and metrics as any other call)
 //! ```
 //!

@@ -2,10 +2,11 @@
 //! decoders accept chunks as they arrive.
 //!
 //! ```text
-//! message stream   u64 length · Message                                  (link heartbeat: a MsgHeartbeat from 0 to 0)
-//! msgapp stream    0x00                                                  link heartbeat
-//! (msgappv2)       0x01 · u64 n · n × (u64 length · Entry) · u64 commit  MsgApp that continues the previous one
-//!                  0x02 · u64 length · Message                           any MsgApp; sets the base term and index
+//! message stream   u64 length · Message          a MsgHeartbeat from 0 to 0 is a link heartbeat
+//! msgapp stream    0x00                          link heartbeat
+//! (msgappv2)       0x01 · u64 n · n × (u64 length · Entry) · u64 commit
+//!                                                MsgApp that continues the previous one
+//!                  0x02 · u64 length · Message   any MsgApp; sets the base term and index
 //! snapshot body    u64 length · Message · database snapshot until EOF
 //! ```
 //! All integers are big-endian. Both ends of a msgapp stream track a base (term, index), initially

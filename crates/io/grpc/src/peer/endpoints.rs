@@ -232,8 +232,7 @@ fn parse_decimal(text: &str) -> Option<u64> {
     digits.then(|| text.parse().ok()).flatten()
 }
 
-// ---- JSON
-// ------------------------------------------------------------------------------------------------------
+// ---- JSON ----
 
 fn strings_json(texts: &[String]) -> String {
     let quoted: Vec<String> = texts.iter().map(|text| gocompat::json_string(text)).collect();

@@ -32,8 +32,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const UNKNOWN: u64 = 0;
 
 impl RequestHandler {
-    // ---- POST /raft
-    // ----------------------------------------------------------------------------------------------
+    // ---- POST /raft ----
 
     pub(crate) async fn message(
         &mut self,
@@ -102,8 +101,7 @@ impl RequestHandler {
         })
     }
 
-    // ---- POST /raft/snapshot
-    // -------------------------------------------------------------------------------------
+    // ---- POST /raft/snapshot ----
 
     pub(crate) async fn snapshot(
         &mut self,
@@ -253,8 +251,7 @@ impl RequestHandler {
         }
     }
 
-    // ---- GET /raft/stream
-    // ----------------------------------------------------------------------------------------
+    // ---- GET /raft/stream ----
 
     pub(crate) fn stream(
         &self,

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! accept ─► handshake ─► hyper ─► RequestHandler ─┬─ /raft, /raft/snapshot      receive
-//!                        (closed after 5 s idle)  ├─ /raft/stream/…             stream (writes the response body)
+//!                        (closed after 5 s idle)  ├─ /raft/stream/…             stream
 //!                                                 └─ other paths                endpoints
 //! ```
 //! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members

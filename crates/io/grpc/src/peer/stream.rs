@@ -4,7 +4,7 @@
 //! ```text
 //!              attach (a GET)                   the connection closes or is replaced
 //!  detached ─────────────────► attached ──────────────────────────────► detached / new connection
-//!                              queue ─► encoder ─► body                 (queued messages are lost: unreachable)
+//!                              queue ─► encoder ─► body                 (queued messages are lost)
 //!                                │ close (the peer is removed)
 //!                                └─► drain the queue, then end the stream
 //! ```

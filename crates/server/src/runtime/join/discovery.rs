@@ -2,8 +2,8 @@
 //! (etcd `v3discovery`).
 //!
 //! ```text
-//! /_etcd/registry/TOKEN/_config/size       the cluster size, set in advance
-//! /_etcd/registry/TOKEN/members/ID         name=url,name=url; the first `size` to register form the cluster
+//! /_etcd/registry/TOKEN/_config/size   the cluster size, set in advance
+//! /_etcd/registry/TOKEN/members/ID     name=url,…; the first `size` to register form the cluster
 //! ```
 
 use crate::config::Config;

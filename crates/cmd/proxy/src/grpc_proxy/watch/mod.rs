@@ -2,7 +2,8 @@
 //! upstream watch.
 //!
 //! ```text
-//! client streams ──► stream.rs (watch IDs, outbox) ──► hub.rs (one hub per range) ──► groups (one upstream watch each)
+//! client streams ──► stream.rs ──────────► hub.rs ───────────► groups
+//!                    (watch IDs, outbox)   (one per range)     (one upstream watch each)
 //! ```
 //!
 //! A watcher starts in its own group, so the cluster checks its permissions, determines its start

@@ -3,9 +3,9 @@
 //!
 //! | Module | Comparison |
 //! |---|---|
-//! | [`single_node`] | one node of each implementation with the same inputs: state, log and messages after each input |
-//! | [`lockstep`] | one cluster of each with the same operations: state, logs and applied entries when idle |
-//! | [`mixed`] | clusters of both on a faulty network: safety, and liveness after the network heals |
+//! | [`single_node`] | one node of each, same inputs: state, log and messages after each input |
+//! | [`lockstep`] | one cluster of each, same operations: state, logs, applied entries when idle |
+//! | [`mixed`] | clusters of both on a faulty network: safety, and liveness after it heals |
 //!
 //! Messages are converted through their protobuf encoding, so the wire format is tested too. Where
 //! raft-rs differs from etcd-io/raft v3.7, a comment explains the exception. `OXETCD_ORACLE_SEEDS`
