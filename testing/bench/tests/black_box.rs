@@ -7,41 +7,10 @@ use bench::conn::Conn;
 use bench::control::Control;
 use bench::runner::runtime;
 use bench::wire::{Rpc, Target};
-use std::path::{Path, PathBuf};
+use oxetcd_e2e::paths::oxetcd_binary;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 use tokio::task::LocalSet;
-
-fn server_binary() -> PathBuf {
-    let prebuilt = || std::env::var_os("OXETCD_PROGRAMS").map(|dir| Path::new(&dir).join("etcd"));
-    std::env::var_os("OXETCD_BIN").map(PathBuf::from).or_else(prebuilt).unwrap_or_else(build)
-}
-
-fn build() -> PathBuf {
-    let program = Path::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    // The binary is at `target/<profile>/oxetcd-bench`.
-    let profile = program.parent().expect("binary should be in a profile directory");
-    let target = profile.parent().expect("profile directory should be in the target directory");
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
-    command
-        .args([
-            "build",
-            "--quiet",
-            "--locked",
-            "-p",
-            "oxetcd-etcd",
-            "--bin",
-            "etcd",
-            "--target-dir",
-        ])
-        .arg(target);
-    if profile.ends_with("release") {
-        command.arg("--release");
-    }
-    assert!(command.status().expect("failed to run cargo").success(), "failed to build the server");
-    profile.join("etcd")
-}
 
 fn bench(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"))
@@ -62,7 +31,7 @@ fn spawn_bench(server: &RunningServer, args: &[&str]) -> Child {
 }
 
 fn start_server() -> RunningServer {
-    let spec = ServerSpec::parse(&format!("one={}", server_binary().display()))
+    let spec = ServerSpec::parse(&format!("one={}", oxetcd_binary().display()))
         .expect("server command should parse");
     let env = ServerEnv { dir: std::env::temp_dir(), core: None, members: 1, certs: None };
     RunningServer::start(&spec, &env, "bench-black-box").expect("failed to start the server")
@@ -88,7 +57,7 @@ fn text(output: &Output) -> String {
 /// are removed.
 #[test]
 fn comparing_server_with_itself_reports_no_errors() {
-    let server = server_binary();
+    let server = oxetcd_binary();
     let (a, b) = (format!("one={}", server.display()), format!("two={}", server.display()));
     let dir = std::env::temp_dir().join(format!("bench-black-box-{}", std::process::id()));
     std::fs::create_dir(&dir).expect("failed to create a temporary directory");

@@ -35,6 +35,17 @@ macro_rules! skipped {
     }};
 }
 
+/// Marks the calling test as long: it is reported as skipped and returns, unless
+/// `OXETCD_LONG_TESTS=1` is set. `.ci/run` sets it.
+#[macro_export]
+macro_rules! long_test {
+    () => {
+        if $crate::paths::env_count("OXETCD_LONG_TESTS", 0) == 0 {
+            return $crate::skipped!("long test; set OXETCD_LONG_TESTS=1 to run it");
+        }
+    };
+}
+
 pub mod certs;
 pub mod cluster;
 pub mod forwarder;

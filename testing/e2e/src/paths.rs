@@ -2,77 +2,44 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
-/// Returns the path of the oxetcd server binary. Uses `OXETCD_BIN` if set. Otherwise builds the
-/// binary with this test's profile and target directory, so that tests never run a stale build.
+/// Returns the path of the server under test: `OXETCD_BIN` if set, or `etcd` in [`programs_dir`].
+pub fn oxetcd_binary() -> PathBuf {
+    std::env::var_os("OXETCD_BIN").map_or_else(|| programs_dir().join("etcd"), PathBuf::from)
+}
+
+/// Returns the directory that holds the workspace's binaries and its `examples` directory.
+///
+/// Uses `OXETCD_PROGRAMS` if set. Otherwise the first call builds the binaries, so that tests never
+/// run a stale build.
 ///
 /// # Panics
 /// Panics if the build fails.
-pub fn oxetcd_binary() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let build = || build_binaries(&["etcd"]).join("etcd");
-    BUILT.get_or_init(|| std::env::var_os("OXETCD_BIN").map_or_else(build, PathBuf::from)).clone()
-}
-
-/// Builds the binaries of `packages` with this test's profile and target directory, and returns the
-/// output directory.
-///
-/// If `OXETCD_PROGRAMS` is set, returns that directory of prebuilt binaries instead. CI builds the
-/// whole workspace at once, because building one package selects different dependency features and
-/// recompiles everything.
-///
-/// # Panics
-/// Panics if the build fails or a prebuilt binary is missing.
-pub fn build_binaries(packages: &[&str]) -> PathBuf {
-    if let Some(dir) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
-        for package in packages {
-            assert!(dir.join(package).is_file(), "{package} not found in OXETCD_PROGRAMS");
-        }
-        return dir;
-    }
-    let packages: Vec<&str> = packages.iter().flat_map(|package| ["-p", package]).collect();
-    build(&[&["--bins"], &packages[..]].concat())
-}
-
-/// Builds the `client` crate's examples in `examples/rust` and returns the output directory. Like
-/// [`build_binaries`], uses prebuilt binaries under `OXETCD_PROGRAMS` if that is set.
-///
-/// # Panics
-/// Panics if the build fails or the prebuilt examples are missing.
-pub fn build_examples() -> PathBuf {
-    if let Some(dir) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
-        let dir = dir.join("examples");
-        let hint = "cargo build --workspace --bins --tests --examples --locked";
-        assert!(
-            dir.join("config_watch").is_file(),
-            "examples/config_watch not found in OXETCD_PROGRAMS; run: {hint}"
-        );
-        return dir;
-    }
-    build(&["-p", "oxetcd-client", "--examples"]).join("examples")
+pub fn programs_dir() -> PathBuf {
+    static DIR: LazyLock<PathBuf> =
+        LazyLock::new(|| std::env::var_os("OXETCD_PROGRAMS").map_or_else(build, PathBuf::from));
+    DIR.clone()
 }
 
 /// Runs `cargo build` with this test's profile and target directory, and returns the output
 /// directory.
-fn build(cargo_args: &[&str]) -> PathBuf {
+fn build() -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the path of the test binary");
     // The test binary is at `target/<profile>/deps/<test>`.
     let profile =
         test.ancestors().nth(2).expect("test binary should be under the target directory");
     let target = profile.parent().expect("test binary should be under the target directory");
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(cargo);
-    command
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .args(["build", "--quiet", "--locked"])
-        .args(cargo_args);
-    command.arg("--target-dir").arg(target);
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.current_dir(source("")).args(["build", "--quiet", "--locked"]);
+    // `--examples` enables the dev-dependencies. Together with `--workspace`, it selects the same
+    // dependency features as `cargo test --workspace`, so that no library is compiled again.
+    command.args(["--workspace", "--bins", "--examples", "--target-dir"]).arg(target);
     if profile.ends_with("release") {
         command.arg("--release");
     }
     let status = command.status().expect("failed to run cargo");
-    assert!(status.success(), "cargo build {cargo_args:?} failed: {status}");
+    assert!(status.success(), "{command:?} failed: {status}");
     profile.to_owned()
 }
 

@@ -569,9 +569,9 @@ pub(crate) fn without_etcd_variables(command: &mut Command) {
 /// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing
 /// connection cannot take a server's port during a restart.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
-/// Distance between the first ports of test processes with consecutive PIDs. It exceeds the number
-/// of ports that one process needs.
-const PORT_STRIDE: u32 = 211;
+/// Distance between the first ports of test processes with consecutive PIDs. It keeps
+/// concurrent test processes in different parts of the range.
+const PORT_STRIDE: u32 = 6247;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
 /// Returns an unused loopback port, which is different on each call within a process.

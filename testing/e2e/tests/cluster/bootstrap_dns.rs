@@ -5,7 +5,7 @@
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::certs::{CertSpec, TestCa};
 use oxetcd_e2e::cluster::Cluster;
-use oxetcd_e2e::paths::{Reference, build_binaries, oxetcd_binary};
+use oxetcd_e2e::paths::{Reference, oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Proxy, text};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
@@ -127,7 +127,7 @@ fn cluster_bootstraps_through_dns_srv() {
         .env(INSIDE, "1")
         .env("OXETCD_BIN", oxetcd_binary());
     // Build the binaries now, so that no build runs inside the namespaces.
-    command.env("OXETCD_PROGRAMS", build_binaries(&["etcdctl"]));
+    command.env("OXETCD_PROGRAMS", programs_dir());
     let run = output(&mut command).expect("failed to run unshare");
     assert!(run.status.success(), "{}\n{}", text(&run.stdout), text(&run.stderr));
     assert!(text(&run.stdout).contains(" 1 passed;"), "no test is named {TEST}");
@@ -165,10 +165,8 @@ fn run_in_namespace() {
 /// Checks that etcdctl discovers endpoints from SRV records.
 fn check_etcdctl_discovery(cluster: &Cluster) {
     let etcdctl = |line: &str| {
-        let result = output(
-            Command::new(build_binaries(&["etcdctl"]).join("etcdctl")).args(line.split(' ')),
-        )
-        .expect("failed to run the command");
+        let result = output(Command::new(programs_dir().join("etcdctl")).args(line.split(' ')))
+            .expect("failed to run the command");
         (result.status.code(), text(&result.stdout), text(&result.stderr))
     };
     let (code, out, err) = etcdctl("-d x.org put by dns");

@@ -221,9 +221,9 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
     assert_eq!(result.code, Some(0), "{result:?}");
 
     let put = |key: &str| {
-        format!("ask kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"")
+        format!("api kv/put \"{{\\\"key\\\":\\\"$(b64 {key})\\\",\\\"value\\\":\\\"eA==\\\"}}\"")
     };
-    let get = |key: &str| format!("ask kv/range \"{{\\\"key\\\":\\\"$(b64 {key})\\\"}}\"");
+    let get = |key: &str| format!("api kv/range \"{{\\\"key\\\":\\\"$(b64 {key})\\\"}}\"");
     let is_allowed = |user: &str, line: &str| {
         let login = format!("TOKEN=$(login {user})");
         let output = shell(&server, &[helpers, &login, line]);
@@ -242,8 +242,8 @@ fn hardening_guide_grants_exactly_the_documented_permissions() {
         (app, get("/app/a"), true),
         (app, get("/other"), false),
         (app, put("/app0"), false),
-        (app, "ask auth/user/list '{}'".to_owned(), false),
-        (app, "ask maintenance/snapshot '{}'".to_owned(), false),
+        (app, "api auth/user/list '{}'".to_owned(), false),
+        (app, "api maintenance/snapshot '{}'".to_owned(), false),
         (dashboard, get("/app/a"), true),
         (dashboard, put("/app/a"), false),
         (dashboard, get("/other"), false),
@@ -500,7 +500,7 @@ fn tutorials_name_tests_that_exist() {
     let cells = page
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.rsplit_once(" | "));
-    for (_, cell) in cells.filter(|(_, cell)| *cell != "test" && !cell.starts_with("by hand: ")) {
+    for (_, cell) in cells.filter(|(_, cell)| *cell != "test" && !cell.starts_with("manual: ")) {
         assert!(cell.contains(" in "), "{cell:?} names no test");
         let mut pending: Vec<&str> = Vec::new();
         for (n, part) in cell.split('`').enumerate() {

@@ -5,7 +5,7 @@ use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::forwarder::Forwarder;
-use oxetcd_e2e::paths::{build_examples, oxetcd_binary, source};
+use oxetcd_e2e::paths::{oxetcd_binary, programs_dir, source};
 use oxetcd_e2e::process::{Launch, text};
 use oxetcd_e2e::program::Program;
 use oxetcd_e2e::request;
@@ -51,7 +51,7 @@ fn languages() -> &'static [Language] {
             Language { name, interpreter: Some(interpreter), dir, suffix }
         };
         let compiled = |name, dir| Language { name, interpreter: None, dir, suffix: "" };
-        let mut found = vec![compiled("rust", build_examples())];
+        let mut found = vec![compiled("rust", programs_dir().join("examples"))];
         found.extend(has_curl().then(|| scripts("curl", "bash", "")));
         found.extend(
             has_tool(

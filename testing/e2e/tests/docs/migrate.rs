@@ -83,7 +83,7 @@ impl GuideRunner {
             self.cluster.put_with_retry(n % 3, &format!("k{n}")).await;
         }
         self.cluster.assert_consistent().await;
-        commands("Before").iter().for_each(|line| drop(self.etcdctl(line, &[])));
+        commands("Before you start").iter().for_each(|line| drop(self.etcdctl(line, &[])));
     }
 
     /// Returns the indexes of the running members, with the leader last.
@@ -97,10 +97,10 @@ impl GuideRunner {
 
     /// Replaces the binary of member `n` by following the document's in-place steps.
     async fn replace_binary(&mut self, n: usize, program: &std::path::Path) {
-        for line in commands("In place, one member after the other") {
+        for line in commands("Rolling migration in place") {
             if line.starts_with("kill -TERM") {
                 self.cluster.stop(n);
-            } else if line == "<the same command line with our etcd>" {
+            } else if line == "<the same command line with oxetcd>" {
                 self.cluster.launch(n).binary = program.to_owned();
                 self.cluster.start(n);
                 self.cluster.assert_consistent().await;
@@ -153,7 +153,7 @@ async fn with_a_fresh_member(runner: &mut GuideRunner) {
     let id = format!("{:x}", runner.cluster.id(old).await);
     let fresh = Launch::new(&oxetcd_binary(), &runner.dir.join("fresh"));
     let mut printed = String::new();
-    for line in commands("With a fresh member") {
+    for line in commands("Migration by replacing members") {
         if let Some(flags) = line.strip_prefix("etcd ") {
             let cluster = printed
                 .lines()
@@ -212,7 +212,7 @@ async fn oxetcd_cluster_downgrades_to_go_3_6_and_3_5() {
 
 /// Downgrades the cluster by one minor version and switches all members to `program`.
 async fn downgrade_to(runner: &mut GuideRunner, version: &str, program: &std::path::Path) {
-    for line in commands("Back to Go 3.6, and then 3.5") {
+    for line in commands("Downgrading to Go etcd 3.6 and 3.5") {
         let (line, deadline) = (line.replace("3.6", version), Instant::now() + CLUSTER_TIMEOUT);
         // Expect six matches: the storage version and the downgrade target of each of the three
         // members.

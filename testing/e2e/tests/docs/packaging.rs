@@ -1,7 +1,7 @@
 //! Tests the release artifacts: tarball, Debian package, container image, systemd unit, certificate
 //! script and Kubernetes examples. Tests that need root report themselves as skipped without it.
 
-use oxetcd_e2e::paths::{build_binaries, oxetcd_binary, read_source, source};
+use oxetcd_e2e::paths::{oxetcd_binary, programs_dir, read_source, source};
 use oxetcd_e2e::process::{Launch, free_ports, run, stdout_of, text};
 use oxetcd_e2e::temp::TempDir;
 use rustix::process::{Pid, Signal, kill_process};
@@ -55,7 +55,7 @@ fn programs() -> &'static Path {
     let dir = DIR.get_or_init(|| {
         let dir = TempDir::new("programs");
         let etcd = oxetcd_binary();
-        let others = build_binaries(&["etcdctl", "etcdutl"]);
+        let others = programs_dir();
         for (name, from) in [
             ("etcd", etcd),
             ("etcdctl", others.join("etcdctl")),
@@ -76,7 +76,7 @@ fn programs() -> &'static Path {
 /// Runs `xtask release` for the given artifact kinds and returns the output directory.
 fn release(label: &str, kinds: &[&str]) -> TempDir {
     let out = TempDir::new(label);
-    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
+    let mut xtask = Command::new(programs_dir().join("xtask"));
     xtask.arg("release").args(kinds).arg("--out").arg(out.path()).arg("--bin-dir").arg(programs());
     stdout_of(xtask.env("SOURCE_DATE_EPOCH", EPOCH));
     out
@@ -157,7 +157,7 @@ fn cross_release_reports_missing_target() {
         return;
     }
     let out = TempDir::new("other-arch");
-    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
+    let mut xtask = Command::new(programs_dir().join("xtask"));
     let output = run(xtask.args(["release", "tarball", "--arch", other, "--out"]).arg(out.path()));
     let reason = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{reason}");
@@ -483,7 +483,7 @@ impl Drop for Container {
 #[test]
 fn container_image_runs_backup_and_restore_walkthrough() {
     let dir = TempDir::new("image");
-    let mut xtask = Command::new(build_binaries(&["xtask"]).join("xtask"));
+    let mut xtask = Command::new(programs_dir().join("xtask"));
     xtask.args(["release", "image", "--out"]).arg(dir.path()).arg("--bin-dir").arg(programs());
     match std::env::var_os("OXETCD_BUSYBOX") {
         Some(busybox) => xtask.arg("--busybox").arg(busybox),
@@ -612,7 +612,7 @@ fn tls_setup_generates_working_certificates() {
     assert_eq!(text(&put(&client).stdout), "OK\n");
     fs::remove_file(dir.join("certs/ca.key")).expect("failed to remove the file");
     let output = setup(&[]);
-    assert!(text(&output.stderr).contains("bring the key"), "{output:?}");
+    assert!(text(&output.stderr).contains("restore the key"), "{output:?}");
 }
 
 /// Collects etcd's argument lists from a Kubernetes manifest: container commands and kubeadm's

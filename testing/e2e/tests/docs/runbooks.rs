@@ -360,7 +360,7 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
         env.check(3, "", "/registry/later", Some("that"));
         env.server(1).kill();
         env.server(2).kill();
-        env.run_section("Lost quorum for good");
+        env.run_section("Permanently lost quorum");
         env.check(2, "", KEPT.0, Some(KEPT.1));
         env.check(2, "", "/registry/later", Some("that"));
     });
@@ -420,7 +420,7 @@ fn certificates_are_renewed() {
 fn ca_is_rotated() {
     on_machines(|| {
         let mut env = RunbookEnv::new(3, true, "");
-        env.run_section("Change the authority");
+        env.run_section("Rotate the CA");
         let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key \
                    /backup/new/client.key";
         env.check(3, new, KEPT.0, Some(KEPT.1));

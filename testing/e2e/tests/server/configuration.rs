@@ -748,8 +748,8 @@ fn memory_mlock_locks_memory_or_logs_the_reason() {
                 "{failure}"
             );
             assert!(
-                !failure.log.contains("bytes may be locked"),
-                "a limit must not prevent the start: {failure}"
+                failure.log.contains("os error"),
+                "only a failed system call may prevent the start: {failure}"
             );
         }
     }

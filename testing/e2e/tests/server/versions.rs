@@ -5,7 +5,7 @@
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{Cluster, TestCluster, plan};
 use oxetcd_e2e::history::History;
-use oxetcd_e2e::paths::{Reference, build_binaries, go_etcd, oxetcd_binary};
+use oxetcd_e2e::paths::{Reference, go_etcd, oxetcd_binary, programs_dir};
 use oxetcd_e2e::process::{Launch, Server, run, text};
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::Wire;
@@ -204,7 +204,7 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
             failure.log.contains("holds 5 v2 keys, 1 v2 role.") && failure.log.contains(DROP_V2),
             "{failure}"
         );
-        let etcdutl = build_binaries(&["etcdutl"]).join("etcdutl");
+        let etcdutl = programs_dir().join("etcdutl");
         let check =
             || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
         assert!(text(&check().stderr).contains("5 v2 keys, 1 v2 role"), "{:?}", check());

@@ -1,29 +1,23 @@
 //! Shared helpers for testing the command-line tools: locating binaries, running commands and
 //! normalizing their output.
 
-use oxetcd_e2e::paths::build_binaries;
+use oxetcd_e2e::paths::programs_dir;
 use oxetcd_e2e::process::{run_with_input, text};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// Builds oxetcd's `etcdctl` with this test's profile and target directory, and returns its path.
+/// Returns the path of oxetcd's `etcdctl`.
 pub fn our_etcdctl() -> PathBuf {
-    tools().join("etcdctl")
+    programs_dir().join("etcdctl")
 }
 
-/// Builds oxetcd's `etcdutl` and returns its path.
+/// Returns the path of oxetcd's `etcdutl`.
 pub fn our_etcdutl() -> PathBuf {
-    tools().join("etcdutl")
-}
-
-fn tools() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| build_binaries(&["etcdctl", "etcdutl"])).clone()
+    programs_dir().join("etcdutl")
 }
 
 /// Splits a command line into arguments at spaces outside single quotes.
