@@ -5,8 +5,25 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const PAGE: &str = "docs/errors.md";
-/// Crates whose fatal errors reach an operator.
-const CRATES: [&str; 5] = ["etcd", "server", "store", "wal", "bolt"];
+/// Source directories whose fatal errors reach an operator.
+const SERVER_SOURCES: [&str; 7] = [
+    "crates/cmd/etcd/src",
+    "crates/cmd/proxy/src",
+    "crates/core/bolt/src",
+    "crates/core/member/src",
+    "crates/core/store/src",
+    "crates/core/wal/src",
+    "crates/server/src",
+];
+/// Constructors of fatal errors.
+const FATAL_CALLS: [&str; 6] = [
+    "Fatal::new(",
+    "Fatal::Config(",
+    "Fatal::Corrupt(",
+    "Fatal::Io(",
+    "Fatal::Internal(",
+    "Error::Fatal(",
+];
 /// Source directories with startup errors caused by invalid configuration.
 const STARTUP_ERRORS: [&str; 2] = ["crates/server/src/runtime/join", "crates/server/src/config"];
 /// Source files of the URL parser, whose errors also abort startup.
@@ -104,11 +121,8 @@ fn literals_below(dir: &str, calls: &[&str]) -> Vec<String> {
 
 fn fatal_texts() -> BTreeSet<String> {
     let mut texts = BTreeSet::new();
-    for name in CRATES {
-        texts.extend(literals_below(
-            &format!("crates/{name}/src"),
-            &["Fatal::new(", "Error::Fatal("],
-        ));
+    for dir in SERVER_SOURCES {
+        texts.extend(literals_below(dir, &FATAL_CALLS));
     }
     let joining = source("crates/server/src/runtime/join.rs");
     for path in STARTUP_ERRORS
@@ -122,7 +136,7 @@ fn fatal_texts() -> BTreeSet<String> {
         let calls = [
             "Err(",
             "Verify(",
-            "Refused(",
+            "Permanent(",
             "refused(",
             "failed(",
             "map_err(|e| ",
@@ -144,7 +158,7 @@ fn fatal_texts() -> BTreeSet<String> {
     for path in CREDENTIALS {
         let calls = [
             "Err(",
-            "plain(",
+            "other(",
             "map_err(|e| ",
             "map_err(|_| ",
             "ok_or(",
@@ -203,7 +217,8 @@ fn fatal_server_errors_are_documented() {
 #[test]
 fn fatal_proxy_errors_are_documented() {
     let page = read_source(PAGE);
-    let texts = PROXIES.iter().flat_map(|dir| literals_below(dir, &["told(", "said(", "fatal("]));
+    let texts =
+        PROXIES.iter().flat_map(|dir| literals_below(dir, &["fail(", "fail_on_stdout(", "fatal("]));
     let texts: BTreeSet<String> = texts.collect();
     assert!(
         texts.len() > 8,
