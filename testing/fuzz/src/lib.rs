@@ -29,8 +29,8 @@ pub use targets::TARGETS;
 /// A fuzz target for one kind of untrusted input.
 pub struct Target {
     pub name: &'static str,
-    /// The decoders that this target reaches, as `crate/file.rs::function`. `tests/decoders.rs`
-    /// checks the list against the source.
+    /// The decoders that this target reaches, as `<crate>/<file>.rs::<function>`.
+    /// `tests/decoders.rs` checks the list against the source.
     pub covers: &'static [&'static str],
     pub shape: Shape,
     /// Returns the valid seed inputs. `run` must accept each of them.

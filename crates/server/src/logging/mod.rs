@@ -237,7 +237,7 @@ fn output_path(output: &str) -> Result<&str, String> {
     }
 }
 
-/// Formats a source location as `directory/file.rs:line`, like zap's short caller.
+/// Formats a source location as `<directory>/<file>.rs:line`, like zap's short caller.
 fn caller(file: &str, line: u32) -> String {
     let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
     format!("{}:{line}", &file[start..])

@@ -83,9 +83,9 @@ impl Readers {
         let pool =
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
-            lists: pool("lister", threads, QUEUE_MAX)?,
+            lists: pool("range-reader", threads, QUEUE_MAX)?,
             keys: pool("reader", threads, QUEUE_MAX)?,
-            history: pool("historian", 1, QUEUE_MAX)?,
+            history: pool("watch-sync", 1, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
             snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
             coalescer,

@@ -166,7 +166,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     spawn("watch-hub", move || runner.run())?;
     let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
-    background("checkpointer".into(), move || {
+    background("backend-writer".into(), move || {
         core::run_flusher(&job_queue, &flusher_inbox, flusher_shared)
     })
     .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;

@@ -41,7 +41,7 @@ impl WalHandle {
         let Some(writer) = self.inline.take() else { return Ok(()) };
         let (tasks, queue) = queue(usize::MAX);
         let inbox = inbox.clone();
-        let thread = spawn("log", move || run(*writer, &queue, &inbox))?;
+        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox))?;
         self.thread = Some(WalThread { tasks, thread });
         Ok(())
     }

@@ -107,7 +107,7 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
             let members = report["members"].as_array().expect("expected a JSON array");
             assert_eq!(members.len(), 3);
             for member in members {
-                assert_eq!(member["answers"], true, "{member}");
+                assert_eq!(member["reachable"], true, "{member}");
                 assert_eq!(member["hash"], members[0]["hash"], "{report:#}");
                 assert_eq!(member["version"], "3.7.5");
                 assert!(
@@ -128,7 +128,7 @@ fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
                 .expect("expected a JSON array")
                 .iter()
                 .find(|f| f["check"] == "unreachable");
-            let found = found.expect("expected an `unreachable` finding")["found"]
+            let found = found.expect("expected an `unreachable` finding")["problem"]
                 .as_str()
                 .expect("expected a JSON string")
                 .to_owned();
@@ -314,7 +314,7 @@ fn doctor_reports_expiring_certificate_and_unreachable_member() {
         &format!("--endpoints=127.0.0.1:{dead}"),
         &["critical unreachable ", &format!("critical unreachable 127.0.0.1:{dead}")],
     );
-    assert_eq!(report["members"][0]["answers"], false);
+    assert_eq!(report["members"][0]["reachable"], false);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use wal::{Wal, WalOptions, WalSnapshot};
 
 pub const WAL_SEGMENT: Target = Target {
-    name: "log",
+    name: "wal",
     covers: &[
         "wal/lib.rs::decode",
         "wal/inspect.rs::decode_content",
@@ -38,7 +38,7 @@ pub const WAL_SEGMENT: Target = Target {
 };
 
 pub const WAL_NAMES: Target = Target {
-    name: "log-names",
+    name: "wal-names",
     covers: &["wal/segment.rs::parse", "wal/segment.rs::hex16"],
     shape: Shape::Text(&[
         "-",
@@ -74,7 +74,7 @@ pub const SNAP: Target = Target {
 };
 
 pub const BACKEND: Target = Target {
-    name: "page-store",
+    name: "backend",
     covers: &[
         "bolt/db.rs::open",
         "bolt/db.rs::read_extent",

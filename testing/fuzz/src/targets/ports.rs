@@ -775,7 +775,7 @@ impl Connector for FixedResponseConnector {
 }
 
 pub const RESPONSES: Target = Target {
-    name: "peer-answers",
+    name: "peer-responses",
     covers: &[
         "rpc/peer/client.rs::lease_time_to_live",
         "rpc/peer/client.rs::renew_lease",

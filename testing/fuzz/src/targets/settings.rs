@@ -243,7 +243,7 @@ const DNS_QUESTION: &[u8] =
     b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04_tcp\x01a\0\0\x21\0\x01";
 
 pub const DNS_RESPONSES: Target = Target {
-    name: "dns-answers",
+    name: "dns-responses",
     covers: &["client/dns.rs::is_response_to", "client/dns.rs::parse_records"],
     corpus: dns_corpus,
     fixup: Some(fix_question),
@@ -429,7 +429,7 @@ pub const DISCOVERY: Target = Target {
 };
 
 pub const JWT: Target = Target {
-    name: "signed-tokens",
+    name: "jwt",
     covers: &["etcd/driver/auth/jwt.rs::decode_object", "etcd/driver/auth/jwt.rs::user"],
     corpus: token_corpus,
     run: tokens,

@@ -266,7 +266,7 @@ fn database_pages(input: &[u8]) -> bool {
 }
 
 pub const DUMPED_RECORDS: Target = Target {
-    name: "shown-records",
+    name: "dump-records",
     covers: &[
         "etcdutl/dump/records.rs::format_decoded",
         "etcdutl/dump/records.rs::message",

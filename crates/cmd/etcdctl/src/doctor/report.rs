@@ -88,8 +88,8 @@ fn finding_json(finding: &Finding) -> String {
         .text("severity", severity)
         .text("check", finding.check)
         .text("member", &finding.member)
-        .text("found", &finding.problem)
-        .text("cure", &finding.remedy)
+        .text("problem", &finding.problem)
+        .text("remedy", &finding.remedy)
         .finish()
 }
 
@@ -98,7 +98,7 @@ fn member_json(member: &Member) -> String {
         .text("name", &member.name)
         .text("id", &format!("{:x}", member.id))
         .text("endpoint", &member.endpoint)
-        .raw("answers", if member.state.is_ok() { "true" } else { "false" })
+        .raw("reachable", if member.state.is_ok() { "true" } else { "false" })
         .raw("learner", if member.is_learner { "true" } else { "false" });
     if let Ok(state) = &member.state {
         object = object

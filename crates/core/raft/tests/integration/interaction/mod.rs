@@ -1,4 +1,4 @@
-//! Runs etcd-io/raft's data-driven tests (see `../ORIGIN.md`) and compares every line of output.
+//! Runs etcd-io/raft's data-driven tests (see `tests/ORIGIN.md`) and compares every line of output.
 
 mod confchange;
 mod describe;
