@@ -208,7 +208,7 @@ fn users_and_authentication() {
 
 #[test]
 fn arguments_flags_and_env_vars() {
-    run_scenarios(&["words", "flags and variables"]);
+    run_scenarios(&["usage", "flags and variables"]);
 }
 
 /// Creates etcdutl's input files: a populated data directory, a valid database snapshot, one
