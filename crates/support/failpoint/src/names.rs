@@ -109,6 +109,10 @@ mod tests {
     fn used_in(dir: &Path, found: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(dir).expect("the sources can be listed") {
             let path = entry.expect("the sources can be listed").path();
+            // Tests and this crate's examples do not count as uses.
+            if path.ends_with("tests") || path.ends_with("support/failpoint") {
+                continue;
+            }
             if path.is_dir() {
                 used_in(&path, found);
             } else if path.extension().is_some_and(|e| e == "rs") {
@@ -123,9 +127,7 @@ mod tests {
     fn table_matches_failpoints_in_source() {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut used = BTreeSet::new();
-        for krate in ["wal", "bolt", "store", "server", "rpc", "etcd"] {
-            used_in(&crates.join(krate).join("src"), &mut used);
-        }
+        used_in(&crates, &mut used);
         let known: BTreeSet<String> = POINTS.iter().map(|p| p.name.to_owned()).collect();
         assert_eq!(known.len(), POINTS.len(), "duplicate failpoint name");
         assert_eq!(used, known);

@@ -82,7 +82,8 @@ fn literals(code: &str, calls: &[&str]) -> Vec<String> {
         code.match_indices(&call).map(|(at, _)| at + call.len()).collect::<Vec<_>>()
     };
     let found = calls.iter().flat_map(offsets_after).filter_map(|at| {
-        let rest = code[at..].trim_start();
+        // rustfmt wraps a long closure body in a block.
+        let rest = code[at..].trim_start_matches(|c: char| c == '{' || c.is_whitespace());
         let rest =
             rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
         literal(rest.trim_start())
@@ -137,7 +138,8 @@ fn fatal_texts() -> BTreeSet<String> {
             "Err(",
             "Verify(",
             "Permanent(",
-            "refused(",
+            "reject(",
+            "invalid(",
             "failed(",
             "map_err(|e| ",
             "map_err(|_| ",
@@ -171,9 +173,7 @@ fn fatal_texts() -> BTreeSet<String> {
     }
     // Skip TLS alert names, which come from the peer and appear only after "remote error".
     texts.extend(
-        literals(code(&read_source(HANDSHAKES)), &["=> ", "=> {"])
-            .into_iter()
-            .filter(|t| t.contains(": ")),
+        literals(code(&read_source(HANDSHAKES)), &["=> "]).into_iter().filter(|t| t.contains(": ")),
     );
     for path in DISPLAYS {
         texts.extend(literals(code(&read_source(path)), &["write!(", "f.write_str("]));
@@ -263,5 +263,6 @@ fn literal_parser_handles_escapes_and_placeholders() {
     let code = "Fatal::new(format!(\n  \"a {x} \\\n   b {{c}} {}\"\n)); Fatal::new(\"d \
                 \\\"e\\\"\"); Fatal::new(why)";
     assert_eq!(literals(code, &["Fatal::new("]), ["a … b {c} …", "d \"e\""]);
+    assert_eq!(literals("|e| {\n format!(\"f {e}\") }", &["|e| "]), ["f …"]);
     assert_eq!(missing("| `one` | two |", ["one", "two"]), ["two"]);
 }
