@@ -47,7 +47,7 @@ fn bugs_found_by_seeds_list_existing_regression_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
     let (_, after) =
-        text.split_once("### What seeds found").expect("docs/TESTING.md has this heading");
+        text.split_once("### Regression tests").expect("docs/TESTING.md has this heading");
     let section = after.split_once("\n### ").expect("another section follows").0;
     let rows: Vec<&str> =
         section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
