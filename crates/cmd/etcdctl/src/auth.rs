@@ -9,9 +9,8 @@ use crate::output::Output;
 use api::pb::authpb::{Permission, UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use cli::{Call, Exit, Flag, Kind, Parsed, print_line};
+use cli::{Call, Exit, Flag, Kind, Parsed, print_line, prompt};
 use client::prefix_end;
-use etcdutl::prompt;
 
 /// Flags of `user add`.
 pub static USER_ADD_FLAGS: &[Flag] = &[

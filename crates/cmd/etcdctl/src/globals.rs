@@ -8,10 +8,9 @@
 use crate::hints::{self, HintContext};
 use crate::log;
 use crate::output::Printer;
-use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line};
+use cli::{Call, Exit, Flag, Kind, Parsed, Value, eprint_line, prompt};
 use client::dns::Resolver;
 use client::{Client, Config, Error};
-use etcdutl::prompt;
 use gocompat::log_string;
 use std::future::Future;
 use std::time::Duration;

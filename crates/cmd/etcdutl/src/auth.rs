@@ -13,7 +13,7 @@
 //! change users again. A graceful shutdown leaves no such entries.
 
 use crate::member_state::MemberState;
-use crate::{file, prompt, verify};
+use crate::{file, verify};
 use api::pb::authpb::{Role, User, UserAddOptions};
 use bolt::{Fill, View};
 use bytes::Bytes;
@@ -183,7 +183,7 @@ fn plan_change(
 fn read_password(call: &Call) -> Result<Vec<u8>, Exit> {
     let name = call.parsed.text("password-file");
     if name.is_empty() && io::stdin().is_terminal() {
-        return prompt::new_password(ROOT).map(String::into_bytes);
+        return cli::prompt::new_password(ROOT).map(String::into_bytes);
     }
     let line = match name {
         "" => first_line(io::stdin().lock()),

@@ -1,10 +1,10 @@
-//! `etcdutl`, the offline administration tool, and the helpers that it shares with `etcdctl`.
+//! `etcdutl`, the offline administration tool.
 //!
-//! * [`table`] prints tables as Go's tools do. [`prompt`] reads passwords, and [`terminal`] sets
-//!   the terminal modes for it.
 //! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check`
 //!   implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-*` developer tools.
+//! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
+//!   commands, which are the only part of `etcdctl` that uses the storage engine.
 //!
 //! Invariants:
 //! * Any input file may be corrupted. Corruption produces an error that names the cause, never a
@@ -14,7 +14,7 @@
 #![deny(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "they panic on a closed pipe; print through cobra"
+    reason = "they panic on a closed pipe; print through the cli crate"
 )]
 
 mod auth;
@@ -32,12 +32,9 @@ mod member_state;
 mod membership;
 mod migrate;
 mod pages;
-pub mod prompt;
 mod recover;
 mod restore;
 mod status;
-pub mod table;
-pub mod terminal;
 mod verify;
 
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};
@@ -224,7 +221,7 @@ fn print(
         }
         Format::Table => {
             let headers: Vec<&str> = row.iter().map(|(title, _, _)| *title).collect();
-            table::draw(&headers, &[row.iter().map(|(_, text, _)| text.clone()).collect()])
+            cli::table::draw(&headers, &[row.iter().map(|(_, text, _)| text.clone()).collect()])
         }
         Format::Protobuf => return Err(Exit::feature("protobuf not supported as output format")),
     };

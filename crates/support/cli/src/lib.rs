@@ -10,6 +10,7 @@
 //!   command.
 //! * `out` handles all output to stdout and stderr.
 //! * [`completion`] implements shell completion.
+//! * [`table`] draws tables, [`prompt`] reads passwords, and [`terminal`] sets terminal modes.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")]
 
 pub mod advice;
@@ -18,6 +19,9 @@ mod flags;
 mod help;
 pub mod manual;
 mod out;
+pub mod prompt;
+pub mod table;
+pub mod terminal;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, flag_usages_and_help, usage};

@@ -194,7 +194,7 @@ fn table(output: Output<'_>) -> Result<String, Exit> {
         }
         _ => return Err(unsupported("table")),
     };
-    Ok(etcdutl::table::draw(headers, &rows))
+    Ok(cli::table::draw(headers, &rows))
 }
 
 fn health_row(h: &Health) -> Vec<String> {

@@ -1,8 +1,8 @@
 //! The report that `recover` prints before it creates anything.
 
 use super::{Assessment, Candidate};
+use crate::Format;
 use crate::member_state::MemberState;
-use crate::{Format, table};
 use cli::{Exit, eprint_line, print_line};
 
 /// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their
@@ -173,7 +173,7 @@ pub fn print(assessment: &Assessment, format: Format) -> Result<(), Exit> {
             let line = |row: &Vec<String>| format!("{}\n", row.join(", "));
             print_line(rows.iter().map(line).collect::<String>() + &describe_loss(assessment))
         }
-        Format::Table => print_line(table::draw(&HEADERS, &rows) + &describe_loss(assessment)),
+        Format::Table => print_line(cli::table::draw(&HEADERS, &rows) + &describe_loss(assessment)),
         Format::Json => print_line(json(assessment)),
         Format::Fields => Err(Exit::feature("fields not supported as output format")),
         Format::Protobuf => Err(Exit::feature("protobuf not supported as output format")),

@@ -1,7 +1,7 @@
 //! Prompts for passwords without echoing them.
 
 use crate::terminal::Modes;
-use cli::{Exit, print};
+use crate::{Exit, print};
 use std::io::{self, BufRead};
 
 /// Maximum number of bytes read for a password.
