@@ -57,7 +57,6 @@ pub mod pacer;
 pub mod perfdash;
 pub mod procs;
 pub mod progress;
-pub mod prompt;
 pub mod report;
 pub mod runner;
 pub mod samples;

@@ -1,6 +1,5 @@
 //! Execution of failpoint actions.
 
-use crate::duration;
 use crate::names::{Kind, Point};
 use crate::registry::Registry;
 use crate::term::{Action, Value, Verb};
@@ -51,7 +50,7 @@ fn sleep(point: &Point, value: &Value) {
     let time = match value {
         Value::Int(millis) => Some(Duration::from_millis(u64::try_from(*millis).unwrap_or(0))),
         Value::Text(text) => {
-            let time = duration::parse(text);
+            let time = gocompat::parse_duration(text).ok().map(gocompat::clamp);
             if time.is_none() {
                 print_line(format_args!(
                     "failpoint: could not parse sleep({text}) on {}",

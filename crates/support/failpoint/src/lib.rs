@@ -15,8 +15,6 @@
 #[cfg(any(test, feature = "failpoints"))]
 mod act;
 #[cfg(any(test, feature = "failpoints"))]
-mod duration;
-#[cfg(any(test, feature = "failpoints"))]
 mod http;
 #[cfg(any(test, feature = "failpoints"))]
 mod names;

@@ -9,7 +9,7 @@ use crate::report::Report;
 use crate::runner::{self, Outcome, Plan, Workload};
 use crate::samples::Samples;
 use crate::wire::{Credentials, DIAL_TIMEOUT, Target, address};
-use crate::{affinity, perfdash, progress, prompt};
+use crate::{affinity, perfdash, progress};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -199,13 +199,16 @@ fn tls_config(parsed: &ParsedArgs) -> Result<Option<Arc<tls::Client>>, CommandEr
 }
 
 /// Parses `--user` as `name:password`, and prompts for the password if it is omitted.
-fn login(user: &str) -> io::Result<Option<Credentials>> {
+fn login(user: &str) -> Result<Option<Credentials>, String> {
     if user.is_empty() {
         return Ok(None);
     }
     let (name, password) = match user.split_once(':') {
         Some((name, password)) => (name, password.to_owned()),
-        None => (user, prompt::password()?),
+        None => {
+            let entered = cli::prompt::password("Password: ");
+            (user, entered.map_err(|exit| exit.error.unwrap_or_else(|| "interrupted".into()))?)
+        }
     };
     Ok(Some(Credentials { name: name.to_owned(), password }))
 }
