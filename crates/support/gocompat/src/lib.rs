@@ -1,8 +1,9 @@
-//! Go's text formats (`strconv`, `time`, `net/url`, `encoding/json`, `encoding/csv`). Our programs
-//! accept what Go accepts and print Go's texts and errors, because operators' scripts contain such
-//! values and match on them.
+//! Go's text formats (`strconv`, `time`, `flag`, `net/url`, `encoding/json`, `encoding/csv`). Our
+//! programs accept what Go accepts and print Go's texts and errors, because operators' scripts
+//! contain such values and match on them.
 
 mod duration;
+pub mod flag;
 mod member_url;
 mod number;
 mod proxy;

@@ -345,7 +345,7 @@ fn member_directory(input: &[u8]) -> bool {
 
 pub const TOOL_FLAGS: Target = Target {
     name: "tool-flags",
-    covers: &["etcdutl/dump/goflag.rs::parse"],
+    covers: &["gocompat/flag.rs::parse"],
     shape: Shape::Text(&[
         "-",
         "--",
@@ -361,7 +361,7 @@ pub const TOOL_FLAGS: Target = Target {
     ]),
     corpus: || texts(&["-raw\n-start=7\na", "--dir\nthere\n--\n-raw"]),
     run: |input| {
-        use etcdutl::dump::decoders::{Flag, Kind, flags};
+        use gocompat::flag::{self, Flag, Kind};
         const FLAGS: &[Flag] = &[
             Flag { name: "raw", kind: Kind::Bool, default: "false", help: "" },
             Flag { name: "start", kind: Kind::Uint, default: "0", help: "" },
@@ -370,7 +370,7 @@ pub const TOOL_FLAGS: Target = Target {
         let args: Vec<OsString> =
             input.split(|b| *b == b'\n').map(|arg| OsString::from_vec(arg.to_vec())).collect();
         let arg_count = args.len();
-        flags(FLAGS, args).is_ok_and(|read| {
+        flag::parse(FLAGS, args).is_ok_and(|read| {
             assert!(
                 read.args.len() <= arg_count,
                 "the parser returned more arguments than it was given"

@@ -1,7 +1,6 @@
 //! `etcd-dump-logs`: prints the entries of a WAL, optionally through an external decoder, or its
 //! raw records.
 
-use super::goflag::{self, Flag, Kind, ParseError, ParsedFlags};
 use super::prototext::{descriptor, gogo_text, quote_octal};
 use super::{fatal, log};
 use crate::bbolt::hex;
@@ -11,6 +10,7 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Snapshot};
 use bytes::Bytes;
 use cli::{Exit, Out, eprint};
 use disk::RealDisk;
+use gocompat::flag::{self, Flag, Kind, ParseError, ParsedFlags};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Value};
 use std::ffi::OsString;
@@ -79,10 +79,10 @@ const FLAGS: &[Flag] = &[
 
 /// Runs `etcd-dump-logs` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(args: Vec<OsString>) -> u8 {
-    match goflag::parse(FLAGS, args) {
+    match flag::parse(FLAGS, args) {
         Ok(flags) => cli::finish(dump(&flags)),
         Err(error) => {
-            let usage = goflag::usage("etcd-dump-logs", FLAGS);
+            let usage = flag::usage("etcd-dump-logs", FLAGS);
             match error {
                 ParseError::Help => {
                     eprint(usage);

@@ -1,9 +1,9 @@
 //! `etcd-dump-metrics`: lists a server's metrics with their help texts, types and series, but
 //! without values.
 
-use super::goflag::{self, Flag, Kind, ParseError};
 use super::{fatal, log, web};
 use cli::{Exit, Out, eprint};
+use gocompat::flag::{self, Flag, Kind, ParseError};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::TcpListener;
@@ -35,10 +35,10 @@ const FLAGS: &[Flag] = &[
 
 /// Runs `etcd-dump-metrics` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(args: Vec<OsString>) -> u8 {
-    let flags = match goflag::parse(FLAGS, args) {
+    let flags = match flag::parse(FLAGS, args) {
         Ok(flags) => flags,
         Err(error) => {
-            let usage = goflag::usage("etcd-dump-metrics", FLAGS);
+            let usage = flag::usage("etcd-dump-metrics", FLAGS);
             let (reason, code) = match error {
                 ParseError::Help => (String::new(), 0),
                 ParseError::Invalid(reason) => (reason + "\n", 2),

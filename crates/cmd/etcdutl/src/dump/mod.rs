@@ -5,7 +5,6 @@
 //! WAL.
 
 mod db;
-mod goflag;
 mod logs;
 mod metrics;
 mod prototext;
@@ -19,7 +18,6 @@ pub use metrics::run as metrics;
 /// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
-    pub use super::goflag::{Flag, Kind, parse as flags};
     pub use super::logs::decode_normal_entry;
     pub use super::metrics::listing;
     pub use super::records::format_decoded;

@@ -45,11 +45,11 @@ impl ParsedFlags {
 
     /// Returns the value of an unsigned integer flag, which [`parse`] has validated.
     pub fn uint(&self, flags: &[Flag], name: &str) -> u64 {
-        gocompat::parse_uint(self.text(flags, name), 0, 64).unwrap_or_default()
+        crate::parse_uint(self.text(flags, name), 0, 64).unwrap_or_default()
     }
 
     pub fn is_true(&self, flags: &[Flag], name: &str) -> bool {
-        gocompat::parse_bool(self.text(flags, name)).unwrap_or_default()
+        crate::parse_bool(self.text(flags, name)).unwrap_or_default()
     }
 
     pub fn is_set(&self, name: &str) -> bool {
@@ -105,13 +105,13 @@ pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags,
 fn check(flag: &Flag, value: &str) -> Result<(), ParseError> {
     let (label, reason) = match flag.kind {
         Kind::Text => return Ok(()),
-        Kind::Bool => ("boolean value", gocompat::parse_bool(value).err()),
-        Kind::Uint => ("value", gocompat::parse_uint(value, 0, 64).err()),
+        Kind::Bool => ("boolean value", crate::parse_bool(value).err()),
+        Kind::Uint => ("value", crate::parse_uint(value, 0, 64).err()),
     };
     match reason {
         None => Ok(()),
         Some(reason) => {
-            let (value, reason) = (gocompat::quote(value), reason.flag_text());
+            let (value, reason) = (crate::quote(value), reason.flag_text());
             Err(ParseError::Invalid(format!(
                 "invalid {label} {value} for flag -{}: {reason}",
                 flag.name
@@ -129,9 +129,7 @@ pub fn usage(program: &str, flags: &[Flag]) -> String {
         let (kind, default) = match (flag.kind, flag.default) {
             (Kind::Bool, _) => ("", String::new()),
             (Kind::Text, "") => (" string", String::new()),
-            (Kind::Text, default) => {
-                (" string", format!(" (default {})", gocompat::quote(default)))
-            }
+            (Kind::Text, default) => (" string", format!(" (default {})", crate::quote(default))),
             (Kind::Uint, "0") => (" uint", String::new()),
             (Kind::Uint, default) => (" uint", format!(" (default {default})")),
         };
