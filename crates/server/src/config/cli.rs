@@ -9,7 +9,8 @@ use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
 use super::{RAFT_TIMEOUT_MIN, defaults, yaml};
 use crate::logging::{Level, LogRecord};
-use gocompat::{NumberError, quote};
+use gocompat::flag::{ParseError, Scanner};
+use gocompat::quote;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CONFLICT: &str = "conflicting environment variable is shadowed by corresponding \
@@ -75,7 +76,8 @@ struct CommandLine {
 pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     let line = match parse_args(args) {
         Ok(line) => line,
-        Err(invocation) => return *invocation,
+        Err(ParseError::Help) => return Invocation::Help,
+        Err(ParseError::Invalid(text)) => return Invocation::UsageError(text),
     };
     let CommandLine { config, given, removed, mut config_file, mut logs, version, rest } = line;
     let mut loaded = LoadedConfig { config, logs: Vec::new(), failure: None };
@@ -106,7 +108,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Invocation {
     Invocation::Run(Box::new(loaded))
 }
 
-fn parse_args(args: &[String]) -> Result<CommandLine, Box<Invocation>> {
+fn parse_args(args: &[String]) -> Result<CommandLine, ParseError> {
     let mut line = CommandLine {
         config: Config::default(),
         given: BTreeSet::new(),
@@ -116,81 +118,50 @@ fn parse_args(args: &[String]) -> Result<CommandLine, Box<Invocation>> {
         version: false,
         rest: Vec::new(),
     };
-    let mut args_iter = args.iter();
-    while let Some(arg) = args_iter.next() {
-        let name = match arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) {
-            None => {
-                line.rest.push(arg.clone());
-                break;
-            }
-            Some("") if arg == "-" => {
-                line.rest.push(arg.clone());
-                break;
-            }
-            Some("") => break,
-            Some(name) => name,
-        };
-        if name.starts_with('-') || name.starts_with('=') {
-            return Err(usage_error(format!("bad flag syntax: {arg}")));
-        }
-        let (name, value) = match name.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (name, None),
-        };
+    let mut scanner = Scanner::new(args);
+    while let Some(name) = scanner.next_flag()? {
+        let name = name.as_str();
         match name {
-            "version" => line.version = bool_value(name, value)?,
-            "config-file" => line.config_file = text_value(name, value, &mut args_iter)?.to_owned(),
+            "version" => line.version = scanner.bool_value()?,
+            "config-file" => line.config_file = scanner.value()?,
             _ if IGNORED.contains(&name) => {
                 let text = "flag is no longer supported";
                 line.logs.push(LogRecord::new(Level::Warn, text).with_str("flag-name", name));
             }
-            "h" | "help" => return Err(Box::new(Invocation::Help)),
             _ => match Removed::lookup(name) {
-                Some(removed) => drop(
-                    line.removed
-                        .insert(removed.name, removed_value(removed, value, &mut args_iter)?),
-                ),
-                None => parse_flag(&mut line, name, value, &mut args_iter)?,
+                Some(removed) => {
+                    line.removed.insert(removed.name, removed_value(removed, &mut scanner)?);
+                }
+                None => parse_flag(&mut line, name, &mut scanner)?,
             },
         }
     }
-    line.rest.extend(args_iter.cloned());
+    line.rest = scanner.rest().to_vec();
     Ok(line)
 }
 
-fn parse_flag<'a>(
+fn parse_flag(
     line: &mut CommandLine,
     name: &str,
-    value: Option<&'a str>,
-    args_iter: &mut impl Iterator<Item = &'a String>,
-) -> Result<(), Box<Invocation>> {
-    let Some(flag) = Flag::lookup(name) else {
-        return Err(usage_error(format!("flag provided but not defined: -{name}")));
-    };
-    if flag.is_bool() {
-        let text = if bool_value(name, value)? { "true" } else { "false" };
-        flag.set(&mut line.config, text).map_err(usage_error)?;
-    } else {
-        let text = text_value(name, value, args_iter)?;
-        flag.set(&mut line.config, text).map_err(|reason| invalid_value(name, text, &reason))?;
-    }
+    scanner: &mut Scanner<'_, String>,
+) -> Result<(), ParseError> {
+    let flag = Flag::lookup(name).ok_or_else(|| ParseError::undefined(name))?;
+    let text = if flag.is_bool() { scanner.bool_value()?.to_string() } else { scanner.value()? };
+    flag.set(&mut line.config, &text).map_err(|reason| invalid_value(name, &text, &reason))?;
     line.given.insert(flag.name);
     Ok(())
 }
 
 /// Reads and checks the value of a flag that etcd 3.7 removed.
-fn removed_value<'a>(
+fn removed_value(
     removed: &Removed,
-    value: Option<&'a str>,
-    args_iter: &mut impl Iterator<Item = &'a String>,
-) -> Result<String, Box<Invocation>> {
+    scanner: &mut Scanner<'_, String>,
+) -> Result<String, ParseError> {
     let name = removed.name;
-    let text = match removed.is_bool() {
-        true => bool_value(name, value)?.to_string(),
-        false => text_value(name, value, args_iter)?.to_owned(),
-    };
+    let text =
+        if removed.is_bool() { scanner.bool_value()?.to_string() } else { scanner.value()? };
     if removed.is_unsupported(&text) {
-        return Err(usage_error(format!(
+        return Err(ParseError::Invalid(format!(
             "flag provided but not defined: -{name}\n{}",
             removed.advice()
         )));
@@ -199,45 +170,14 @@ fn removed_value<'a>(
     Ok(text)
 }
 
-fn invalid_value(name: &str, text: &str, reason: &str) -> Box<Invocation> {
+fn invalid_value(name: &str, text: &str, reason: &str) -> ParseError {
     let hint = match (name, text) {
         ("v2-deprecation", "not-yet") => {
             "\nthe v2 store was removed in etcd 3.6; leave this flag out"
         }
         _ => "",
     };
-    usage_error(format!("invalid value {} for flag -{name}: {reason}{hint}", quote(text)))
-}
-
-fn usage_error(text: String) -> Box<Invocation> {
-    Box::new(Invocation::UsageError(text))
-}
-
-fn bool_value(name: &str, value: Option<&str>) -> Result<bool, Box<Invocation>> {
-    match value {
-        None => Ok(true),
-        Some(text) => gocompat::parse_bool(text).map_err(|e: NumberError| {
-            usage_error(format!(
-                "invalid boolean value {} for -{name}: {}",
-                quote(text),
-                e.flag_text()
-            ))
-        }),
-    }
-}
-
-fn text_value<'a>(
-    name: &str,
-    value: Option<&'a str>,
-    args_iter: &mut impl Iterator<Item = &'a String>,
-) -> Result<&'a str, Box<Invocation>> {
-    match value {
-        Some(text) => Ok(text),
-        None => args_iter
-            .next()
-            .map(String::as_str)
-            .ok_or_else(|| usage_error(format!("flag needs an argument: -{name}"))),
-    }
+    ParseError::invalid_value(name, text, &format!("{reason}{hint}"))
 }
 
 /// Returns the name of the environment variable for a flag.

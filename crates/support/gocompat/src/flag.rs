@@ -1,8 +1,82 @@
 //! Command line parser that follows Go's `flag` package: `-name value` or `--name=value`, with all
 //! flags before the positional arguments.
+//!
+//! [`Scanner`] implements the syntax. [`parse`] and [`usage`] add a simple flag table on top of it.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+
+/// Reads the flags of a command line one at a time.
+///
+/// A flag's type decides whether the next argument is its value. So after each
+/// [`next_flag`](Self::next_flag), the caller reads the value with the method for that type.
+#[derive(Debug)]
+pub struct Scanner<'a, T> {
+    rest: &'a [T],
+    /// Name of the current flag.
+    name: String,
+    /// The text after the current flag's `=`.
+    inline_value: Option<String>,
+}
+
+impl<'a, T: AsRef<OsStr>> Scanner<'a, T> {
+    /// Creates a scanner over `args`, which exclude the program name.
+    pub fn new(args: &'a [T]) -> Self {
+        Scanner { rest: args, name: String::new(), inline_value: None }
+    }
+
+    /// Returns the name of the next flag, or `None` at `--`, a positional argument or the end.
+    ///
+    /// # Errors
+    /// Fails on malformed flags such as `---name` and `-=value`.
+    pub fn next_flag(&mut self) -> Result<Option<String>, ParseError> {
+        let Some((arg, rest)) = self.rest.split_first() else { return Ok(None) };
+        let arg = arg.as_ref().to_string_lossy();
+        let Some(flag) = arg.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
+            return Ok(None);
+        };
+        self.rest = rest;
+        let flag = flag.strip_prefix('-').unwrap_or(flag);
+        if flag.is_empty() {
+            return Ok(None);
+        }
+        if flag.starts_with(['-', '=']) {
+            return Err(ParseError::Invalid(format!("bad flag syntax: {arg}")));
+        }
+        (self.name, self.inline_value) = match flag.split_once('=') {
+            Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
+            None => (flag.to_owned(), None),
+        };
+        Ok(Some(self.name.clone()))
+    }
+
+    /// Returns the current flag's value, which follows `=` or is the next argument.
+    ///
+    /// # Errors
+    /// Fails if there is no value.
+    pub fn value(&mut self) -> Result<String, ParseError> {
+        let next = || Some(self.rest.split_off_first()?.as_ref().to_string_lossy().into_owned());
+        let value = self.inline_value.take().or_else(next);
+        value.ok_or_else(|| ParseError::Invalid(format!("flag needs an argument: -{}", self.name)))
+    }
+
+    /// Returns the current flag's value as a boolean, which is `true` if there is no `=`.
+    ///
+    /// # Errors
+    /// Fails if the text after `=` is not a boolean.
+    pub fn bool_value(&self) -> Result<bool, ParseError> {
+        let Some(text) = &self.inline_value else { return Ok(true) };
+        crate::parse_bool(text).map_err(|e| {
+            let (text, name, reason) = (crate::quote(text), &self.name, e.flag_text());
+            ParseError::Invalid(format!("invalid boolean value {text} for -{name}: {reason}"))
+        })
+    }
+
+    /// Returns the unread arguments. After the last flag, these are the positional arguments.
+    pub fn rest(self) -> &'a [T] {
+        self.rest
+    }
+}
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +110,22 @@ pub enum ParseError {
     Invalid(String),
 }
 
+impl ParseError {
+    /// Returns the error for a flag that the program does not define.
+    pub fn undefined(name: &str) -> ParseError {
+        match name {
+            "h" | "help" => ParseError::Help,
+            _ => ParseError::Invalid(format!("flag provided but not defined: -{name}")),
+        }
+    }
+
+    /// Returns the error for a value that the flag `name` does not accept.
+    pub fn invalid_value(name: &str, value: &str, reason: &str) -> ParseError {
+        let value = crate::quote(value);
+        ParseError::Invalid(format!("invalid value {value} for flag -{name}: {reason}"))
+    }
+}
+
 impl ParsedFlags {
     /// Returns the flag's value, or its default.
     pub fn text<'a>(&'a self, flags: &'a [Flag], name: &str) -> &'a str {
@@ -62,62 +152,22 @@ impl ParsedFlags {
 /// # Errors
 /// Returns `Help` for `-help`, or Go's message for the first invalid argument.
 pub fn parse(flags: &'static [Flag], args: Vec<OsString>) -> Result<ParsedFlags, ParseError> {
-    let mut parsed = ParsedFlags::default();
-    let mut args = args.into_iter().peekable();
-    while let Some(arg) = args.peek() {
-        let arg = arg.to_string_lossy().into_owned();
-        let Some(name) = arg.strip_prefix('-').filter(|name| !name.is_empty()) else { break };
-        args.next();
-        if name == "-" {
-            break;
+    let mut values = BTreeMap::new();
+    let mut scanner = Scanner::new(&args);
+    while let Some(name) = scanner.next_flag()? {
+        let flag = flags.iter().find(|flag| flag.name == name);
+        let flag = flag.ok_or_else(|| ParseError::undefined(&name))?;
+        let value = match flag.kind {
+            Kind::Bool => scanner.bool_value()?.to_string(),
+            Kind::Text | Kind::Uint => scanner.value()?,
+        };
+        if flag.kind == Kind::Uint {
+            crate::parse_uint(&value, 0, 64)
+                .map_err(|e| ParseError::invalid_value(&name, &value, e.flag_text()))?;
         }
-        let name = name.strip_prefix('-').unwrap_or(name);
-        if name.starts_with(['-', '=']) {
-            return Err(ParseError::Invalid(format!("bad flag syntax: {arg}")));
-        }
-        let (name, value) = name
-            .split_once('=')
-            .map_or((name, None), |(name, value)| (name, Some(value.to_owned())));
-        let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
-            let help = matches!(name, "help" | "h");
-            return Err(if help {
-                ParseError::Help
-            } else {
-                ParseError::Invalid(format!("flag provided but not defined: -{name}"))
-            });
-        };
-        let next = |args: &mut dyn Iterator<Item = OsString>| {
-            args.next().map(|w| w.to_string_lossy().into_owned())
-        };
-        let value = match (value, flag.kind) {
-            (Some(value), _) => value,
-            (None, Kind::Bool) => "true".into(),
-            (None, _) => next(&mut args)
-                .ok_or(ParseError::Invalid(format!("flag needs an argument: -{name}")))?,
-        };
-        check(flag, &value)?;
-        parsed.values.insert(flag.name, value);
+        values.insert(flag.name, value);
     }
-    parsed.args = args.collect();
-    Ok(parsed)
-}
-
-fn check(flag: &Flag, value: &str) -> Result<(), ParseError> {
-    let (label, reason) = match flag.kind {
-        Kind::Text => return Ok(()),
-        Kind::Bool => ("boolean value", crate::parse_bool(value).err()),
-        Kind::Uint => ("value", crate::parse_uint(value, 0, 64).err()),
-    };
-    match reason {
-        None => Ok(()),
-        Some(reason) => {
-            let (value, reason) = (crate::quote(value), reason.flag_text());
-            Err(ParseError::Invalid(format!(
-                "invalid {label} {value} for flag -{}: {reason}",
-                flag.name
-            )))
-        }
-    }
+    Ok(ParsedFlags { values, args: scanner.rest().to_vec() })
 }
 
 /// Returns the `-help` text, in Go's layout.
@@ -169,6 +219,7 @@ mod tests {
             !parsed.is_true(FLAGS, "raw") && parsed.args == ["-raw"] && !parsed.is_set("start")
         );
         assert_eq!(parsed.text(FLAGS, "dir"), "here");
+        assert_eq!(read("-dir -- - -raw").unwrap().args, ["-", "-raw"]);
     }
 
     #[test]
@@ -178,7 +229,7 @@ mod tests {
             ("-start", "flag needs an argument: -start"),
             ("---start", "bad flag syntax: ---start"),
             ("-start=x", "invalid value \"x\" for flag -start: parse error"),
-            ("-raw=x", "invalid boolean value \"x\" for flag -raw: parse error"),
+            ("-raw=x", "invalid boolean value \"x\" for -raw: parse error"),
         ] {
             assert_eq!(read(line).unwrap_err(), ParseError::Invalid(text.into()), "{line}");
         }

@@ -10,7 +10,7 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Snapshot};
 use bytes::Bytes;
 use cli::{Exit, Out, eprint};
 use disk::RealDisk;
-use gocompat::flag::{self, Flag, Kind, ParseError, ParsedFlags};
+use gocompat::flag::{Flag, Kind, ParsedFlags};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Value};
 use std::ffi::OsString;
@@ -79,22 +79,7 @@ const FLAGS: &[Flag] = &[
 
 /// Runs `etcd-dump-logs` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(args: Vec<OsString>) -> u8 {
-    match flag::parse(FLAGS, args) {
-        Ok(flags) => cli::finish(dump(&flags)),
-        Err(error) => {
-            let usage = flag::usage("etcd-dump-logs", FLAGS);
-            match error {
-                ParseError::Help => {
-                    eprint(usage);
-                    0
-                }
-                ParseError::Invalid(reason) => {
-                    eprint(format!("{reason}\n{usage}"));
-                    2
-                }
-            }
-        }
-    }
+    super::run_tool("etcd-dump-logs", FLAGS, args, dump)
 }
 
 fn dump(flags: &ParsedFlags) -> Result<(), Exit> {

@@ -2,8 +2,8 @@
 //! without values.
 
 use super::{fatal, log, web};
-use cli::{Exit, Out, eprint};
-use gocompat::flag::{self, Flag, Kind, ParseError};
+use cli::{Exit, Out};
+use gocompat::flag::{Flag, Kind, ParsedFlags};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::TcpListener;
@@ -35,28 +35,21 @@ const FLAGS: &[Flag] = &[
 
 /// Runs `etcd-dump-metrics` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(args: Vec<OsString>) -> u8 {
-    let flags = match flag::parse(FLAGS, args) {
-        Ok(flags) => flags,
-        Err(error) => {
-            let usage = flag::usage("etcd-dump-metrics", FLAGS);
-            let (reason, code) = match error {
-                ParseError::Help => (String::new(), 0),
-                ParseError::Invalid(reason) => (reason + "\n", 2),
-            };
-            eprint(reason + &usage);
-            return code;
-        }
-    };
+    super::run_tool("etcd-dump-metrics", FLAGS, args, dispatch)
+}
+
+fn dispatch(flags: &ParsedFlags) -> Result<(), Exit> {
     let (address, version) = (flags.text(FLAGS, "addr"), flags.text(FLAGS, "download-ver"));
     let debug = flags.is_true(FLAGS, "debug");
-    cli::finish(match (address, version) {
+    match (address, version) {
         ("", "") => dump_temp_cluster(debug),
         (url, "") => dump(url, debug),
         ("", version) => Err(fatal(format!(
-            "-download-ver {version}: downloading is not supported. Start that version and pass its metrics URL: -addr http://127.0.0.1:2379/metrics"
+            "-download-ver {version}: downloading is not supported. Start that version and pass \
+             its metrics URL: -addr http://127.0.0.1:2379/metrics"
         ))),
         _ => Err(fatal("specify either 'addr' or 'download-ver'")),
-    })
+    }
 }
 
 fn debug_log(debug: bool, text: &str) {

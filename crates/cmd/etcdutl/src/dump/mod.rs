@@ -24,7 +24,26 @@ pub mod decoders {
     pub use super::web::body_of;
 }
 
-use cli::{Exit, eprint_line};
+use cli::{Exit, eprint, eprint_line};
+use gocompat::flag::{self, Flag, ParseError, ParsedFlags};
+use std::ffi::OsString;
+
+/// Parses `args`, runs `action` and returns the exit code. Prints the usage instead for `-help` or
+/// an invalid flag, like Go's `flag.Parse`.
+fn run_tool(
+    program: &str,
+    flags: &'static [Flag],
+    args: Vec<OsString>,
+    action: fn(&ParsedFlags) -> Result<(), Exit>,
+) -> u8 {
+    let (message, code) = match flag::parse(flags, args) {
+        Ok(parsed) => return cli::finish(action(&parsed)),
+        Err(ParseError::Help) => (String::new(), 0),
+        Err(ParseError::Invalid(reason)) => (reason + "\n", 2),
+    };
+    eprint(message + &flag::usage(program, flags));
+    code
+}
 
 /// Writes a line to standard error in the format of Go's `log` package.
 fn log(text: impl std::fmt::Display) {
