@@ -46,7 +46,8 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 const DIALING: &str = "transport: Error while dialing: ";
 const NO_PREFACE: &str = "error reading server preface: ";
 
-trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+/// A byte stream: TCP or a Unix socket, with or without TLS.
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 type Io = TokioIo<MonitoredStream>;

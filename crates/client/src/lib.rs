@@ -13,6 +13,7 @@
 //!   ├─ save_snapshot   downloads a database snapshot to a file                   snapshot.rs
 //!   ├─ namespaced      transparently prefixes all keys                           namespace.rs
 //!   ├─ dns             cluster discovery through SRV records                     dns.rs
+//!   ├─ http1           requests to /metrics and the JSON gateway                 http1.rs
 //!   ├─ naming          service registration and discovery                        naming.rs
 //!   ├─ Ordered         reads that never go back to an older revision             ordering.rs
 //!   ├─ Leasing         linearizable reads from a client-side cache               leasing/
@@ -93,6 +94,7 @@ mod config;
 mod dial;
 pub mod dns;
 mod error;
+pub mod http1;
 mod lease;
 mod leasing;
 mod methods;

@@ -52,5 +52,4 @@ pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
 pub mod decoders {
     pub use crate::metrics::Metrics;
     pub use crate::txn::{read as read_txn, words};
-    pub use crate::web::parse as parse_page;
 }

@@ -383,18 +383,10 @@ pub const TOOL_FLAGS: Target = Target {
 
 pub const METRICS: Target = Target {
     name: "metrics-text",
-    covers: &[
-        "etcdutl/dump/web.rs::decode_chunked",
-        "etcdctl/metrics.rs::parse",
-        "etcdctl/web.rs::parse",
-    ],
+    covers: &["etcdctl/metrics.rs::parse"],
     shape: Shape::Text(&[
-        "HTTP/1.1 200 OK\r\n",
-        "Transfer-Encoding: chunked\r\n",
-        "Content-Length: ",
-        "Date: Sun, 22 Nov 2026 22:14:17 GMT\r\n",
+        "\n",
         "\r\n",
-        "\r\n\r\n",
         "# HELP ",
         "_bucket{le=\"+Inf\"} ",
         "# TYPE ",
@@ -403,37 +395,23 @@ pub const METRICS: Target = Target {
         "\"} 1\n",
         "etcd_network_peer_round_trip_time_seconds",
         "grpc_server_handled_total{grpc_code=\"",
-        "ffffffffffffffff\r\n",
-        "0\r\n",
     ]),
     corpus: || {
         texts(&[
-            "HTTP/1.1 200 OK\r\n\r\n# HELP a b\n# TYPE a gauge\na{To=\"x\"} 1\n",
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\na\r\n# HELP a \n\r\n0\r\n\r\n",
+            "# HELP a b\n# TYPE a gauge\na{To=\"x\"} 1\n",
+            "# HELP a b\n# TYPE a histogram\na_bucket{le=\"1\"} 1\na_bucket{le=\"+Inf\"} 2\n",
         ])
     },
     run: |input| {
-        let page = etcdctl::decoders::parse_page(input).map(|page| page.body).unwrap_or_default();
-        assert!(
-            page.len() <= 3 * input.len(),
-            "the body should exceed the response size only by UTF-8 replacement characters"
-        );
         let histogram =
             etcdctl::decoders::Metrics::parse(&String::from_utf8_lossy(input)).histogram("a");
         assert!(
             histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()),
             "a quantile should not be NaN"
         );
-        let body = etcdutl::dump::decoders::body_of(input);
         let listing = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
         assert!(listing.starts_with("# server version: "));
-        body.is_ok_and(|body| {
-            assert!(
-                body.len() <= 3 * input.len(),
-                "the body should exceed the response size only by UTF-8 replacement characters"
-            );
-            etcdutl::dump::decoders::listing(&body).starts_with("# server version: ")
-        })
+        listing.contains("# name: ")
     },
     ..EMPTY
 };

@@ -21,7 +21,6 @@ pub mod decoders {
     pub use super::logs::decode_normal_entry;
     pub use super::metrics::listing;
     pub use super::records::format_decoded;
-    pub use super::web::body_of;
 }
 
 use cli::{Exit, eprint, eprint_line};

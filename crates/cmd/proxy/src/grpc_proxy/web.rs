@@ -3,15 +3,12 @@
 
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use client::{Address, Client, TlsMode};
+use client::{Address, Client, TlsMode, http1};
 use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use http_body::Body as _;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use std::pin::Pin;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::body::Body;
 
 /// Timeout of the read in a health check (etcd `checkHealth`).
@@ -92,43 +89,10 @@ impl HttpService {
 
     async fn fetch_metrics(&self) -> Result<Vec<u8>, String> {
         let address = Address::parse(&self.endpoint);
-        let authority = address.authority();
-        let stream =
-            client::connect_tcp(authority).await.map_err(|e| gocompat::format_os_error(&e))?;
         let is_secure = TlsMode::of(&self.endpoint) != TlsMode::Plain;
-        match self.secure.as_ref().filter(|_| is_secure) {
-            Some(secure) => {
-                get(secure.connect(address.server_name(), stream).await?, authority).await
-            }
-            None => get(stream, authority).await,
-        }
+        let tls_client = self.secure.as_ref().filter(|_| is_secure);
+        http1::send(&address, tls_client, "GET", "/metrics", "").await?.body(METRICS_MAX).await
     }
-}
-
-/// Sends `GET /metrics` on a dedicated connection and returns the body.
-async fn get<S>(stream: S, host: &str) -> Result<Vec<u8>, String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let to_string = |e: hyper::Error| e.to_string();
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(to_string)?;
-    // The connection task exits once the response is complete and the sender is dropped.
-    tokio::spawn(connection);
-    let request = Request::get("/metrics").header(http::header::HOST, host).body(Body::empty());
-    let response =
-        sender.send_request(request.map_err(|e| e.to_string())?).await.map_err(to_string)?;
-    let mut body = response.into_body();
-    let mut page = Vec::new();
-    while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        if let Ok(data) = frame.map_err(to_string)?.into_data() {
-            page.extend_from_slice(&data);
-        }
-        if page.len() > METRICS_MAX {
-            return Err(format!("metrics response exceeds {METRICS_MAX} bytes"));
-        }
-    }
-    Ok(page)
 }
 
 /// Reads a key and returns the reason if that fails. An auth error counts as healthy, because the
