@@ -119,7 +119,8 @@ impl<'a> RemotePeers<'a> {
             let downgrading = self.runtime.block_on(is_downgrading(&client, &others));
             match compatible(&versions, downgrading) {
                 Err(Incompatible::Undecided) if Instant::now() < deadline => {
-                    self.runtime.block_on(tokio::time::sleep(VERSION_RETRY));
+                    // A timer can only be created inside the runtime.
+                    self.runtime.block_on(async { tokio::time::sleep(VERSION_RETRY).await });
                 }
                 result => return result.map_err(|reason| reason.text()),
             }
@@ -245,6 +246,7 @@ fn compatible(reported: &[(u64, String)], downgrading: bool) -> Result<(), Incom
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{BufRead as _, BufReader, Write as _};
 
     fn reports(versions: &[&str]) -> Vec<(u64, String)> {
         (1..).zip(versions).map(|(id, v)| (id, (*v).to_owned())).collect()
@@ -266,5 +268,35 @@ mod tests {
             );
         }
         assert_eq!(compatible(&reports(&["3.8.0"]), true), Ok(()));
+    }
+
+    /// Serves a peer that reports each of the cluster `versions` once, and no downgrade.
+    fn serve_versions(listener: &std::net::TcpListener, versions: &[&str]) {
+        for version in versions {
+            let json = format!(r#"{{"etcdserver":"3.7.0","etcdcluster":"{version}"}}"#);
+            for body in [json.as_str(), "false"] {
+                let (mut stream, _) = listener.accept().unwrap();
+                let mut lines = BufReader::new(&stream).lines();
+                while !lines.next().unwrap().unwrap().is_empty() {}
+                write!(stream, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}").unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn version_check_retries_until_the_cluster_version_is_decided() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let member = MemberInfo {
+            id: 2,
+            peer_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
+            is_learner: false,
+            name: "peer".into(),
+            client_urls: Vec::new(),
+        };
+        std::thread::spawn(move || serve_versions(&listener, &["not_decided", "3.7.0"]));
+        let (config, urls) = (Config::default(), UrlsMap::new());
+        let peers = RemotePeers::new(&config, &urls, Arc::new(peer::Plain)).unwrap();
+        let cluster = RemoteCluster { id: 9, members: vec![member] };
+        assert_eq!(peers.check_versions(&cluster, 1), Ok(()));
     }
 }
