@@ -453,10 +453,10 @@ fn debug_dump(call: &Call) {
             Some(Value::List(list)) => format!("[{}]", list.join(",")),
             None => String::new(),
         };
-        // Mask passwords, unlike Go's etcdctl, because this output gets pasted into bug reports.
+        // Mask secrets, unlike Go's etcdctl, because this output gets pasted into bug reports.
         let value = match (flag.name, value.split_once(':')) {
             ("user", Some((name, _))) => format!("{name}:***"),
-            ("password", _) if !value.is_empty() => "***".to_owned(),
+            ("password" | "auth-jwt-token", _) if !value.is_empty() => "***".to_owned(),
             _ => value,
         };
         eprint_line(format!("{}={value}", env_var_name(flag.name)));

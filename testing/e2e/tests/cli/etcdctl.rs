@@ -1343,6 +1343,19 @@ fn locks_and_elections_of_both_tools_exclude_each_other() {
 }
 
 #[test]
+fn debug_output_redacts_the_jwt() {
+    let dir = TempDir::new("debug-jwt");
+    let line = split_args(
+        "--debug --auth-jwt-token=planted --endpoints=127.0.0.1:1 --command-timeout=100ms get a",
+    );
+    let output = run_tool(&our_etcdctl(), dir.path(), &[], &line, b"");
+    assert!(
+        output.err.contains("ETCDCTL_AUTH_JWT_TOKEN=***\n") && !output.err.contains("planted"),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn debug_output_redacts_passwords() {
     let dir = TempDir::new("debug-options");
     let line = split_args(
