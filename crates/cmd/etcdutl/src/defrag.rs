@@ -65,9 +65,7 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
         })
         .and_then(|()| {
             std::fs::rename(&temporary, path)
-                .and_then(|()| {
-                    std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
-                })
+                .and_then(|()| std::fs::File::open(disk::parent_dir(path))?.sync_all())
                 .map_err(|e| {
                     Exit::error(format!(
                         "rename {}: {}",

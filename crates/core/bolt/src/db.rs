@@ -265,9 +265,7 @@ fn sync_on_open(
     if failpoint::mutant!("openedPagesNameSyncSkipped") {
         return Ok(());
     }
-    // The parent of a bare file name is the empty path, which system calls reject.
-    let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    disk.sync_dir(parent).map_err(Error::io("sync the database's directory"))
+    disk.sync_dir(disk::parent_dir(path)).map_err(Error::io("sync the database's directory"))
 }
 
 /// Initializes a new database file. The tree is synced before the meta pages, so a valid meta page

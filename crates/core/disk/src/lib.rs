@@ -32,6 +32,18 @@ use std::sync::Arc;
 /// A disk handle that is shared by all parts of a member.
 pub type SharedDisk = Arc<dyn Disk>;
 
+/// Returns the directory that contains `path`. For a bare file name this is `.`, whereas
+/// [`Path::parent`] returns the empty path, which system calls reject.
+///
+/// ```
+/// # use std::path::Path;
+/// assert_eq!(disk::parent_dir(Path::new("snap/db")), Path::new("snap"));
+/// assert_eq!(disk::parent_dir(Path::new("db")), Path::new("."));
+/// ```
+pub fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 impl std::fmt::Debug for dyn Disk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Disk")

@@ -65,10 +65,7 @@ impl Disk for RealDisk {
             .collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
         for created in missing.into_iter().rev() {
-            // The parent of a bare file name is the empty path, which system calls reject.
-            let parent =
-                created.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            match self.sync_dir(parent) {
+            match self.sync_dir(crate::parent_dir(created)) {
                 // Permissions can allow creating entries in a directory without allowing it to be
                 // opened for a sync.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}

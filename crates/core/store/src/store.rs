@@ -746,9 +746,7 @@ impl Defragment {
         failpoint::point!("defragBeforeRename");
         self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
-            self.disk
-                .sync_dir(self.path.parent().unwrap_or(Path::new("/")))
-                .map_err(io(&self.path))?;
+            self.disk.sync_dir(disk::parent_dir(&self.path)).map_err(io(&self.path))?;
         }
         self.new_db = Some(db);
         Ok(())
