@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -138,7 +138,14 @@ impl RotatingFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.mode() & 0o777;
-        fs::rename(&self.path, backup_name(&self.path, &self.rotation, &Zoned::now()))?;
+        match fs::rename(&self.path, backup_name(&self.path, &self.rotation, &Zoned::now())) {
+            // The file or its directory was deleted. Create them again, as lumberjack does.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                let dir = disk::parent_dir(&self.path);
+                fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+            }
+            result => result?,
+        }
         self.file = open_for_append(&self.path, mode)?;
         self.bytes = 0;
         self.request_cleanup();
@@ -226,8 +233,7 @@ impl BackupCleaner {
 
     fn backups(&self) -> io::Result<Vec<Backup>> {
         let (prefix, suffix) = affixes(&self.path);
-        let dir =
-            self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = disk::parent_dir(&self.path);
         let mut backups = Vec::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -433,5 +439,20 @@ mod tests {
         assert_eq!(text, "day 4");
         cleaner(rotation("{\"maxage\": 2}")).clean(now).unwrap();
         expect(&[4, 5]);
+    }
+
+    #[test]
+    fn rotation_recreates_a_deleted_file_or_directory() {
+        let dir = TempDir::new("deleted");
+        let path = dir.0.join("etcd.log");
+        let mut log =
+            RotatingFile::open(&path, Rotation { max_bytes: 8, ..rotation("{}") }).unwrap();
+        log.write_all(b"first\n").unwrap();
+        fs::remove_file(&path).unwrap();
+        log.write_all(b"second\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
+        fs::remove_dir_all(&dir.0).unwrap();
+        log.write_all(b"third\n").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "third\n");
     }
 }
