@@ -21,6 +21,12 @@ pub const USAGE: &str = "Usage:
                          command line flags and environment variables will be ignored.
     Durations in the file are whole nanoseconds (600000000000) or, unlike in Go etcd, text such as \
                          \"10m\".
+
+  etcd gateway
+    Run the stateless pass-through etcd TCP connection forwarding proxy.
+
+  etcd grpc-proxy
+    Run the stateless etcd v3 gRPC L7 reverse proxy.
 ";
 
 /// Returns the help text for all flags, with their defaults.

@@ -447,6 +447,13 @@ fn yaml_parsing_matches_go() {
 }
 
 #[test]
+fn usage_lists_the_proxy_commands() {
+    for command in ["gateway", "grpc-proxy"] {
+        assert!(USAGE.contains(&format!("\n  etcd {command}\n")), "{command}");
+    }
+}
+
+#[test]
 fn help_names_every_flag() {
     let help = flags_help();
     for flag in table::FLAGS.iter().filter(|f| !f.name.is_empty()) {
