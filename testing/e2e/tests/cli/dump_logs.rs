@@ -177,6 +177,11 @@ fn check_stream_decoders(dir: &TempDir) {
         let fields: Vec<&str> = line.split('\t').collect();
         assert!(fields[4] == status && fields[5].contains(data), "{line}");
     }
+    // This decoder writes more to standard error than a pipe holds before it responds.
+    let script = "yes noise | head -n 200000 >&2; while read line; do echo 'OK|'; done";
+    std::fs::write(dir.join("decoder.sh"), script).expect("failed to write the file");
+    let noisy = dump(dir, "-stream-decoder 'sh decoder.sh' data");
+    assert_eq!((noisy.code, noisy.err.matches("noise\n").count()), (Some(0), 200_000));
     let missing = dump(dir, "-stream-decoder no-such-program data");
     assert!(
         missing.code == Some(1) && missing.err.contains("-stream-decoder no-such-program: "),

@@ -17,6 +17,7 @@ use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::thread::JoinHandle;
 use wal::snap::Snapshotter;
 use wal::{InspectedRecord, RecordContent, Replay, WalEnd};
 
@@ -337,6 +338,8 @@ struct Decoder {
     child: Child,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
+    /// The thread that collects standard error, so that the decoder never blocks on a full pipe.
+    stderr: JoinHandle<std::io::Result<Vec<u8>>>,
 }
 
 /// Maximum length of a line from the stream decoder, in bytes.
@@ -351,12 +354,15 @@ impl Decoder {
         let started =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let mut child = started.map_err(|e| failed(gocompat::format_os_error(&e)))?;
-        match (child.stdin.take(), child.stdout.take()) {
-            (Some(stdin), Some(stdout)) => {
-                Ok(Decoder { child, stdin, stdout: BufReader::new(stdout) })
-            }
-            _ => Err(failed("failed to open its standard input and output".into())),
-        }
+        let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (Some(stdin), Some(stdout), Some(mut stderr)) = pipes else {
+            return Err(failed("failed to open its standard streams".into()));
+        };
+        let stderr = std::thread::spawn(move || {
+            let mut text = Vec::new();
+            stderr.read_to_end(&mut text).map(|_| text)
+        });
+        Ok(Decoder { child, stdin, stdout: BufReader::new(stdout), stderr })
     }
 
     /// Sends `data` to the decoder as a hex line and returns its response line, including the
@@ -377,16 +383,18 @@ impl Decoder {
     }
 
     fn end(self) -> Result<(), Exit> {
-        let Decoder { child, stdin, stdout } = self;
+        let Decoder { mut child, stdin, stdout, stderr } = self;
         drop((stdin, stdout));
-        let output = child.wait_with_output().map_err(|e| {
+        let failed = |e: std::io::Error| {
             fatal(format!("failed to wait for the decoder: {}", gocompat::format_os_error(&e)))
-        })?;
-        if !output.status.success() {
-            return Err(fatal(format!("the decoder failed: {}", output.status)));
+        };
+        let status = child.wait().map_err(failed)?;
+        let stderr = stderr.join().expect("reading a pipe does not panic").map_err(failed)?;
+        if !status.success() {
+            return Err(fatal(format!("the decoder failed: {status}")));
         }
-        if !output.stderr.is_empty() {
-            eprint([&b"decoder stderr: "[..], &output.stderr].concat());
+        if !stderr.is_empty() {
+            eprint([&b"decoder stderr: "[..], &stderr].concat());
         }
         Ok(())
     }
