@@ -16,8 +16,8 @@ use store::{Options, Store};
 const FLUSH_BYTES: usize = 16 << 20;
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
-/// etcd's default `--max-learners`, so that replayed entries have the same effect as in a default
-/// cluster.
+/// etcd's default `--max-learners`. The old cluster's actual limit does not matter, because the
+/// replayed membership is replaced by that of the new cluster.
 const LEARNERS_MAX: usize = 1;
 /// Minimum lease TTL with etcd's default election timeout, in seconds.
 const LEASE_TTL_MIN: i64 = 2;
