@@ -338,7 +338,10 @@ pub fn check_forwarded(
     else {
         return Ok(());
     };
-    if !request.keys || !auth.is_enabled() || failpoint::mutant!("forwardedKeysUnchecked") {
+    if failpoint::mutant!("forwardedKeysUnchecked") {
+        return Ok(());
+    }
+    if !request.keys || !auth.is_enabled() {
         return Ok(());
     }
     if auth.revision() != auth_revision {

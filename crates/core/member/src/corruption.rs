@@ -83,7 +83,10 @@ pub fn compare_compaction(
         by_hash.entry(*hash).or_default().push(*id);
     }
     if by_hash.len() == 1 {
-        let all_responded = known.len() == peers.len() || failpoint::mutant!("silenceCountsAsSame");
+        if failpoint::mutant!("silenceCountsAsSame") {
+            return HashComparison::Same;
+        }
+        let all_responded = known.len() == peers.len();
         return if all_responded { HashComparison::Same } else { HashComparison::Unknown };
     }
     let members = peers.len() + 1;

@@ -189,7 +189,9 @@ impl WalWriter {
     /// # Errors
     /// The disk failed.
     pub fn sync(&mut self) -> Result<WalSynced, Fatal> {
-        if self.unsynced && !failpoint::mutant!("logSyncSkipped") {
+        let must_sync = self.unsynced;
+        let must_sync = if failpoint::mutant!("logSyncSkipped") { false } else { must_sync };
+        if must_sync {
             self.wal.sync()?;
             self.unsynced = false;
             failpoint::point!("raftAfterSave");
@@ -219,7 +221,9 @@ impl WalWriter {
     /// it was being written. Recording the older one last would make replay start before a gap in
     /// the entries.
     fn record_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), Fatal> {
-        if snapshot.index < self.newest_snapshot && !failpoint::mutant!("olderSnapshotRecorded") {
+        let is_stale = snapshot.index < self.newest_snapshot;
+        let is_stale = if failpoint::mutant!("olderSnapshotRecorded") { false } else { is_stale };
+        if is_stale {
             return Ok(());
         }
         self.newest_snapshot = snapshot.index;

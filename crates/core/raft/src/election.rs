@@ -153,10 +153,10 @@ impl Raft {
             MessageType::MsgPreVote => (true, MessageType::MsgPreVoteResp),
             _ => (false, MessageType::MsgVoteResp),
         };
-        let can_vote = failpoint::mutant!("voteTwice")
-            || self.vote == m.from
+        let can_vote = self.vote == m.from
             || (self.vote == 0 && self.leader == 0)
             || (is_pre_vote && m.term > self.term);
+        let can_vote = if failpoint::mutant!("voteTwice") { true } else { can_vote };
         let granted = can_vote && self.log.is_up_to_date(m.index, m.log_term);
         emit!(
             self.logs,

@@ -167,15 +167,17 @@ impl Raft {
     /// be stale until then. This also applies to a sole voter, which may have restarted with an
     /// outdated commit index.
     fn accept_read(&mut self, m: Message) -> bool {
-        if !self.committed_in_term() && !failpoint::mutant!("readBeforeFirstCommit") {
+        let must_wait = !self.committed_in_term();
+        let must_wait = if failpoint::mutant!("readBeforeFirstCommit") { false } else { must_wait };
+        if must_wait {
             if self.early_reads.len() < READS_WAITING_MAX {
                 self.early_reads.push(m);
             }
             return false;
         }
         // A removed leader still needs confirmation, even if only one voter remains.
-        let sole_voter =
-            self.tracker.is_sole_voter(self.id) || failpoint::mutant!("readWithoutQuorum");
+        let sole_voter = self.tracker.is_sole_voter(self.id);
+        let sole_voter = if failpoint::mutant!("readWithoutQuorum") { true } else { sole_voter };
         if sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {
             self.respond_to_read(self.log.committed, m);
             return false;

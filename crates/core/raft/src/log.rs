@@ -107,8 +107,10 @@ impl Log {
     /// Returns whether a log that ends at `last_index` and `last_term` is at least as up to date as
     /// this one (Raft paper, section 5.4.1).
     pub fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
-        failpoint::mutant!("voteForShorterLog")
-            || (last_term, last_index) >= (self.last_term(), self.last_index())
+        if failpoint::mutant!("voteForShorterLog") {
+            return true;
+        }
+        (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
     /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first. Returns
@@ -239,7 +241,9 @@ impl Log {
     /// commit index advanced. Entries from older terms are committed only indirectly (Raft paper,
     /// section 5.4.2).
     pub fn maybe_commit(&mut self, index: u64, term: u64) -> bool {
-        let is_current_term = self.matches(index, term) || failpoint::mutant!("commitOlderTerms");
+        let is_current_term = self.matches(index, term);
+        let is_current_term =
+            if failpoint::mutant!("commitOlderTerms") { true } else { is_current_term };
         let advanced = index > self.committed && is_current_term;
         if advanced {
             self.commit_to(index);

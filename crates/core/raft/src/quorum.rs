@@ -85,10 +85,10 @@ impl MajorityConfig {
         acks.sort_unstable();
         // Take the median (the lower one for an even count): a majority has acknowledged at least
         // that index.
-        if failpoint::mutant!("quorumOneShort") && n > 1 {
-            return acks[n - n / 2];
-        }
-        acks[n - (n / 2 + 1)]
+        let quorum = n / 2 + 1;
+        let quorum =
+            if failpoint::mutant!("quorumOneShort") { (quorum - 1).max(1) } else { quorum };
+        acks[n - quorum]
     }
 
     /// Returns the election result for the votes received so far.

@@ -234,7 +234,9 @@ impl RawNode {
         let term_or_vote_changed =
             (self.hard_state.term, self.hard_state.vote) != (before.term, before.vote);
         ready.must_sync = term_or_vote_changed || !ready.entries.is_empty();
-        let durable_only = self.durable_only() && !failpoint::mutant!("applyBeforeDurable");
+        let durable_only = self.durable_only();
+        let durable_only =
+            if failpoint::mutant!("applyBeforeDurable") { false } else { durable_only };
         ready.committed_entries = self.raft.log.take_committed(durable_only);
         self.raft.log.unstable.accept_in_progress();
         let after_append = std::mem::take(&mut self.raft.messages_after_append);

@@ -102,7 +102,10 @@ impl Tracker {
     /// Returns the highest index that is durable on a quorum.
     pub(crate) fn committed(&self) -> u64 {
         let acked = |p: &Progress| {
-            if failpoint::mutant!("countedWhenSent") { p.next - 1 } else { p.match_index }
+            if failpoint::mutant!("countedWhenSent") {
+                return p.next - 1;
+            }
+            p.match_index
         };
         self.config.voters.committed_index(|id| self.progress.get(&id).map(acked))
     }

@@ -290,7 +290,9 @@ impl Applied {
             return Err(api::Error::FutureRev.into());
         }
         let at = if requested <= 0 { self.revision } else { requested };
-        if at < self.compact_revision && !failpoint::mutant!("compactedServed") {
+        let is_compacted = at < self.compact_revision;
+        let is_compacted = if failpoint::mutant!("compactedServed") { false } else { is_compacted };
+        if is_compacted {
             return Err(api::Error::Compacted.into());
         }
         Ok(at)

@@ -137,7 +137,10 @@ impl KeyHistory {
 
 /// Returns whether a key's latest revision at or below `main` survives a compaction at `main`.
 fn survives(newest: &Item, main: i64) -> bool {
-    newest.version > 0 || newest.rev.main == main && !failpoint::mutant!("tombstoneDropped")
+    if failpoint::mutant!("tombstoneDropped") {
+        return newest.version > 0;
+    }
+    newest.version > 0 || newest.rev.main == main
 }
 
 /// Returns the latest of the packed revisions at or below `rev`.

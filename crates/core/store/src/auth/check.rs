@@ -58,7 +58,10 @@ impl Applied {
     /// Same as [`Auth::check`].
     pub fn check_delete_range(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> CheckResult {
         self.auth.check(claim, &r.key, &r.range_end, AccessType::Write)?;
-        match r.prev_kv && !failpoint::mutant!("permissionForgotten") {
+        if failpoint::mutant!("permissionForgotten") {
+            return Ok(());
+        }
+        match r.prev_kv {
             true => self.auth.check(claim, &r.key, &r.range_end, AccessType::Read),
             false => Ok(()),
         }

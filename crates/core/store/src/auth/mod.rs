@@ -123,7 +123,9 @@ impl Auth {
         if claim.revision == 0 {
             return Err(api::Error::UserEmpty);
         }
-        if claim.revision < self.revision && !failpoint::mutant!("authRevisionIgnored") {
+        let is_stale = claim.revision < self.revision;
+        let is_stale = if failpoint::mutant!("authRevisionIgnored") { false } else { is_stale };
+        if is_stale {
             return Err(api::Error::AuthOldRevision);
         }
         let user = self.user(&claim.user).ok_or(api::Error::PermissionDenied)?;

@@ -558,11 +558,9 @@ impl Hub {
             for (id, w) in &mut s.watchers {
                 // A synced watcher has received all events up to the hub's previous revision.
                 if w.synced {
-                    w.next = w.next.max(if failpoint::mutant!("eventsDoubled") {
-                        before
-                    } else {
-                        before + 1
-                    });
+                    let next = before + 1;
+                    let next = if failpoint::mutant!("eventsDoubled") { before } else { next };
+                    w.next = w.next.max(next);
                     if w.next <= self.revision {
                         w.synced = false;
                         self.unsynced.insert((w.next, (*stream, *id)));

@@ -114,9 +114,11 @@ impl Watcher {
     /// events up to it and none beyond. Returns `false` if its start revision is still in the
     /// future.
     pub fn is_synced_at(&self, revision: i64) -> bool {
-        (self.synced || failpoint::mutant!("progressEarly"))
-            && self.start <= revision
-            && self.next <= revision + 1
+        let in_range = self.start <= revision && self.next <= revision + 1;
+        if failpoint::mutant!("progressEarly") {
+            return in_range;
+        }
+        self.synced && in_range
     }
 
     /// Splits the response into fragments if the watcher requested that and the response reaches
@@ -213,8 +215,10 @@ impl Stream {
     }
 
     pub fn has_capacity(&self) -> bool {
+        if failpoint::mutant!("outboxUnbounded") {
+            return true;
+        }
         self.outbox.len() + self.reserved < self.outbox_max && self.outbox_bytes < OUTBOX_BYTES
-            || failpoint::mutant!("outboxUnbounded")
     }
 
     /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared
