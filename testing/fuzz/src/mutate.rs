@@ -180,10 +180,28 @@ impl Mutator {
         }
     }
 
+    /// Writes the low bytes of a boundary value at `at`, in either byte order.
     fn overwrite(&mut self, input: &mut [u8], at: usize) {
         let width = [1, 2, 4, 8][self.below(4)].min(input.len() - at);
         let number = self.boundary_value();
-        let bytes = if self.coin_flip() { number.to_le_bytes() } else { number.to_be_bytes() };
-        input[at..at + width].copy_from_slice(&bytes[..width]);
+        let field = &mut input[at..at + width];
+        field.copy_from_slice(&number.to_le_bytes()[..width]);
+        if !self.coin_flip() {
+            field.reverse();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwrite_writes_narrow_values_in_both_byte_orders() {
+        let mut mutator = Mutator::new(1);
+        let mut fields = vec![[0xaa; 4]; 10_000];
+        fields.iter_mut().for_each(|field| mutator.overwrite(field, 0));
+        assert!(fields.contains(&7_u32.to_le_bytes()));
+        assert!(fields.contains(&7_u32.to_be_bytes()));
     }
 }

@@ -418,14 +418,12 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
     snaps.remove_orphans(Some(6)).unwrap();
     assert!(
-        sim.list()
-            .iter()
-            .any(|p| p.ends_with("the database snapshot to be installed must be kept")),
-        "it is to be adopted"
+        sim.list().iter().any(|p| p.ends_with("0000000000000006.snap.db")),
+        "the database snapshot to be installed must be kept"
     );
     assert!(
-        !sim.list().iter().any(|p| p.ends_with("an orphaned database snapshot must be deleted")),
-        "nobody will ask for it"
+        !sim.list().iter().any(|p| p.ends_with("0000000000000004.snap.db")),
+        "an orphaned database snapshot must be deleted"
     );
     for name in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
         disk.open(&dir.join(name), disk::OpenOptions::create()).unwrap();

@@ -35,7 +35,10 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
             }
             Output::Read { request, .. } => {
                 completed += 1;
-                drop(checked_ok(member::read::run(member.applied(), request, &|_| true)));
+                match member::read::run(member.applied(), request, &|_| true) {
+                    Err(e @ store::Error::Fatal(_)) => return Err(e.to_string()),
+                    result => drop(checked_ok(result)),
+                }
             }
             Output::Flush(job) => {
                 let done = job.run(&|_| ()).map_err(|e| e.to_string())?;
@@ -169,17 +172,14 @@ fn calls(input: &[u8]) -> bool {
     let mut now_ms = 10_000;
     for responder in 10..12 {
         node.0.call(now_ms, responder, (*request).clone());
-        if checked_ok(drive(&mut node, now_ms)).is_none() {
-            return false;
-        }
+        drive(&mut node, now_ms).expect("a client request must not stop the member");
         now_ms += 1000;
-        if checked_ok(drive(&mut node, now_ms)).is_none() {
-            return false;
-        }
+        drive(&mut node, now_ms).expect("a client request must not stop the member");
     }
     let put = pb::PutRequest { key: bytes("after"), ..Default::default() };
     node.0.call(now_ms, 20, Request::Put(put));
-    drive(&mut node, now_ms).is_ok()
+    drive(&mut node, now_ms).expect("a client request must not stop the member");
+    true
 }
 
 // ---- watches ----

@@ -141,11 +141,14 @@ pub fn step(raw: &mut RawNode, message: Message) -> Vec<Message> {
     process_ready(raw)
 }
 
-/// Completes all pending storage work and returns the messages for peers.
+/// Completes all pending storage work and returns the messages for peers. Panics if a read is
+/// confirmed, because the caller would not see it.
 pub fn process_ready(raw: &mut RawNode) -> Vec<Message> {
     let mut out = Vec::new();
     while raw.has_ready() {
-        for message in raw.ready().messages {
+        let ready = raw.ready();
+        assert_eq!(ready.read_states, [], "a read was confirmed unexpectedly");
+        for message in ready.messages {
             match message.to {
                 LOCAL_APPEND_THREAD => out.extend(deliver(raw, message.responses)),
                 LOCAL_APPLY_THREAD => {

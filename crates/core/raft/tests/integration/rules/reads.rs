@@ -28,7 +28,8 @@ fn state(index: u64, context: &'static str) -> ReadState {
     ReadState { index, request_ctx: context.into() }
 }
 
-/// Requests a read index and returns the resulting heartbeat to follower 2.
+/// Requests a read index, checks that it is not confirmed yet, and returns the resulting heartbeat
+/// to follower 2.
 fn request_read(raw: &mut RawNode, context: &'static str) -> Message {
     raw.read_index(context.into());
     let heartbeats = of_kind(&process_ready(raw), MessageType::MsgHeartbeat);
@@ -152,7 +153,6 @@ fn removed_leader_needs_confirmation_for_reads() {
     step(&mut raw, acked);
     assert_eq!(raw.member_config().voters.ids(), [2]);
     let sent = request_read(&mut raw, "a");
-    assert_eq!(confirmed(&mut raw), [], "the remaining voter has not confirmed the read");
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [state(2, "a")]);
@@ -183,11 +183,20 @@ fn follower_forwards_read_and_receives_its_context() {
 #[test]
 fn pending_reads_are_dropped_on_step_down() {
     let mut raw = leader();
-    request_read(&mut raw, "a");
+    let sent = request_read(&mut raw, "a");
     let higher = from(2, MessageType::MsgHeartbeat, term(&raw) + 1);
-    step(&mut raw, higher);
+    raw.step(higher).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), []);
     assert_eq!(raw.leader(), 2);
+
+    raw.campaign();
+    process_ready(&mut raw);
+    let vote = from(2, MessageType::MsgVoteResp, term(&raw));
+    step(&mut raw, vote);
+    assert_eq!(raw.leader(), 1);
+    let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
+    raw.step(response).expect("the message is accepted");
+    assert_eq!(confirmed(&mut raw), [], "the read must not survive into a later term");
 }
 
 #[test]

@@ -235,6 +235,28 @@ fn snapshot_status_determines_next_probe_index() {
 }
 
 #[test]
+fn inactive_follower_gets_no_snapshot() {
+    let mut raw = voters(&[1, 2, 3])
+        .terms(&[1, 1, 1])
+        .commit(3)
+        .with(|c| c.check_quorum = true)
+        .build_leader();
+    raw.storage_mut().compact(3, 0, usize::MAX);
+    // Follower 2 needs a raft snapshot, but none is available before it goes silent.
+    let rejection = Message { index: 3, reject: true, ..ack(&raw, 2, 0) };
+    assert_eq!(step(&mut raw, rejection), []);
+    ticks(&mut raw, ELECTION_TICK);
+    let p = progress(&raw, 2);
+    assert_eq!((p.recent_active, p.is_paused(), p.next), (false, false, 1));
+
+    raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
+    raw.propose("x".into()).expect("the leader accepts proposals");
+    assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgSnap), []);
+    let alive = heartbeat_resp(&raw, 2);
+    assert_eq!(of_kind(&step(&mut raw, alive), MessageType::MsgSnap).len(), 1);
+}
+
+#[test]
 fn snapshot_older_than_compacted_index_is_not_sent() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 2, &[1, 2, 3]));
