@@ -101,7 +101,7 @@ pub fn oldest(prefix: &Bytes) -> pb::RangeRequest {
 pub fn newest_before(prefix: &Bytes, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest {
         sort_order: SortOrder::Descend as i32,
-        max_create_revision: revision - 1,
+        max_create_revision: revision.wrapping_sub(1),
         ..oldest(prefix)
     }
 }

@@ -331,7 +331,8 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
         let reason = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
         return Err(Error::NotADatabase { path: path.to_path_buf(), reason });
     }
-    Ok((meta, prev_meta))
+    // Page IDs are only known to give valid file offsets with their own meta's page size.
+    Ok((meta, prev_meta.filter(|prev| prev.page_size == meta.page_size)))
 }
 
 impl Inner {
@@ -463,5 +464,22 @@ impl Inner {
             ));
         }
         Ok(1 + u64::from(overflow))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_meta_with_another_page_size_is_ignored() {
+        let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX }).shared();
+        let open = || Db::open(disk.clone(), Path::new("/db"), Options::default()).unwrap();
+        let db = open();
+        let hwm = u64::MAX / 512;
+        let older = Meta { page_size: 512, root: hwm - 1, hwm, txid: 0, ..db.view().meta() };
+        db.0.file.write_at(&older.encode(1), 4096).unwrap();
+        drop(db);
+        open().check().unwrap();
     }
 }

@@ -50,7 +50,7 @@ impl Tokens {
                 self.sweep(now_ms);
                 self.known.insert(
                     token,
-                    Token { user, auth_revision, deadline_ms: now_ms + self.ttl_ms },
+                    Token { user, auth_revision, deadline_ms: now_ms.saturating_add(self.ttl_ms) },
                 );
             }
             TokenChange::UserInvalidated { user } => {
@@ -63,7 +63,7 @@ impl Tokens {
     /// Returns the user of a valid token, and resets the token's TTL.
     pub fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
-        known.deadline_ms = now_ms + self.ttl_ms;
+        known.deadline_ms = now_ms.saturating_add(self.ttl_ms);
         Some(User {
             name: known.user.clone(),
             revision: None,
@@ -130,5 +130,12 @@ mod tests {
         for bad in ["", "abc", "abc.", "abc.+1", "abc.1.2", "abc.x", "abc.18446744073709551616"] {
             assert_eq!(index(bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn token_with_maximum_ttl_never_expires() {
+        let mut tokens = Tokens::new(u64::MAX);
+        tokens.apply(assigned("a", "t.1"), 5);
+        assert_eq!(tokens.user("t.1", u64::MAX), user("a"));
     }
 }

@@ -390,7 +390,7 @@ impl RawNode {
     /// Returns all uncompacted entries after `index`, including unstable ones.
     pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         let log = &self.raft.log;
-        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX)
+        log.entries(log.first_index().max(index.saturating_add(1)), log.last_index() + 1, u64::MAX)
             .expect("the range is not compacted")
     }
 

@@ -900,7 +900,7 @@ impl RangeStream {
         let size = response.encoded_len();
         if size < self.max / 2 {
             self.chunk *= 2;
-        } else if size > self.max * 2 {
+        } else if size > self.max.saturating_mul(2) {
             self.chunk = (self.chunk / 2).max(1);
         }
         if let Some(last) = response.kvs.last() {

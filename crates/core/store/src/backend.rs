@@ -287,7 +287,9 @@ impl Backend {
 
 /// Parses a key of the `key` bucket into its revision and tombstone flag.
 pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
-    parse_revision(key).ok_or_else(|| {
+    // A negative number would sort after all valid revisions. `Store::open` limits `main`.
+    let in_range = |rev: &Rev| rev.main >= 0 && (0..i64::MAX).contains(&rev.sub);
+    parse_revision(key).filter(|(rev, _)| in_range(rev)).ok_or_else(|| {
         Error::Fatal(format!(
             "the key bucket contains b\"{}\", which is not a valid revision",
             key.escape_ascii()

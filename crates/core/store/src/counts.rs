@@ -113,7 +113,7 @@ impl Counts {
         let ttl = u64::try_from(ttl).unwrap_or(0);
         let bucket = (0..TTL_BOUNDS).take_while(|n| ttl > 1 << n).count();
         self.ttls[bucket] += 1;
-        self.ttl_sum += ttl;
+        self.ttl_sum = self.ttl_sum.saturating_add(ttl);
         self.leases_granted += 1;
     }
 

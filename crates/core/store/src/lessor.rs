@@ -108,8 +108,10 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
-        let checkpoint_ms =
-            self.checkpoint_ms.map(|every| now_ms + every).filter(|at| expires_ms > *at);
+        let checkpoint_ms = self
+            .checkpoint_ms
+            .map(|every| now_ms.saturating_add(every))
+            .filter(|at| expires_ms > *at);
         set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, checkpoint_ms);
     }
 
@@ -189,7 +191,7 @@ impl Lessor {
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
         let lease = self.leases.get(&id)?;
         Some(match lease.expires_ms {
-            Some(at) => (at as i64 - now_ms as i64) / 1000,
+            Some(at) => ((i128::from(at) - i128::from(now_ms)) / 1000) as i64,
             None => lease.ttl,
         })
     }
@@ -401,6 +403,20 @@ mod tests {
                 }
                 let first = model.values().flat_map(|p| [Some(p.due), p.checkpoint]).flatten().min();
                 prop_assert!(lessor.next_deadline() <= first && lessor.next_deadline().is_some() == first.is_some());
+            }
+        }
+    }
+
+    /// A TTL from a lease checkpoint or the backend has not passed the limit on granted TTLs.
+    #[test]
+    fn extreme_ttls_do_not_overflow() {
+        for ttl in [i64::MAX / 1000, i64::MAX / 1000 + 1, i64::MAX] {
+            for checkpoint_ms in [CHECKPOINT_MS, u64::MAX] {
+                let mut l = Lessor::new(Some(checkpoint_ms));
+                l.restore(1, ttl, ttl);
+                l.promote(10_000, 0);
+                assert!(l.time_to_live(1, 20_000) >= Some(i64::MAX / 1000 - 10), "{ttl}");
+                assert!(l.expired(20_000, 9).is_empty());
             }
         }
     }

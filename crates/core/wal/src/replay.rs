@@ -12,6 +12,10 @@ use std::path::Path;
 /// Maximum number of bytes to search for valid records after a torn record. Larger than a segment.
 const TORN_SCAN_BYTES_MAX: u64 = 256 << 20;
 
+/// Highest term, index or segment sequence number accepted from disk. It is far above what raft
+/// accepts from a peer, and far enough below `u64::MAX` that counting on cannot overflow.
+const COUNTER_MAX: u64 = 3 << 62;
+
 /// The state replayed from the WAL, starting at a raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
@@ -30,6 +34,15 @@ pub(crate) struct Location<'a> {
 }
 
 impl Location<'_> {
+    /// Fails if a term, index or sequence number exceeds `COUNTER_MAX`.
+    fn check_counter(&self, name: &str, value: u64) -> Result<(), WalError> {
+        if value > COUNTER_MAX {
+            let reason = format!("{name} {value} is out of range");
+            return Err(WalError::corrupt(self.path, self.offset, reason));
+        }
+        Ok(())
+    }
+
     fn corrupt(&self, e: &Malformed) -> WalError {
         WalError::corrupt(self.path, self.offset, e.to_string())
     }
@@ -50,6 +63,7 @@ pub(crate) fn scan(
 ) -> Result<End, WalError> {
     let mut end = End { offset: 0, crc: 0, torn: false };
     for (i, s) in segments.iter().enumerate() {
+        Location { path: &s.path, offset: 0 }.check_counter("sequence number", s.name.seq)?;
         let mut reader = Reader::new(&s.path, s.file.as_ref(), i + 1 == segments.len())?;
         loop {
             let offset = reader.offset();
@@ -182,13 +196,14 @@ impl<'a> Collector<'a> {
     /// the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then
     /// understates its last term and can vote for a candidate that lacks committed entries.
     fn entry(&mut self, location: &Location<'_>, entry: Entry) -> Result<(), WalError> {
+        location.check_counter("entry index", entry.index)?;
         self.last_index = entry.index;
         let (start, index) = (self.start, entry.index);
         let term_conflicts = index == start.index && start.term > 0 && entry.term != start.term;
         let is_older = index > start.index && entry.term < start.term;
         let follows_replaced = self.replaced.is_some_and(|last| last + 1 == index);
         self.replaced = Some(index).filter(|_| term_conflicts || is_older || follows_replaced);
-        let Some(position) = index.checked_sub(start.index + 1) else {
+        let Some(position) = index.checked_sub(start.index.saturating_add(1)) else {
             self.entries.clear();
             return Ok(());
         };
@@ -209,6 +224,7 @@ impl<'a> Collector<'a> {
     }
 
     fn snapshot(&mut self, location: &Location<'_>, s: &WalSnapshot) -> Result<(), WalError> {
+        location.check_counter("snapshot index", s.index)?;
         self.last_index = self.last_index.max(s.index);
         if s.index != self.start.index {
             return Ok(());
@@ -250,6 +266,7 @@ fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalEr
     if state.encode() != data {
         return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));
     }
+    location.check_counter("term", state.term)?;
     Ok(state)
 }
 

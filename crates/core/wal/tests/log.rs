@@ -665,3 +665,25 @@ fn zeroing_ahead_ignores_disk_full_but_not_io_errors() {
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), usize::from(succeeds));
     }
 }
+
+#[test]
+fn counters_that_would_overflow_are_reported_as_corruption() {
+    let cases: [fn(&mut Wal, &SharedDisk); 3] = [
+        |wal, _| wal.append(&HardState { term: u64::MAX, vote: 0, commit: 1 }, &[]).unwrap(),
+        |wal, _| wal.save_snapshot(&at(u64::MAX, 1)).unwrap(),
+        |_, disk| {
+            let path = |seq: u64| Path::new(DIR).join(format!("{seq:016x}-{:016x}.wal", 0));
+            disk.rename(&path(0), &path(u64::MAX)).unwrap();
+        },
+    ];
+    for corrupt in cases {
+        let (_sim, disk) = sim(1);
+        let mut wal = create(&disk).unwrap();
+        append_one_by_one(&mut wal, 1..=2);
+        corrupt(&mut wal, &disk);
+        wal.close().unwrap();
+        for snapshot in [start(), at(u64::MAX, 1)] {
+            assert!(matches!(open(&disk, &snapshot), Err(WalError::Corrupt { .. })));
+        }
+    }
+}

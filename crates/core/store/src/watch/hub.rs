@@ -523,7 +523,7 @@ impl Hub {
     ) {
         const FRAGMENT_ABOVE: usize = 512 << 10;
         self.events += events.len() as u64;
-        let limit = self.config.max_request_bytes + FRAGMENT_ABOVE;
+        let limit = self.config.max_request_bytes.saturating_add(FRAGMENT_ABOVE);
         let response = pb::WatchResponse {
             header: Some(self.header(revision)),
             watch_id,

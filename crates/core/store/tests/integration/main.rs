@@ -2,6 +2,7 @@
 
 mod auth;
 mod compaction;
+mod extreme_values;
 mod leases;
 mod previous_values;
 mod ranges;
