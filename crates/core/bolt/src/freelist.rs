@@ -8,6 +8,7 @@
 //! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged
 //! outside the database lock.
 
+use crate::Error;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents
@@ -47,6 +48,10 @@ pub(crate) struct TxFreelist {
 }
 
 impl Extents {
+    fn overlaps(&self, start: u64, len: u64) -> bool {
+        self.by_start.range(..start + len).next_back().is_some_and(|(first, n)| first + n > start)
+    }
+
     fn add(&mut self, mut start: u64, mut len: u64) {
         if len == 0 {
             return;
@@ -150,9 +155,27 @@ impl Freelist {
 
 impl TxFreelist {
     /// Makes pending pages allocatable. No view may still reference them.
-    pub fn release(&mut self, freed: Vec<Freed>) {
-        let extents = freed.into_iter().flat_map(|freed| freed.extents);
-        extents.for_each(|(start, len)| self.extents.add(start, len));
+    ///
+    /// # Errors
+    /// Fails if a page is already free, which a corrupted branch page can cause.
+    pub fn release(&mut self, freed: Vec<Freed>) -> Result<(), Error> {
+        for (start, len) in freed.into_iter().flat_map(|freed| freed.extents) {
+            if self.overlaps(start, len) {
+                return Err(Error::corrupt(start, 0, "page was freed twice"));
+            }
+            self.extents.add(start, len);
+        }
+        Ok(())
+    }
+
+    /// Returns whether any of the `len` pages from `start` is allocatable.
+    pub fn overlaps(&self, start: u64, len: u64) -> bool {
+        self.extents.overlaps(start, len)
+    }
+
+    /// Returns the extents that this transaction freed, as `(start, length)`.
+    pub fn freed(&self) -> &[(u64, u64)] {
+        &self.freed.extents
     }
 
     /// Allocates `n` contiguous pages and returns the ID of the first.
@@ -193,7 +216,7 @@ mod tests {
 
     fn begin(free: &mut Freelist, oldest: u64) -> TxFreelist {
         let (mut tx_free, released) = free.begin(oldest);
-        tx_free.release(released);
+        tx_free.release(released).unwrap();
         tx_free
     }
 
@@ -234,5 +257,14 @@ mod tests {
         assert_eq!(extents, before.1);
         free.rollback(extents);
         assert_eq!((free.pinned(0), free.pages()), (1, 2 * before.0 + 1));
+    }
+
+    #[test]
+    fn page_freed_twice_is_reported() {
+        let mut free = Freelist::default();
+        free.add(10, 3);
+        free.add_pending(1, 12, 2);
+        let (mut tx_free, released) = free.begin(1);
+        assert!(tx_free.release(released).is_err());
     }
 }

@@ -104,6 +104,13 @@ impl Node {
         self.size() <= page_size / 4 || self.len() < keys
     }
 
+    fn is_sorted(&self) -> bool {
+        match &self.kind {
+            Kind::Leaf(items) => items.is_sorted_by(|a, b| a.key < b.key),
+            Kind::Branch(children) => children.is_sorted_by(|a, b| a.0 < b.0),
+        }
+    }
+
     fn first_key(&self) -> Bytes {
         match &self.kind {
             Kind::Leaf(items) => items.first().map(|i| i.key.clone()),
@@ -307,6 +314,10 @@ impl Node {
     /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits
     /// the padding.
     pub fn encode(&self, id: u64, page_size: usize) -> Result<Vec<u8>, Error> {
+        // This is not an assertion, because merging with a corrupted sibling can break the order.
+        if !self.is_sorted() {
+            return Err(Error::corrupt(id, 0, "the keys to write are out of order"));
+        }
         let len = self.size();
         let pages = len.div_ceil(page_size);
         let mut out = vec![0; if page_size == 1 { len } else { pages * page_size }];

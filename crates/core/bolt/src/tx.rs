@@ -73,7 +73,8 @@ impl Pages {
     }
 
     pub fn write(&mut self, id: u64, node: Node) {
-        self.dirty.insert(id, node);
+        let replaced = self.dirty.insert(id, node);
+        assert!(replaced.is_none(), "page {id} was allocated twice");
     }
 
     pub fn read(&self, id: u64) -> Result<Arc<Page>, Error> {
@@ -112,6 +113,26 @@ impl Pages {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the pages that this transaction replaces were in use. A violation is an error
+    /// and not a panic, because their IDs come from branch pages, which may be corrupted.
+    fn check_freed(&self) -> Result<(), Error> {
+        for &(start, len) in self.free.freed() {
+            let end = start + len;
+            let is_dirty = self.dirty.range(start..end).next().is_some();
+            if end > self.hwm || is_dirty || self.free.overlaps(start, len) {
+                return Err(Error::corrupt(start, 0, "the tree references a free page"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Asserts that the `len` pages from `id` are allocated data pages.
+    fn assert_writable(&self, id: u64, len: u64) {
+        assert!(id >= 2, "cannot write a node to meta page {id}");
+        assert!(id + len <= self.hwm, "page {id} extends past the high-water mark {}", self.hwm);
+        assert!(!self.free.overlaps(id, len), "cannot write page {id}, which is on the freelist");
     }
 
     /// Publishes `meta`, which must be durable, so that new views see the transaction.
@@ -176,7 +197,7 @@ impl WriteTx {
         };
         let mut pages =
             Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
-        pages.free.release(released);
+        pages.free.release(released).inspect_err(|_| db.state().poisoned = true)?;
         // The root bucket is small (etcd has ten buckets), so every transaction decodes and
         // rewrites it.
         let root = pages.take(meta.root)?;
@@ -374,12 +395,17 @@ impl WriteTx {
 
     fn write_pages(&mut self, meta: &Meta, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         let size = self.db.page_size as u64;
+        let current = self.db.state().meta;
+        assert_eq!(meta.txid, current.txid + 1, "transactions must commit in order");
+        self.pages.check_freed()?;
         self.reserve(meta.hwm * size)?;
         let dirty = std::mem::take(&mut self.pages.dirty);
         let mut run: Vec<u8> = Vec::new();
         let (mut at, mut unsynced) = (0, 0);
         for (id, node) in dirty {
             let bytes = node.encode(id, self.db.page_size)?;
+            self.pages.assert_writable(id, bytes.len() as u64 / size);
+            assert!(id * size >= at + run.len() as u64, "page {id} overlaps the previous node");
             self.db.invalidate(id);
             for inner in 1..bytes.len() as u64 / size {
                 self.db.invalidate(id + inner);
@@ -601,5 +627,46 @@ impl Db {
         let options = Options { page_size: Some(self.page_size()), ..self.0.options.clone() };
         let target = Db::open(disk, path, Options { read_only: false, ..options })?;
         self.copy_to(&target, &|_| ())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begin() -> WriteTx {
+        let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX }).shared();
+        Db::open(disk, Path::new("/db"), Options::default()).unwrap().begin().unwrap()
+    }
+
+    #[test]
+    #[should_panic(expected = "meta page 1")]
+    fn node_is_not_written_to_a_meta_page() {
+        let mut tx = begin();
+        tx.pages.write(1, Node::empty());
+        drop(tx.commit());
+    }
+
+    #[test]
+    #[should_panic(expected = "past the high-water mark")]
+    fn node_is_not_written_past_the_high_water_mark() {
+        let mut tx = begin();
+        tx.pages.write(99, Node::empty());
+        drop(tx.commit());
+    }
+
+    #[test]
+    fn page_of_the_previous_commit_is_not_overwritten() {
+        let mut tx = begin();
+        tx.pages.write(tx.meta.root, Node::empty());
+        assert!(tx.commit().unwrap_err().to_string().contains("references a free page"));
+    }
+
+    #[test]
+    fn unsorted_keys_are_not_written() {
+        let mut tx = begin();
+        let item = |key: &'static str| Item { key: key.into(), value: Bytes::new(), flags: 0 };
+        tx.root.kind = Kind::Leaf(vec![item("b"), item("a")]);
+        assert!(tx.commit().unwrap_err().to_string().contains("out of order"));
     }
 }

@@ -117,7 +117,8 @@ impl WalWriter {
     ///
     /// # Panics
     /// If the task records a raft snapshot beyond the commit index, because WAL readers would
-    /// ignore that record.
+    /// ignore that record. Also if it overwrites committed entries, or if its entries and hard
+    /// state contradict each other or the WAL.
     pub fn execute(&mut self, task: WalTask) -> Result<(), Fatal> {
         match task {
             WalTask::Append(message) => self.append(message),
@@ -148,6 +149,12 @@ impl WalWriter {
     /// commits it. Readers ignore a record beyond the commit index, so a crash in between has no
     /// effect.
     fn save_received_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Fatal> {
+        assert!(
+            snapshot.metadata.index > self.hard_state.commit,
+            "received snapshot {} would discard entries committed up to {}",
+            snapshot.metadata.index,
+            self.hard_state.commit
+        );
         failpoint::point!("raftBeforeSaveSnap");
         self.snapshotter.save(&snapshot)?;
         let metadata = snapshot.metadata;
@@ -170,6 +177,7 @@ impl WalWriter {
         if !changed && entries.is_empty() {
             return Ok(());
         }
+        self.assert_consistent(if changed { state } else { self.hard_state }, entries);
         self.wal.append(
             if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } },
             entries,
@@ -182,6 +190,19 @@ impl WalWriter {
             self.hard_state = state;
         }
         Ok(())
+    }
+
+    /// Asserts that `entries` agree with the stored hard state and with `state`, which follows
+    /// them.
+    fn assert_consistent(&self, state: HardState, entries: &[Entry]) {
+        if let Some(Entry { index, .. }) = entries.first() {
+            assert!(*index > self.hard_state.commit, "cannot overwrite committed entry {index}");
+        }
+        if let Some(Entry { index, term, .. }) = entries.last() {
+            assert!(*term <= state.term, "entry {index} has term {term}, ahead of {state:?}");
+        }
+        let last = entries.last().map_or(self.wal.last_index(), |entry| entry.index);
+        assert!(state.commit <= last, "{state:?} commits past the end of the WAL at {last}");
     }
 
     /// Syncs the WAL if required, and returns the result of all tasks since the previous call.

@@ -745,6 +745,7 @@ impl Store {
     /// # Errors
     /// Returns `Fatal` if the change or its context cannot be decoded.
     pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ConfChangeResult, Error> {
+        assert!(self.partial.is_none(), "the previous entry is still partially applied");
         let fatal = |e: &dyn std::fmt::Display| {
             Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index))
         };

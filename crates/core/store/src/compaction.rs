@@ -98,6 +98,10 @@ impl Store {
     /// Starts a compaction, or queues it after the running one. As in Go etcd, the running
     /// compaction keeps its hash, but no hash is stored for a queued one.
     pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
+        assert!(
+            revision <= self.state.compact_revision,
+            "cannot compact to {revision} while older revisions are still readable"
+        );
         if self.compaction.is_some() {
             self.next_compaction = Some(revision);
             return;

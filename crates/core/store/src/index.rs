@@ -101,13 +101,13 @@ impl KeyIndex {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
                 _ => (rev.main, 1),
             };
-            extend(slot, Item { rev, created, version });
+            append(slot, Item { rev, created, version });
             (created, version)
         })
     }
 
     pub fn tombstone(&mut self, key: &[u8], rev: Rev) {
-        self.0.update(key, |slot| extend(slot, Item { rev, created: 0, version: 0 }));
+        self.0.update(key, |slot| append(slot, Item { rev, created: 0, version: 0 }));
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
@@ -228,6 +228,14 @@ impl KeepSet {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+}
+
+/// Adds the revision of a new write, which must be the key's latest.
+fn append(slot: &mut Option<KeyHistory>, item: Item) {
+    if let Some(KeyHistory { last, .. }) = slot {
+        assert!(item.rev > last.rev, "{item:?} does not follow the key's latest {last:?}");
+    }
+    extend(slot, item);
 }
 
 fn extend(slot: &mut Option<KeyHistory>, item: Item) {

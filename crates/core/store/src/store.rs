@@ -70,6 +70,8 @@ pub struct Store {
     frozen_bytes: usize,
     /// The consistent index in the backend, or the one that the running flush will write.
     frozen_index: u64,
+    /// The revision as of the last durable flush.
+    flushed_revision: i64,
     /// Size of the backend file, excluding the running flush.
     file: FileSize,
 }
@@ -164,10 +166,12 @@ impl Store {
             dirty_bytes: 0,
             frozen_bytes: 0,
             frozen_index: 0,
+            flushed_revision: 0,
             file,
         };
         store.restore_metadata()?;
         store.restore_keys()?;
+        store.flushed_revision = store.state.revision;
         Ok(store)
     }
 
@@ -517,6 +521,7 @@ impl Store {
         if !self.is_dirty() && sweep.is_none() {
             return None;
         }
+        self.assert_flushable();
         let index_before = std::mem::replace(&mut self.frozen_index, self.state.index);
         assert!(self.state.backend.frozen.is_empty(), "another flush is in progress");
         failpoint::point!("commitBeforePreCommitHook");
@@ -539,7 +544,27 @@ impl Store {
         if failpoint::mutant!("publishedBeforeDurable") {
             self.state.backend.frozen = Layer::default();
         }
-        Some(Flush { layer, db: self.db.clone(), index_before, sweep, swept: None })
+        let revision = self.state.revision;
+        Some(Flush { layer, db: self.db.clone(), index_before, revision, sweep, swept: None })
+    }
+
+    /// Asserts that flushing the active overlay only moves the backend forward.
+    fn assert_flushable(&self) {
+        let Applied { index, revision, compact_revision, .. } = self.state;
+        let (frozen, flushed) = (self.frozen_index, self.flushed_revision);
+        assert!(index >= frozen, "the consistent index regresses from {frozen} to {index}");
+        assert!(revision >= flushed, "the revision regresses from {flushed} to {revision}");
+        assert!(compact_revision <= revision, "future revision {compact_revision} is compacted");
+        let records = &self.state.backend.active.revs;
+        if let Some((first, _)) = records.iter().next() {
+            assert!(first.main > flushed, "{first:?} rewrites history flushed up to {flushed}");
+            assert!(index > frozen, "{first:?} was written without advancing the consistent index");
+        }
+        let next = Rev { main: revision + 1, sub: 0 };
+        assert!(
+            records.range_from(&next).next().is_none(),
+            "a record is newer than the current revision {revision}"
+        );
     }
 
     /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the
@@ -564,6 +589,7 @@ impl Store {
         }
         self.state.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
+        self.flushed_revision = flush.revision;
         self.refresh_view();
         Ok(())
     }
@@ -635,6 +661,8 @@ pub struct Flush {
     db: Db,
     /// The store's `frozen_index` before this flush, restored if the flush is aborted.
     index_before: u64,
+    /// The store's revision when the overlay was frozen.
+    revision: i64,
     sweep: Option<Sweep>,
     swept: Option<SweepResult>,
 }
@@ -769,4 +797,38 @@ impl Defragment {
 
 fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Error + '_ {
     move |e| Error::Fatal(format!("defragment: {}: {e}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flush_that_breaks_an_invariant_panics() {
+        fn add_record(store: &mut Store, main: i64) {
+            store.set_record(Rev { main, sub: 0 }, Record { tombstone: true, value: Bytes::new() });
+        }
+        type Case = (fn(&mut Store), &'static str);
+        let cases: [Case; 5] = [
+            (|s| s.state.index = 4, "consistent index regresses"),
+            (|s| s.state.revision = 4, "revision regresses"),
+            (|s| s.state.compact_revision = 6, "is compacted"),
+            (|s| add_record(s, 5), "rewrites history"),
+            (|s| add_record(s, 6), "newer than the current revision"),
+        ];
+        for (corrupt, expected) in cases {
+            let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX });
+            let mut store =
+                Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
+            (store.state.index, store.state.revision) = (5, 5);
+            let flush = store.freeze().unwrap();
+            store.finish_flush(flush).unwrap();
+            store.state.index = 6;
+            corrupt(&mut store);
+            let freeze = std::panic::AssertUnwindSafe(|| drop(store.freeze()));
+            let message =
+                std::panic::catch_unwind(freeze).unwrap_err().downcast::<String>().unwrap();
+            assert!(message.contains(expected), "{message}");
+        }
+    }
 }

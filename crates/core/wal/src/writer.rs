@@ -134,8 +134,15 @@ impl Wal {
     }
 
     /// Buffers entries, then the hard state unless it is empty. Durable after [`Wal::sync`].
+    ///
+    /// # Panics
+    /// Panics if the entries leave a gap or their terms decrease, or if the hard state regresses.
     pub fn append(&mut self, state: &HardState, entries: &[Entry]) -> Result<(), WalError> {
         self.check_not_poisoned()?;
+        self.assert_contiguous(entries);
+        if !state.is_empty() {
+            self.assert_no_regression(state);
+        }
         for entry in entries {
             self.cut_if_needed(entry.data.len())?;
             self.encoder.entry(entry)?;
@@ -148,6 +155,39 @@ impl Wal {
             self.hard_state = *state;
         }
         self.flush_if_large()
+    }
+
+    /// Asserts that `entries` continue or overwrite the WAL in order.
+    ///
+    /// Terms are compared only within the batch. A torn write can keep entries but lose the hard
+    /// state with their term, so the WAL may already hold a higher term than the member's.
+    fn assert_contiguous(&self, entries: &[Entry]) {
+        let Some((first, rest)) = entries.split_first() else { return };
+        assert!(
+            (1..=self.last_index + 1).contains(&first.index),
+            "entry {} does not continue the WAL, which ends at {}",
+            first.index,
+            self.last_index
+        );
+        for (prev, entry) in entries.iter().zip(rest) {
+            assert_eq!(entry.index, prev.index + 1, "WAL entries are not contiguous");
+            assert!(entry.term >= prev.term, "the term decreases at entry {}", entry.index);
+        }
+    }
+
+    fn assert_no_regression(&self, new: &HardState) {
+        let old = &self.hard_state;
+        assert!(new.term >= old.term, "the term regresses from {old:?} to {new:?}");
+        assert!(new.commit >= old.commit, "the commit index regresses from {old:?} to {new:?}");
+        assert!(
+            new.term > old.term || old.vote == 0 || new.vote == old.vote,
+            "the vote changes within a term from {old:?} to {new:?}"
+        );
+    }
+
+    /// Returns the index of the last appended entry, or of a later snapshot record beyond it.
+    pub fn last_index(&self) -> u64 {
+        self.last_index
     }
 
     /// Writes buffered records to the file without syncing it.
@@ -340,6 +380,7 @@ impl Wal {
     /// Closes the tail segment and starts the next one. Everything appended must already be
     /// durable.
     fn cut(&mut self) -> Result<(), WalError> {
+        assert!(self.encoder.buffer.is_empty(), "cannot cut a segment with buffered records");
         let tail = self.tail();
         tail.file.set_len(self.offset).map_err(io_at(&tail.path, "truncate"))?;
         if !failpoint::mutant!("fullSegmentSyncSkipped") {

@@ -339,7 +339,7 @@ fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash,
     assert_eq!(replay.entries, all[..replay.entries.len()], "{crash:?} after {n}");
     assert_eq!(replay.metadata, metadata());
     let next = entry(2, replay.entries.len() as u64 + 1, 300);
-    wal.append(&HardState { term: 2, vote: 1, commit: 0 }, std::slice::from_ref(&next)).unwrap();
+    wal.append(&HardState { term: 2, ..replay.hard_state }, std::slice::from_ref(&next)).unwrap();
     wal.sync().unwrap();
     sim.reboot(Crash::Lose);
     let after = Wal::read_only(disk, Path::new(DIR), &start()).unwrap();
@@ -685,5 +685,29 @@ fn counters_that_would_overflow_are_reported_as_corruption() {
         for snapshot in [start(), at(u64::MAX, 1)] {
             assert!(matches!(open(&disk, &snapshot), Err(WalError::Corrupt { .. })));
         }
+    }
+}
+
+#[test]
+fn append_that_breaks_an_invariant_panics_before_writing() {
+    let state = HardState { term: 2, vote: 1, commit: 1 };
+    for (next, entries, expected) in [
+        (state, vec![entry(2, 0, 1)], "does not continue"),
+        (state, vec![entry(2, 3, 1)], "does not continue"),
+        (state, vec![entry(2, 2, 1), entry(2, 4, 1)], "not contiguous"),
+        (state, vec![entry(2, 2, 1), entry(1, 3, 1)], "term decreases"),
+        (HardState { term: 1, ..state }, vec![entry(1, 2, 1)], "term regresses"),
+        (HardState { commit: 0, ..state }, vec![], "commit index regresses"),
+        (HardState { vote: 2, ..state }, vec![], "vote changes"),
+    ] {
+        let (_sim, disk) = sim(1);
+        let mut wal = create(&disk).unwrap();
+        wal.append(&state, &[entry(1, 1, 1)]).unwrap();
+        let append = std::panic::AssertUnwindSafe(|| wal.append(&next, &entries));
+        let message = std::panic::catch_unwind(append).unwrap_err().downcast::<String>().unwrap();
+        assert!(message.contains(expected), "{message}");
+        wal.close().unwrap();
+        let replay = open(&disk, &start()).unwrap().1;
+        assert_eq!((replay.hard_state, replay.entries.len()), (state, 1));
     }
 }

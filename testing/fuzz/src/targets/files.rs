@@ -119,11 +119,9 @@ fn wal_corpus() -> Vec<Vec<u8>> {
     wal.sync().expect("failed to sync the WAL");
     wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) })
         .expect("failed to write a snapshot record");
-    wal.append(
-        &HardState { term: 1, vote: 1, commit: 19 },
-        &[entry(20, vec![]), entry(20, b"again".to_vec())],
-    )
-    .expect("failed to append to the WAL");
+    wal.append(&HardState::default(), &[entry(20, vec![])]).expect("failed to append to the WAL");
+    wal.append(&HardState { term: 1, vote: 1, commit: 19 }, &[entry(20, b"again".to_vec())])
+        .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let segment = read(&disk, Path::new(SEGMENT));
@@ -153,8 +151,8 @@ fn wal_segment(input: &[u8]) -> bool {
         "read-only and read-write replay should return the same entries"
     );
     let index = replay.entries.last().map_or(0, |e| e.index) + 1;
-    wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())])
-        .expect("failed to append to the WAL");
+    let state = HardState { term: replay.hard_state.term.max(9), ..replay.hard_state };
+    wal.append(&state, &[entry(index, b"new".to_vec())]).expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let (_, reopened) = Wal::open(disk, Path::new(WAL), &origin(), wal_options())

@@ -69,6 +69,14 @@ pub(super) fn new_cluster(
 
 /// Returns the new hard state and the conf change entries to append after the committed entries.
 fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry>), Fatal> {
+    let last = replay.entries.last().map_or(local.index, |entry| entry.index);
+    if replay.hard_state.commit > last {
+        return Err(Fatal::new(format!(
+            "--force-new-cluster: commit index {} is past the end of the WAL at {last}; use \
+             another member, or restore a snapshot (etcdutl snapshot restore)",
+            replay.hard_state.commit
+        )));
+    }
     let mut member_set = MemberSet::new(local.conf);
     let mut commit = replay.hard_state.commit.max(local.index);
     let unapplied = replay.entries.iter().filter(|entry| entry.index > local.index);
@@ -225,5 +233,21 @@ mod tests {
         assert!(plan(&log, &local).unwrap_err().to_string().contains("was removed"));
         let log = replay(0, &[]);
         assert!(plan(&log, &LocalState { removed: true, ..local }).is_err());
+    }
+
+    #[test]
+    fn commit_index_past_the_end_of_the_wal_is_rejected() {
+        let conf = &ConfState { voters: vec![1, 2], ..ConfState::default() };
+        let local = LocalState {
+            member_id: 1,
+            cluster_id: 1,
+            peer_urls: &[],
+            conf,
+            index: 0,
+            removed: false,
+        };
+        for commit in [1, 2, u64::MAX] {
+            assert_eq!(plan(&replay(commit, &[None]), &local).is_ok(), commit == 1);
+        }
     }
 }

@@ -200,9 +200,9 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
     )
     .unwrap();
     let last = replay.entries.last().unwrap().index;
-    let entry =
-        |index| Entry { term: 1, index, kind: EntryKind::Normal, data: vec![7; 3000].into() };
-    let state = HardState { term: 1, vote: 1, commit: last + 2 };
+    let term = replay.hard_state.term;
+    let entry = |index| Entry { term, index, kind: EntryKind::Normal, data: vec![7; 3000].into() };
+    let state = HardState { commit: last + 2, ..replay.hard_state };
     wal.append(&state, &[entry(last + 1), entry(last + 2)]).unwrap();
     wal.sync().unwrap();
     drop(wal);
