@@ -117,7 +117,9 @@ impl<T> Member<T> {
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let from_self = message.from == self.member_id && !forwarded;
         let misaddressed = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
-        let invalid = misaddressed || from_self || message.from == 0;
+        // Raft trusts messages from the IDs of its local storage threads.
+        let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD).contains(&message.from);
+        let invalid = misaddressed || from_self || from_reserved_id;
         if invalid
             || self.stopping
             || self.applied.is_removed(message.from)

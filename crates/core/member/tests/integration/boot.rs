@@ -373,3 +373,24 @@ fn later_conf_change_implies_earlier_one_is_committed() {
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4]);
 }
+
+#[test]
+fn peer_cannot_mark_entries_as_durable() {
+    let disk = disk();
+    let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
+    member
+        .receive(append_after_bootstrap(3, vec![Entry { term: 2, index: 4, ..Entry::default() }]));
+    member.receive(Message {
+        kind: MessageType::MsgStorageAppendResp,
+        from: raft::LOCAL_APPEND_THREAD,
+        to: 1,
+        term: 2,
+        index: 4,
+        log_term: 2,
+        ..Message::default()
+    });
+    member.step_with(&mut wal_writer).unwrap();
+    drop((member, wal_writer));
+    crash(&disk);
+    assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), 4);
+}
