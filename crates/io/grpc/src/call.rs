@@ -20,7 +20,7 @@ use crate::metrics::{self, calls::CallMetrics};
 use crate::response_body::{Body, StreamOptions, error_response, ok_response, trailers_only};
 use crate::responses::{self, Unsent};
 use crate::services::status;
-use crate::slow_log::{self, LogRecord};
+use crate::slow_log::LogRecord;
 use api::wire::DecodeError;
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode};
@@ -178,7 +178,6 @@ impl<M: MemberApi> ActiveCall<M> {
         }
         match outcome {
             Ok(body) => {
-                call_metrics.trace_event(|| "OK".to_owned());
                 call_metrics.sent(1, body.message_bytes());
                 call_metrics.end(Code::Ok);
             }
@@ -279,11 +278,6 @@ impl<M: MemberApi> ActiveCall<M> {
             message.len() + decoded_footprint(self.method.name, &message) + caller.token_len(),
         )?;
         self.log_record.set_request(&message);
-        if let Some(call_metrics) = &self.call_metrics {
-            call_metrics.trace_event(|| {
-                format!("recv: {}", slow_log::content(&call_metrics.method(), &message))
-            });
-        }
         self.step = match &self.method.kind {
             Kind::Unary(codec) => {
                 let request = (codec.decode)(message).map_err(|e| malformed(&e))?;

@@ -117,10 +117,9 @@ pub fn proc_files(text: &str) -> bool {
     crate::metrics::parses_proc_file(text)
 }
 
-/// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a
-/// list.
-pub fn debug_pages(query: &str) -> bool {
-    crate::debug::parses_query(query)
+/// Parses a `/debug/pprof/symbol` request, and returns whether it contains addresses.
+pub fn symbol_addresses(query: &str) -> bool {
+    crate::debug::pprof::addresses(query).count() > 0
 }
 
 /// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame

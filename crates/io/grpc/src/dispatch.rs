@@ -165,11 +165,8 @@ fn admit<M: MemberApi, B>(
     let (index, method) = find_indexed(path).map_err(with_http_ok)?;
     let mut call_metrics = CallMetrics::begin(index);
     calls::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
-    let (is_traced, tracer) =
-        (server.http.traces || server.http.tracer.is_some(), server.http.tracer.as_deref());
-    if let Some(call_metrics) = call_metrics.as_mut().filter(|_| is_traced) {
-        let timeout = parse_grpc_timeout(fields.timeout).ok().flatten();
-        call_metrics.start_tracing(tracer, &fields.origin(conn), conn.remote.as_deref(), timeout);
+    if let (Some(tracer), Some(call_metrics)) = (&server.http.tracer, &mut call_metrics) {
+        call_metrics.start_span(&**tracer, &fields.origin(conn));
     }
     let checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
         let malformed = |err| Status::internal(format!("malformed grpc-timeout: {err}"));

@@ -56,8 +56,6 @@ pub struct HttpConfig {
     pub extensive_metrics: bool,
     /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
     pub profiles: bool,
-    /// Whether `/debug/requests` and `/debug/events` are served (debug log level).
-    pub traces: bool,
     /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
     pub log_headers: bool,
     /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
@@ -72,7 +70,6 @@ impl Default for HttpConfig {
             host_whitelist: Vec::new(),
             extensive_metrics: false,
             profiles: false,
-            traces: false,
             log_headers: false,
             tracer: None,
         }

@@ -459,10 +459,7 @@ where
     fn trailers(&mut self) -> Option<HeaderMap> {
         if let (Phase::Ended(status), Some(call_metrics)) = (&self.phase, &mut self.call_metrics) {
             match status.code() {
-                Code::Ok => {
-                    call_metrics.trace_event(|| "OK".to_owned());
-                    call_metrics.end(Code::Ok);
-                }
+                Code::Ok => call_metrics.end(Code::Ok),
                 _ => call_metrics.fail(status),
             }
         }

@@ -244,9 +244,6 @@ pub async fn serve<M: MemberApi>(
     if http.extensive_metrics {
         crate::metrics::measure_latencies();
     }
-    if http.traces {
-        crate::debug::remember();
-    }
     let graceful = GracefulShutdown::new();
     let state = ServerState { services: Services(member), limits, http, stop: stop.clone() };
     let (builders, handshakes) =

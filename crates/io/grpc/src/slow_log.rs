@@ -169,11 +169,6 @@ fn format_request(method: &str, request: &Bytes) -> Option<String> {
     .ok()
 }
 
-/// Formats a key-value request for the log. For any other request, returns only its size.
-pub(crate) fn content(method: &str, request: &Bytes) -> String {
-    format_request(method, request).unwrap_or_else(|| format!("{} bytes", request.len()))
-}
-
 /// Returns the statistics of a transaction, counting only the branch that was executed.
 fn txn_stats(r: &pb::TxnRequest, summary: ResponseSummary) -> RequestStats {
     if summary == ResponseSummary::NONE {

@@ -410,7 +410,6 @@ pub fn serve(
         host_whitelist: config.host_whitelist.clone(),
         extensive_metrics: config.metrics == "extensive",
         profiles: init_profiling(config),
-        traces: config.log_level == DEBUG,
         log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
         tracer: spans,
     });

@@ -1,5 +1,5 @@
-//! Tests the `/debug/` endpoints against Go etcd 3.7: when they are enabled, the request and event
-//! pages, and pprof profiles. The `log_events` module tests log output.
+//! Tests the `/debug/` endpoints against Go etcd 3.7: when they are enabled, and pprof
+//! profiles. The `log_events` module tests log output.
 
 mod log_events;
 
@@ -18,7 +18,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const SECRET: &str = "planted-secret";
 
 /// Returns the oxetcd binary, followed by Go etcd's if it is available.
 fn programs() -> Vec<PathBuf> {
@@ -41,6 +40,8 @@ fn debug_endpoints_depend_on_log_level_and_enable_pprof() {
         ] {
             let data = dir.join(&format!("data{n}{flag}"));
             let server = Launch::new(etcd, &data).with_flags(&[flag]).start();
+            // Only Go etcd has the request and event pages.
+            let calls = if n == 0 { 404 } else { calls };
             let codes =
                 ["/debug/pprof/", "/debug/pprof/cmdline", "/debug/requests", "/debug/events"]
                     .map(|path| get(&server, path).status);
@@ -50,136 +51,6 @@ fn debug_endpoints_depend_on_log_level_and_enable_pprof() {
             let expected = if profiles == 200 { 307 } else { 404 };
             assert_eq!(get(&server, "/debug/pprof").status, expected);
         }
-    }
-}
-
-/// Returns an HTML page's text from its first heading on, with tags removed and whitespace
-/// collapsed.
-fn page_text(page: &str) -> String {
-    let body = page.split_once("<h1>").map_or(page, |(_, body)| body);
-    let texts = body.split('<').map(|chunk| chunk.split_once('>').map_or(chunk, |(_, text)| text));
-    let text: String = texts.flat_map(|text| [text, " "]).collect();
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-/// Polls a page until `is_ready` accepts it, because a call is recorded as finished shortly after
-/// its response is sent.
-fn wait_for_page(server: &Server, path: &str, is_ready: impl Fn(&str) -> bool) -> String {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let reply = get(server, path);
-        assert_eq!(
-            (reply.status, reply.headers["content-type"].as_str()),
-            (200, "text/html; charset=utf-8")
-        );
-        if is_ready(&reply.body) {
-            return reply.body;
-        }
-        assert!(Instant::now() < deadline, "{path}: {}", reply.body);
-        std::thread::yield_now();
-    }
-}
-
-/// Sends successful requests and a failing one, then returns an open watch stream.
-async fn send_sample_requests(server: &Server) -> oxetcd_e2e::wire::Stream {
-    let client = Wire::connect(&server.client_url()).await;
-    let put: Result<pb::PutResponse, _> =
-        client.unary(request::PUT, &request::put("key", SECRET)).await;
-    put.expect("put failed");
-    let range: Result<pb::RangeResponse, _> =
-        client.unary(request::RANGE, &request::get("key")).await;
-    assert_eq!(range.expect("range request failed").count, 1);
-    let compact = pb::CompactionRequest { revision: 100, ..Default::default() };
-    let compacted: Result<pb::CompactionResponse, _> =
-        client.unary(request::COMPACT, &compact).await;
-    compacted.expect_err("compacting a future revision should fail");
-    let user =
-        pb::AuthUserAddRequest { name: "u".into(), password: SECRET.into(), ..Default::default() };
-    let added: Result<pb::AuthUserAddResponse, _> =
-        client.unary("/etcdserverpb.Auth/UserAdd", &user).await;
-    added.expect("failed to add the user");
-    let mut watch = client.stream(
-        request::WATCH,
-        request::create(request::watch("key", "")).encode_to_vec().into(),
-        &[],
-    );
-    watch.next::<pb::WatchResponse>().await.expect("failed to create the watch");
-    watch
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn request_page_matches_go_with_secrets_redacted() {
-    let dir = TempDir::new("debug-requests");
-    let mut seen = Vec::new();
-    for (n, etcd) in programs().iter().enumerate() {
-        let data = dir.join(&format!("data{n}"));
-        let server =
-            Launch::new(etcd, &data).with_flags(&["--log-level=debug", "--bcrypt-cost=4"]).start();
-        let watch = send_sample_requests(&server).await;
-        let family = "fam=grpc.Recv.etcdserverpb.KV";
-        // Wait until all three KV calls are listed as finished.
-        let titles = |page: &str| page.matches("<td>/etcdserverpb.KV/").count();
-        wait_for_page(&server, &format!("/debug/requests?{family}&b=0"), |page| titles(page) == 3);
-        let idle = "grpc.Recv.etcdserverpb.Auth [0 active]";
-        let status = page_text(&wait_for_page(&server, "/debug/requests", |page| {
-            page_text(page).contains(idle)
-        }));
-        let failed =
-            wait_for_page(&server, &format!("/debug/requests?{family}&b=8&exp=1"), |page| {
-                page.contains("Completed Requests")
-            });
-        let failed: Vec<String> = [
-            "Family: grpc.Recv.etcdserverpb.KV",
-            "[Normal/Expanded]",
-            "/etcdserverpb.KV/Compact",
-            "RPC: from 127.0.0.1:",
-            "recv: ",
-            "rpc error: code = OutOfRange desc = etcdserver: mvcc: required revision is a future \
-             revision",
-        ]
-        .iter()
-        .map(|text| format!("{text} {}", page_text(&failed).contains(text)))
-        .collect();
-        let active = page_text(
-            &get(&server, "/debug/requests?fam=grpc.Recv.etcdserverpb.Watch&b=-1&exp=1").body,
-        );
-        assert!(
-            active.contains("Active Requests") && active.contains("/etcdserverpb.Watch/Watch"),
-            "{active}"
-        );
-        let events = page_text(&get(&server, "/debug/events").body);
-        seen.push((status, failed, events));
-        if n == 0 {
-            let lists = ["KV", "Auth", "Watch"]
-                .into_iter()
-                .flat_map(|service| [-1, 0, 8].map(|list| (service, list)));
-            let pages = lists.map(|(service, list)| {
-                get(
-                    &server,
-                    &format!("/debug/requests?fam=grpc.Recv.etcdserverpb.{service}&b={list}&exp=1"),
-                )
-                .body
-            });
-            let pages: String = pages.collect();
-            assert!(
-                pages.contains("value_size:14") && pages.contains("/etcdserverpb.Auth/UserAdd"),
-                "{pages}"
-            );
-            assert!(!pages.contains(SECRET), "{pages}");
-            let all = page_text(&get(&server, "/debug/events?fam=grpc.Server&b=0&exp=1").body);
-            assert!(
-                all.contains("RegisterService(&#34;etcdserverpb.KV&#34;)")
-                    && all.contains("serving"),
-                "{all}"
-            );
-        }
-        drop(watch);
-    }
-    let ours = seen[0].clone();
-    assert!(ours.0.contains("grpc.Recv.etcdserverpb.Watch [1 active]"), "{}", ours.0);
-    assert!(ours.1.iter().all(|line| line.ends_with("true")), "{:?}", ours.1);
-    for go in &seen {
-        assert_eq!(*go, ours);
     }
 }
 

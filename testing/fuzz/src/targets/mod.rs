@@ -63,7 +63,7 @@ pub static TARGETS: &[Target] = &[
     ports::GRPC_FIELDS,
     ports::GATEWAY_JSON,
     ports::PROC_FILES,
-    ports::DEBUG_PAGES,
+    ports::PPROF_SYMBOLS,
     ports::GRPC_CONNECTION,
     member::REQUESTS,
     member::WATCHES,

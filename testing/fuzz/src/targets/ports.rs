@@ -356,25 +356,12 @@ pub const PROC_FILES: Target = Target {
     ..EMPTY
 };
 
-pub const DEBUG_PAGES: Target = Target {
-    name: "debug-pages",
+pub const PPROF_SYMBOLS: Target = Target {
+    name: "pprof-symbols",
     covers: &["rpc/debug/pprof.rs::addresses"],
-    shape: Shape::Text(&[
-        "0x",
-        "+",
-        " ",
-        "ffffffffffffffff",
-        "18446744073709551616",
-        "&",
-        "=",
-        "%",
-        "fam",
-        "b",
-        "exp",
-        "-1",
-    ]),
-    corpus: || super::texts(&["0x10+17+0xfg+0", "fam=grpc.Recv.etcdserverpb.KV&b=-1&exp=1"]),
-    run: |input| decoders::debug_pages(&String::from_utf8_lossy(input)),
+    shape: Shape::Text(&["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"]),
+    corpus: || super::texts(&["0x10+17+0xfg+0", "0x55d0+ 0x55e8"]),
+    run: |input| decoders::symbol_addresses(&String::from_utf8_lossy(input)),
     ..EMPTY
 };
 

@@ -1,27 +1,14 @@
-//! Debug endpoints: profiles (with `--enable-pprof` or the debug log level), and recent calls and
-//! events (debug log level only). As in Go etcd, any client with HTTP access to the client port can
-//! read them.
+//! Debug endpoints. Profiles need `--enable-pprof` or the debug log level. As in Go etcd, any
+//! client with HTTP access to the client port can read them.
 
-mod events;
 pub(crate) mod header_log;
-mod history;
-mod html;
-mod pprof;
-pub(crate) mod requests;
+pub(crate) mod pprof;
 
 use crate::plain::{self, HttpConfig};
 use crate::response_body::Body;
 use http::Response;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
-
-/// Starts recording calls for `/debug/requests`.
-pub(crate) use requests::remember;
-
-/// Fuzzing entry point that returns whether `query` contains addresses or selects a list.
-pub(crate) fn parses_query(query: &str) -> bool {
-    pprof::addresses(query).count() + usize::from(html::Asked::of(query).list.is_some()) > 0
-}
 
 /// Serves `/debug/pprof/` for a proxy. Returns `None` for any other path.
 pub async fn profiles(
@@ -43,8 +30,6 @@ pub(crate) async fn serve(
 ) -> Response<Body> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     match path {
-        "/debug/requests" if config.traces => html::page(requests::page(&html::Asked::of(&query))),
-        "/debug/events" if config.traces => html::page(events::page(&html::Asked::of(&query))),
         "/debug/pprof" if config.profiles => {
             plain::redirect_to_directory(request.method(), "/debug/pprof/")
         }

@@ -7,14 +7,12 @@ use super::instrument::{
     Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric,
 };
 use super::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
-use crate::debug::requests::Active;
 use crate::spans::{CallTracer, Span, SpanOrigin};
 use prometheus::proto::MetricType;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tonic::{Code, Status};
 
 /// The names that Go uses for gRPC status codes, indexed by code.
@@ -162,26 +160,7 @@ pub(crate) struct CallMetrics {
     meter: Meter,
     pub started_at: Instant,
     ended: bool,
-    /// Tracing state, which is `None` for most calls.
-    tracing: Option<Box<CallTracing>>,
-}
-
-/// The distributed tracing span and the `/debug/requests` entry of a call.
-#[derive(Debug)]
-struct CallTracing {
     span: Option<Arc<dyn Span>>,
-    trace: Option<Active>,
-}
-
-impl CallTracing {
-    fn end(self, code: Code, message: &str) {
-        if let Some(trace) = self.trace {
-            trace.end(code);
-        }
-        if let Some(span) = self.span {
-            span.end(code, message);
-        }
-    }
 }
 
 impl CallMetrics {
@@ -190,7 +169,7 @@ impl CallMetrics {
     pub fn begin(index: usize) -> Option<CallMetrics> {
         let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(Meter)?;
         shards::with_local(|shard| shard.methods[index].started.add(1));
-        Some(CallMetrics { meter, started_at: Instant::now(), ended: false, tracing: None })
+        Some(CallMetrics { meter, started_at: Instant::now(), ended: false, span: None })
     }
 
     /// Returns the full method name, `/service/method`.
@@ -203,39 +182,18 @@ impl CallMetrics {
         self.meter
     }
 
-    /// Starts tracing the call, both as a distributed tracing span and for `/debug/requests`.
-    pub fn start_tracing(
-        &mut self,
-        tracer: Option<&dyn CallTracer>,
-        origin: &SpanOrigin<'_>,
-        remote: Option<&SocketAddr>,
-        timeout: Option<Duration>,
-    ) {
+    /// Starts the call's span, if `tracer` samples it.
+    pub fn start_span(&mut self, tracer: &dyn CallTracer, origin: &SpanOrigin<'_>) {
         let MethodLabels { service, method, .. } = NAMES[self.meter.index()];
-        let span = tracer.and_then(|tracer| tracer.begin(service, method, origin));
-        let trace = Active::begin(service, method, remote, timeout);
-        self.tracing =
-            (span.is_some() || trace.is_some()).then(|| Box::new(CallTracing { span, trace }));
+        self.span = tracer.begin(service, method, origin);
     }
 
     /// Returns the span of the call, if it is sampled.
     pub fn span(&self) -> Option<Arc<dyn Span>> {
-        self.tracing.as_ref()?.span.clone()
-    }
-
-    fn trace(&self) -> Option<&Active> {
-        self.tracing.as_ref()?.trace.as_ref()
-    }
-
-    /// Adds an event to the call's entry in `/debug/requests`, if it has one.
-    pub fn trace_event(&self, event: impl FnOnce() -> String) {
-        if let Some(trace) = self.trace() {
-            trace.note(event);
-        }
+        self.span.clone()
     }
 
     pub fn sent(&self, messages: u64, bytes: u64) {
-        self.trace_event(|| format!("sent: {messages} messages, {bytes} bytes"));
         shards::with_local(|shard| {
             shard.methods[self.meter.index()].sent.add(messages);
             shard.sent_bytes.add(bytes);
@@ -249,9 +207,6 @@ impl CallMetrics {
 
     /// Records that the call ended with an error.
     pub fn fail(&mut self, err: &Status) {
-        if let Some(trace) = self.trace() {
-            trace.fail(err);
-        }
         self.finish(err.code(), err.message());
     }
 
@@ -267,8 +222,8 @@ impl CallMetrics {
             if EXTENSIVE.load(Ordering::Relaxed) {
                 LATENCY[self.meter.index()].observe_seconds(self.started_at.elapsed());
             }
-            if let Some(tracing) = self.tracing.take() {
-                tracing.end(code, message);
+            if let Some(span) = self.span.take() {
+                span.end(code, message);
             }
         }
     }
@@ -319,17 +274,6 @@ impl Drop for CallMetrics {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
-}
-
-/// Returns the name that Go uses for a gRPC status code.
-pub(crate) fn code_name(code: Code) -> &'static str {
-    CODE_NAMES[code as usize]
-}
-
-/// Returns the names of all gRPC services.
-pub(crate) fn services() -> impl Iterator<Item = &'static str> {
-    let begins = |n: &usize| *n == 0 || NAMES[*n - 1].service != NAMES[*n].service;
-    (0..METHODS).filter(begins).map(|n| NAMES[n].service)
 }
 
 /// A per-method metric: its name, its help text, and an accessor for its counter.
