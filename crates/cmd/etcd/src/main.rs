@@ -135,7 +135,7 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     if let Some(failure) = failure {
         return report_load_error(failure);
     }
-    LogRecord::new(Level::Info, "Running: ").with("args", grpc::command_line()).log();
+    LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
     match server::runtime::run(&config, verify) {
         Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
         // Exit successfully so that a supervisor does not restart a member that was removed from

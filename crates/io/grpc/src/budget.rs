@@ -288,7 +288,7 @@ impl Budget {
 
 /// A reservation of bytes in a memory budget, released on drop.
 #[derive(Debug, Default)]
-pub(crate) struct Claim {
+pub struct Claim {
     owner: Owner,
     /// Boxed because most calls claim nothing and their futures are moved.
     share: Option<Box<Share>>,
@@ -308,6 +308,7 @@ impl Claim {
         Claim { owner: owner.clone(), share: None }
     }
 
+    /// Returns the connection to which the claim is attributed.
     pub fn owner(&self) -> &Owner {
         &self.owner
     }
@@ -330,9 +331,18 @@ impl Claim {
         self.hold_in(&REQUESTS, bytes.min(LIMIT / 4 * 3))
     }
 
+    /// Like [`Claim::hold`], for a buffer that lives as long as its connection. Do not use both
+    /// methods on one claim.
+    ///
+    /// # Errors
+    /// Fails if the budget for connections is exhausted.
+    pub fn hold_connection_buffer(&mut self, bytes: usize) -> Result<(), Status> {
+        self.hold_in(&CONNECTIONS, bytes)
+    }
+
     /// Like [`Claim::hold`], for any budget. A claim must always be used with the same budget.
     #[inline]
-    pub fn hold_in(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
+    pub(crate) fn hold_in(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
         if bytes <= EXEMPT {
             self.release();
             return Ok(());
@@ -341,7 +351,7 @@ impl Claim {
     }
 
     /// Returns whether the claim is too small to be counted.
-    pub fn is_exempt(&self) -> bool {
+    pub(crate) fn is_exempt(&self) -> bool {
         self.share.is_none()
     }
 
@@ -356,7 +366,7 @@ impl Claim {
     }
 
     /// Empties the claim.
-    pub fn release(&mut self) {
+    pub(crate) fn release(&mut self) {
         if let Some(share) = self.share.take() {
             share.budget.usage.lock().change(&self.owner, share.bytes, 0);
         }
@@ -437,7 +447,7 @@ impl Drop for Charge {
 ///
 /// # Errors
 /// As [`Claim::hold`].
-pub(crate) fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+pub fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     let mut claim = Claim::new(owner);
     claim.hold(data.len())?;
     Ok(if claim.is_exempt() { data } else { guarded(data, claim) })
@@ -445,7 +455,7 @@ pub(crate) fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
 
 /// Returns `data` in a form that keeps `guard` alive until the last clone or slice of it is
 /// dropped.
-pub(crate) fn guarded(data: Bytes, guard: impl Send + 'static) -> Bytes {
+pub fn guarded(data: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Guarded<G> {
         data: Bytes,
         _guard: G,

@@ -10,13 +10,14 @@
 //! Cancellation can interrupt any state. The response waits for the client's half-close because h2
 //! would otherwise reset the stream, which some clients report as an error.
 
+use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
 use crate::dispatch::ServerState;
 use crate::footprint::decoded_footprint;
+use crate::handler::HttpFuture;
 use crate::member_api::{Caller, MemberApi, ResponseReceiver};
 use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Method, ServiceFuture};
-use crate::metrics::{self, calls::CallMetrics};
 use crate::response_body::{Body, StreamOptions, error_response, ok_response, trailers_only};
 use crate::responses::{self, Unsent};
 use crate::services::status;
@@ -56,7 +57,7 @@ enum State<M: MemberApi> {
     Streaming(Option<Response<Body>>),
     Active(ActiveCall<M>),
     /// A plain HTTP request. Its future is boxed because such requests are rare.
-    Boxed(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
+    Boxed(HttpFuture),
 }
 
 /// A gRPC call whose response is not ready yet.
@@ -104,8 +105,8 @@ impl<M: MemberApi> Call<M> {
         Call(State::Ready(Some(response)))
     }
 
-    pub fn boxed(response: impl Future<Output = Response<Body>> + Send + 'static) -> Call<M> {
-        Call(State::Boxed(Box::pin(response)))
+    pub fn boxed(response: HttpFuture) -> Call<M> {
+        Call(State::Boxed(response))
     }
 
     pub fn streaming(response: Response<Body>) -> Call<M> {
@@ -174,11 +175,11 @@ impl<M: MemberApi> ActiveCall<M> {
                 .as_ref()
                 .err()
                 .is_none_or(|err| !read && !is_unprocessed(err) || forbidden(err));
-            metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.started_at.elapsed());
+            metrics::REQUEST.get(kind, success).observe_seconds(call_metrics.recorder.elapsed());
         }
         match outcome {
             Ok(body) => {
-                call_metrics.sent(1, body.message_bytes());
+                call_metrics.recorder.sent(1, body.message_bytes());
                 call_metrics.end(Code::Ok);
             }
             Err(err) => {

@@ -5,7 +5,7 @@ use crate::member_api::{Caller, MemberApi};
 use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Service};
 use crate::services::Services;
-use crate::{dispatch, frames, gateway, gzip};
+use crate::{dispatch, frames, gzip};
 use api::wire::DecodeError;
 use bytes::Bytes;
 use http::HeaderValue;
@@ -19,7 +19,6 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tonic::Status;
 
-pub use crate::peer::decoders as peer;
 pub use crate::serve::serve_one;
 
 /// An HTTP body whose chunks are all immediately available.
@@ -76,50 +75,6 @@ pub fn messages(
 /// Fails if the input is not valid gzip or expands to more than `limit` bytes.
 pub fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
     gzip::inflate(compressed, limit)
-}
-
-/// Converts a JSON gateway request to its protobuf encoding, without the length prefix.
-///
-/// # Errors
-/// Fails if the JSON is invalid or `path` is not a known method.
-pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
-    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
-    gateway::decode_request(&kind, json).map(|framed| framed.slice(crate::messages::PREFIX_LEN..))
-}
-
-/// Converts a protobuf request message of the method `path` to JSON.
-///
-/// # Errors
-/// Fails if the message is invalid or `path` is not a known method.
-pub fn request_to_json(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
-    let (kind, _) = gateway::method_descriptors(path).ok_or("no such method")?;
-    let mut json = Vec::new();
-    gateway::encode_response(&kind, message, &mut json).map(|()| json)
-}
-
-/// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
-pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
-    let (mut scanner, mut buffer, mut values) =
-        (gateway::Scanner::default(), Vec::new(), Vec::new());
-    for chunk in body.chunks(chunk_len.max(1)) {
-        buffer.extend_from_slice(chunk);
-        while let Some(end) = scanner.scan(&buffer) {
-            let rest = buffer.split_off(end);
-            values.push(std::mem::replace(&mut buffer, rest).into());
-            scanner = gateway::Scanner::default();
-        }
-    }
-    values
-}
-
-/// Runs the parsers of the `/proc` process and network statistics on `text`.
-pub fn proc_files(text: &str) -> bool {
-    crate::metrics::parses_proc_file(text)
-}
-
-/// Parses a `/debug/pprof/symbol` request, and returns whether it contains addresses.
-pub fn symbol_addresses(query: &str) -> bool {
-    crate::debug::pprof::addresses(query).count() > 0
 }
 
 /// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame

@@ -3,17 +3,17 @@
 
 use crate::budget::{Claim, Owner};
 use crate::call::{ActiveCall, Call, Step};
+use crate::call_metrics::CallMetrics;
 use crate::cancellation::{Cancellation, deadline_exceeded};
-use crate::debug;
-use crate::gateway::RequestBody;
+use crate::handler::HttpHandler;
+use crate::header_log;
 use crate::member_api::{Caller, MemberApi};
 use crate::messages::MessageReader;
 use crate::methods::{Kind, Method, Service};
-use crate::metrics::calls::{self, CallMetrics};
-use crate::plain::{HttpConfig, Protocols, serve_http};
+use crate::request_body::RequestBody;
 use crate::response_body::{Body, StreamOptions, error_response, ok_response};
 use crate::secure::Socket;
-use crate::serve::Limits;
+use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use crate::spans::SpanOrigin;
@@ -34,16 +34,18 @@ const TRACE_MAX: usize = 512;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Server state shared by all calls on a network thread.
-pub(crate) struct ServerState<M> {
-    pub services: Services<M>,
-    pub limits: Limits,
-    pub http: Arc<HttpConfig>,
-    pub stop: watch::Receiver<bool>,
+pub struct ServerState<M> {
+    pub(crate) services: Services<M>,
+    pub(crate) limits: Limits,
+    pub(crate) diagnostics: Diagnostics,
+    pub(crate) http: HttpHandler<M>,
+    pub(crate) stop: watch::Receiver<bool>,
 }
 
 /// The addresses and TLS identity of a client connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionInfo {
+pub struct ConnectionInfo {
+    /// Whether the connection uses TLS.
     pub is_encrypted: bool,
     /// The common name of the client certificate, if client certificate authentication is enabled.
     pub common_name: Option<String>,
@@ -57,7 +59,7 @@ pub(crate) struct ConnectionInfo {
 
 impl ConnectionInfo {
     /// Returns the connection info of a connection without TLS.
-    pub fn plain(stream: &impl Socket) -> ConnectionInfo {
+    pub(crate) fn plain(stream: &impl Socket) -> ConnectionInfo {
         ConnectionInfo {
             remote: stream.remote().map(Arc::new),
             local: stream.local(),
@@ -79,8 +81,8 @@ impl<M: MemberApi> hyper::service::Service<Request<Incoming>> for ConnectionHand
     type Future = Call<M>;
 
     fn call(&self, request: Request<Incoming>) -> Call<M> {
-        if self.server.http.log_headers && request.version() == http::Version::HTTP_2 {
-            debug::header_log::print(&request);
+        if self.server.diagnostics.log_headers && request.version() == http::Version::HTTP_2 {
+            header_log::print(&request);
         }
         dispatch(&self.server, self.protocols, &self.conn, request)
     }
@@ -108,7 +110,7 @@ fn dispatch<M: MemberApi>(
         Protocols::All => !conn.is_encrypted || has_grpc_content_type(),
     };
     if request.version() != http::Version::HTTP_2 || !is_grpc {
-        return Call::boxed(serve_http(server.clone(), protocols, conn.clone(), request));
+        return Call::boxed((server.http)(server.clone(), protocols, conn.clone(), request));
     }
     grpc(server, conn, request, RequestBody::Network)
 }
@@ -164,8 +166,8 @@ fn admit<M: MemberApi, B>(
     let with_http_ok = |err| (StatusCode::OK, err);
     let (index, method) = find_indexed(path).map_err(with_http_ok)?;
     let mut call_metrics = CallMetrics::begin(index);
-    calls::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
-    if let (Some(tracer), Some(call_metrics)) = (&server.http.tracer, &mut call_metrics) {
+    metrics::count_client_version(method.kind.is_stream(), fields.version.and_then(text));
+    if let (Some(tracer), Some(call_metrics)) = (&server.diagnostics.tracer, &mut call_metrics) {
         call_metrics.start_span(&**tracer, &fields.origin(conn));
     }
     let checked = check(server, method, fields).map_err(with_http_ok).and_then(|()| {
@@ -202,7 +204,7 @@ fn start_call<M: MemberApi>(
         .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
     crate::throttle::record_call();
-    let meter = call_metrics.as_ref().map(CallMetrics::meter);
+    let meter = call_metrics.as_ref().map(|call| call.recorder.request_meter());
     let messages =
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);
     if let Kind::BidiStreaming(stream) = &method.kind {
@@ -437,7 +439,7 @@ mod tests {
     fn metrics_table_matches_method_table() {
         use crate::call::tests::FakeMember;
         let names: Vec<_> = crate::decoders::methods::<FakeMember>();
-        assert_eq!(calls::names(), names);
+        assert_eq!(metrics::methods().iter().map(|m| m.path()).collect::<Vec<_>>(), names);
         for (index, name) in names.iter().enumerate() {
             let (found, method) = find_indexed::<FakeMember>(name).unwrap();
             assert_eq!(found, index);
@@ -446,7 +448,7 @@ mod tests {
                 Kind::ServerStreaming(_) => "server_stream",
                 Kind::BidiStreaming(_) => "bidi_stream",
             };
-            assert_eq!(calls::kind(index), kind, "{name}");
+            assert_eq!(metrics::methods()[index].kind, kind, "{name}");
         }
     }
 

@@ -18,11 +18,6 @@ const ELEMENT_MIN: usize = 2;
 const REQUEST_TXN: u32 = 4;
 /// Bytes of a watcher and its entries in the watch hub's indexes, without its keys.
 const WATCHER: usize = 320;
-/// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
-/// field map.
-const JSON_OBJECT: usize = 1024;
-/// Bytes per JSON array element or object member.
-const JSON_VALUE: usize = 128;
 
 /// Returns the bytes that `message`, a request of the method named `method`, needs in addition to
 /// its encoding.
@@ -37,17 +32,6 @@ pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
 /// Returns the bytes that the watcher created by `request` holds for its lifetime.
 pub fn watcher_footprint(request: &pb::WatchCreateRequest) -> usize {
     WATCHER + request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
-}
-
-/// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including
-/// `json` itself.
-pub(crate) fn json_footprint(json: &[u8]) -> usize {
-    let structure = json.iter().map(|byte| match byte {
-        b'{' => JSON_OBJECT,
-        b',' => JSON_VALUE,
-        _ => 0,
-    });
-    3 * json.len() + structure.sum::<usize>()
 }
 
 /// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested

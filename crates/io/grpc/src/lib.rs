@@ -1,10 +1,13 @@
-//! Network layer of the server: gRPC services on top of [`MemberApi`], connection handling, limits
-//! and graceful shutdown.
+//! The client port: gRPC services on top of [`MemberApi`], connection handling, limits and graceful
+//! shutdown.
 //!
 //! ```text
-//! accept ─► secure (TLS or not) ─► hyper (h2 or HTTP/1) ─► dispatch ─► interceptor rules ─► call ─► methods ─► MemberApi
-//!                                       └── HTTP: plain ─► /version, /health …, gateway ─► the same calls from JSON
+//! accept ─► secure (TLS or not) ─► hyper ─► dispatch ─► call ─► methods ─► MemberApi
+//!                                              └── not gRPC ─► handler::HttpHandler
 //! ```
+//!
+//! [`accept`] distributes connections to threads. Each thread runs [`serve()`] in a member, or
+//! [`relay()`] in a proxy. The `oxetcd-http` crate provides the [`handler`] for plain HTTP.
 //!
 //! This crate implements gRPC message framing itself (`messages`, `response_body`). Requests are
 //! decoded in place, a response is a single buffer, and the future of a call is small. Generated
@@ -18,30 +21,27 @@
 
 mod budget;
 mod call;
+mod call_metrics;
 mod cancellation;
 mod concurrency;
 mod conn_policy;
-mod debug;
 #[doc(hidden)]
 pub mod decoders;
 mod dispatch;
 mod footprint;
 mod frames;
-mod gateway;
 mod grpc_health;
 mod gzip;
-mod health;
+pub mod handler;
+mod header_log;
 mod hpack;
 mod inbound;
 mod keepalive;
 mod member_api;
 mod messages;
 mod methods;
-pub mod metrics;
-pub mod peer;
-mod plain;
-mod redact;
 mod relay;
+mod request_body;
 mod response_body;
 mod responses;
 mod secure;
@@ -54,15 +54,14 @@ mod throttle;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner};
-pub use debug::profiles;
 pub use dispatch::{bare_token, parse_grpc_timeout};
 pub use footprint::watcher_footprint;
 pub use member_api::{Caller, ChunkStream, MemberApi, ResponseReceiver, WatchOutput, WatchStream};
-pub use plain::{HttpConfig, Protocols};
-pub use redact::{command_line, redact_flag_value};
 pub use relay::{Metered, Relay, RelayFuture, relay};
 pub use responses::{StreamStep, Unsent};
 pub use secure::{Security, TlsPolicy};
-pub use serve::{Connection, ConnectionLimit, Limits, Listener, accept, serve};
+pub use serve::{
+    Connection, ConnectionLimit, Diagnostics, Limits, Listener, Protocols, accept, serve,
+};
 pub use slow_log::{range_text, txn_text};
 pub use spans::{Attribute, CallTracer, Span, SpanOrigin};

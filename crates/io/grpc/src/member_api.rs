@@ -1,13 +1,13 @@
 //! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate
 //! implements it, and tests use fakes.
 
-use crate::metrics::MemberStats;
 use crate::spans::Span;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use member::{Principal, Request, Response};
+use metrics::MemberStats;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use store::watch::Burst;

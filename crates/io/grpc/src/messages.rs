@@ -10,18 +10,18 @@
 //! the [budget](crate::budget) until the next one is requested or the call ends.
 
 use crate::budget::{Claim, Owner, SMALL};
-use crate::gateway::RequestBody;
-use crate::metrics::calls::Meter;
+use crate::request_body::RequestBody;
 use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
 use http_body::Body;
+use metrics::RequestMeter;
 use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
 
 /// Size in bytes of a gRPC message prefix: the compressed flag and the length.
-pub(crate) const PREFIX_LEN: usize = 5;
+pub const PREFIX_LEN: usize = 5;
 
 /// An error while reading the next request message.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct MessageReader<B = RequestBody> {
     /// Whether the request's `grpc-encoding` is gzip.
     gzip: bool,
     /// Records received messages in the metrics.
-    meter: Option<Meter>,
+    meter: Option<RequestMeter>,
 }
 
 /// Received bytes that have not been returned as a message yet.
@@ -65,7 +65,7 @@ impl<B> MessageReader<B> {
     }
 
     /// Sets the meter that counts received messages.
-    pub fn with_meter(self, meter: Option<Meter>) -> MessageReader<B> {
+    pub fn with_meter(self, meter: Option<RequestMeter>) -> MessageReader<B> {
         MessageReader { meter, ..self }
     }
 

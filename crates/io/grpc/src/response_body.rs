@@ -2,9 +2,9 @@
 //! call's status. A rejected call gets a trailers-only response.
 
 use crate::budget::{Claim, guarded};
+use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
 use crate::messages::PREFIX_LEN;
-use crate::metrics::calls::CallMetrics;
 use crate::responses::{self, Unsent};
 use crate::throttle::{CHUNK_SIZE, Throttle};
 use bytes::{BufMut as _, Bytes};
@@ -168,7 +168,7 @@ fn checked_len(length: usize) -> Result<u32, Status> {
 }
 
 /// The body of a gRPC or plain HTTP response.
-pub(crate) enum Body {
+pub enum Body {
     Empty,
     /// A plain HTTP body, which has no trailers.
     Text(Bytes),
@@ -181,7 +181,7 @@ pub(crate) enum Body {
 }
 
 /// A large message that is being sent in chunks.
-pub(crate) struct ChunkedMessage {
+pub struct ChunkedMessage {
     /// Returns the next chunk of at most the given number of bytes, or an empty chunk at the end.
     take: Box<dyn FnMut(usize) -> Bytes + Send>,
     /// Total size of all chunks in bytes.
@@ -200,7 +200,7 @@ impl ChunkedMessage {
 }
 
 /// The body of a streaming response.
-pub(crate) trait StreamingBody: Send {
+pub trait StreamingBody: Send {
     /// Completes when the response headers can be sent. Returns the trailers if the stream ended
     /// without a message.
     ///
@@ -208,20 +208,22 @@ pub(crate) trait StreamingBody: Send {
     /// response is pending, however, they are sent immediately.
     fn poll_headers(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>>;
 
+    /// Polls for the next frame. Returns `None` at the end of the body.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>>;
 
+    /// Returns whether the last frame has been returned.
     fn is_finished(&self) -> bool;
 }
 
 impl Body {
     /// Creates a body that sends `message`, followed by trailers with status OK.
-    pub fn encode(message: &(impl Message + 'static), gzip: bool) -> Result<Body, Status> {
+    pub(crate) fn encode(message: &(impl Message + 'static), gzip: bool) -> Result<Body, Status> {
         frame(message, gzip).map(Body::message)
     }
 
     /// Creates a body that sends an already length-prefixed message, followed by trailers with
     /// status OK.
-    pub fn message(framed: Bytes) -> Body {
+    pub(crate) fn message(framed: Bytes) -> Body {
         Body::Message(Some(framed))
     }
 
@@ -231,7 +233,7 @@ impl Body {
     }
 
     /// Converts a message that is larger than one chunk to a chunked body.
-    pub fn split_large(&mut self) {
+    pub(crate) fn split_large(&mut self) {
         if let Body::Message(Some(framed)) = self
             && framed.len() > CHUNK_SIZE
         {
@@ -241,7 +243,7 @@ impl Body {
     }
 
     /// Keeps `unsent` until h2 has written or dropped every byte of this unary response.
-    pub fn track(self, unsent: Unsent) -> Body {
+    pub(crate) fn track(self, unsent: Unsent) -> Body {
         match self {
             Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
             Body::Chunked(chunked) => {
@@ -255,7 +257,7 @@ impl Body {
 
     /// Returns the size in bytes of a unary response message without its prefix, or 0 for other
     /// bodies.
-    pub fn message_bytes(&self) -> u64 {
+    pub(crate) fn message_bytes(&self) -> u64 {
         let framed = match self {
             Body::Message(Some(framed)) => framed.len(),
             Body::Chunked(chunked) => chunked.bytes,
@@ -265,7 +267,7 @@ impl Body {
     }
 
     /// Creates a body that sends a pre-encoded range response, followed by trailers with status OK.
-    pub fn from_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
+    pub(crate) fn from_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
         if gzip {
             let mut out = Vec::new();
             append_compressed(&mut out, &message.take(usize::MAX))?;
@@ -502,7 +504,7 @@ where
         if !self.data.is_empty() {
             if let Some(call_metrics) = &self.call_metrics {
                 let (messages, bytes) = count_messages(&self.data);
-                call_metrics.sent(messages, bytes);
+                call_metrics.recorder.sent(messages, bytes);
             }
             self.last_batch_len = self.data.len().min(BATCH_BYTES);
             match responses::undelayed(self.claim.owner(), std::mem::take(&mut self.data).into()) {

@@ -60,7 +60,7 @@ pub struct Unsent {
 
 impl Unsent {
     /// Counts a response of `bytes` bytes regardless of the limits.
-    pub(crate) fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
+    pub fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
         let mut claim = Claim::new(owner);
         claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
         Unsent { claim, _permit: permit }
@@ -84,7 +84,7 @@ impl Drop for Unsent {
 /// # Errors
 /// Closes the connection if it holds too much. The error is `request timed out`, so that a client
 /// that still receives it treats the outcome of its write as unknown.
-pub(crate) fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+pub fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     if data.len() <= UNDELAYED_EXEMPT {
         return Ok(data);
     }

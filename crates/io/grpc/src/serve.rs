@@ -2,11 +2,12 @@
 
 use crate::conn_policy::{HTTP1_HEAD_MAX, PolicyStream};
 use crate::dispatch::{ConnectionHandler, ConnectionInfo, ServerState};
+use crate::handler::HttpHandler;
 use crate::hpack::HEADER_LIST_MAX;
 use crate::member_api::MemberApi;
-use crate::plain::{HttpConfig, Protocols};
 use crate::secure::{Secured, Security, Socket};
 use crate::services::Services;
+use crate::spans::CallTracer;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
@@ -45,6 +46,29 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 const NO_LEADER_MAX: u32 = 3;
 /// Delay before retrying after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The protocols and endpoints that a client listener serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocols {
+    /// gRPC and HTTP on one port.
+    #[default]
+    All,
+    /// gRPC only: `--listen-client-urls` when HTTP has separate listeners.
+    Grpc,
+    /// HTTP only: `--listen-client-http-urls`.
+    Http,
+    /// Only the metrics and health endpoints, without access checks: `--listen-metrics-urls`.
+    Metrics,
+}
+
+/// Optional logging and tracing of calls.
+#[derive(Clone, Debug, Default)]
+pub struct Diagnostics {
+    /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
+    pub log_headers: bool,
+    /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
+    pub tracer: Option<Arc<dyn CallTracer>>,
+}
 
 /// Limits of the client port.
 #[derive(Clone, Copy, Debug)]
@@ -238,14 +262,13 @@ pub async fn serve<M: MemberApi>(
     mut connections: mpsc::UnboundedReceiver<Connection>,
     member: Arc<M>,
     limits: Limits,
-    http: Arc<HttpConfig>,
+    diagnostics: Diagnostics,
+    http: HttpHandler<M>,
     mut stop: watch::Receiver<bool>,
 ) {
-    if http.extensive_metrics {
-        crate::metrics::measure_latencies();
-    }
     let graceful = GracefulShutdown::new();
-    let state = ServerState { services: Services(member), limits, http, stop: stop.clone() };
+    let state =
+        ServerState { services: Services(member), limits, diagnostics, http, stop: stop.clone() };
     let (builders, handshakes) =
         (Arc::new(Builders::new(&limits)), tls::HandshakeLimiter::default());
     let server = Server { builders, state: Arc::new(state), handshakes };
@@ -277,14 +300,19 @@ pub async fn serve<M: MemberApi>(
 ///
 /// # Errors
 /// Returns the error that ended the connection.
-pub async fn serve_one<M, S>(stream: S, member: Arc<M>, limits: Limits) -> Result<(), String>
+pub async fn serve_one<M, S>(
+    stream: S,
+    member: Arc<M>,
+    limits: Limits,
+    http: HttpHandler<M>,
+) -> Result<(), String>
 where
     M: MemberApi,
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (_running, stop) = watch::channel(false);
-    let http = Arc::default();
-    let state = ServerState { services: Services(member), limits, http, stop };
+    let diagnostics = Diagnostics::default();
+    let state = ServerState { services: Services(member), limits, diagnostics, http, stop };
     let (stream, cork) = tls::cork(stream);
     let stream = PolicyStream::new(stream, Some(limits.min_client_ping_interval()), None);
     let handler = ConnectionHandler {

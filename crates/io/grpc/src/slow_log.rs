@@ -2,7 +2,7 @@
 //! of them at debug level (Go etcd's `logUnaryRequestStats`). Requests are formatted as in Go
 //! etcd's log: with keys, but without values or passwords.
 
-use crate::metrics::calls::CallMetrics;
+use crate::call_metrics::CallMetrics;
 use api::pb::etcdserverpb as pb;
 use api::wire;
 use bytes::Bytes;
@@ -84,12 +84,12 @@ impl LogRecord {
     /// Logs a completed call if it took longer than `slow` or debug logging is enabled. `bytes` is
     /// the response size, or `None` after an error.
     pub fn log(&self, call_metrics: &CallMetrics, slow: Duration, bytes: Option<u64>) {
-        let elapsed = call_metrics.started_at.elapsed();
+        let elapsed = call_metrics.recorder.elapsed();
         let slow = elapsed > slow;
         if !slow && !tracing::enabled!(tracing::Level::DEBUG) {
             return;
         }
-        let method = call_metrics.method();
+        let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
         let spent = gocompat::format_duration(elapsed);
         let start =

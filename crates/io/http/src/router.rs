@@ -5,45 +5,29 @@
 //! ```
 
 use crate::debug;
-use crate::dispatch::{ConnectionInfo, ServerState};
 use crate::gateway::{self, GatewayRequest, Source};
 use crate::health;
-use crate::member_api::MemberApi;
-use crate::metrics;
-use crate::response_body::Body;
-use crate::spans::CallTracer;
-use bytes::Bytes;
+use crate::util::{
+    JSON, build_response, error, method_not_allowed, not_found, redirect, redirect_to_directory,
+    unescape,
+};
+use grpc::handler::{Body, ConnectionInfo, HttpHandler, ServerState};
+use grpc::{MemberApi, Protocols};
 use http::header::{
-    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW,
-    CONTENT_TYPE, HOST, LOCATION, ORIGIN, SEC_WEBSOCKET_VERSION, X_CONTENT_TYPE_OPTIONS,
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST,
+    ORIGIN, SEC_WEBSOCKET_VERSION,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Incoming;
+use metrics::MemberStats;
 use std::sync::Arc;
-
-pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Go etcd's error message for a gateway request whose client certificate has a common name
 /// (CVE-2018-16886).
 const COMMON_NAME_IGNORED: &str = "CommonName of client sending a request against gateway will be \
                                    ignored and not used as expected";
 
-/// The protocols and endpoints that a client listener serves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Protocols {
-    /// gRPC and HTTP on one port.
-    #[default]
-    All,
-    /// gRPC only: `--listen-client-urls` when HTTP has separate listeners.
-    Grpc,
-    /// HTTP only: `--listen-client-http-urls`.
-    Http,
-    /// Only the metrics and health endpoints, without access checks: `--listen-metrics-urls`.
-    Metrics,
-}
-
-/// Configuration of the HTTP endpoints and of request tracing.
+/// Configuration of the HTTP endpoints.
 #[derive(Clone, Debug)]
 pub struct HttpConfig {
     /// Whether the JSON gateway is served (`--enable-grpc-gateway`).
@@ -52,27 +36,13 @@ pub struct HttpConfig {
     pub cors: Vec<String>,
     /// Allowed `Host` header values (`--host-whitelist`). An empty list or `*` allows all.
     pub host_whitelist: Vec<String>,
-    /// Whether gRPC latency histograms are exported (`--metrics=extensive`).
-    pub extensive_metrics: bool,
     /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
     pub profiles: bool,
-    /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
-    pub log_headers: bool,
-    /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
-    pub tracer: Option<Arc<dyn CallTracer>>,
 }
 
 impl Default for HttpConfig {
     fn default() -> HttpConfig {
-        HttpConfig {
-            gateway: true,
-            cors: Vec::new(),
-            host_whitelist: Vec::new(),
-            extensive_metrics: false,
-            profiles: false,
-            log_headers: false,
-            tracer: None,
-        }
+        HttpConfig { gateway: true, cors: Vec::new(), host_whitelist: Vec::new(), profiles: false }
     }
 }
 
@@ -92,8 +62,17 @@ impl HttpConfig {
     }
 }
 
+/// Returns the handler for a member's plain HTTP requests.
+pub fn handler<M: MemberApi>(config: HttpConfig) -> HttpHandler<M> {
+    let config = Arc::new(config);
+    Arc::new(move |server, protocols, conn, request| {
+        Box::pin(serve_http(config.clone(), server, protocols, conn, request))
+    })
+}
+
 /// Serves a plain HTTP request.
-pub(crate) async fn serve_http<M: MemberApi>(
+async fn serve_http<M: MemberApi>(
+    config: Arc<HttpConfig>,
     server: Arc<ServerState<M>>,
     protocols: Protocols,
     conn: ConnectionInfo,
@@ -121,7 +100,7 @@ pub(crate) async fn serve_http<M: MemberApi>(
         None => path,
     };
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if !conn.is_encrypted && !HttpConfig::is_allowed(&server.http.host_whitelist, host_name(host)) {
+    if !conn.is_encrypted && !HttpConfig::is_allowed(&config.host_whitelist, host_name(host)) {
         let response = error(StatusCode::MISDIRECTED_REQUEST, misdirected(host_name(host)));
         Source::Http(request.into_body()).drain().await;
         return response;
@@ -130,14 +109,14 @@ pub(crate) async fn serve_http<M: MemberApi>(
     // silently ignoring it.
     let has_common_name = conn.common_name.is_some_and(|name| !name.is_empty());
     if has_common_name
-        && server.http.gateway
+        && config.gateway
         && path.starts_with("/v3/")
-        && server.services.0.is_auth_enabled()
+        && server.member().is_auth_enabled()
     {
         Source::Http(request.into_body()).drain().await;
         return error(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED);
     }
-    let origin = server.http.allowed_origin(request.headers());
+    let origin = config.allowed_origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::Empty)
     } else if let Some(location) = canonical_location(request.uri()) {
@@ -146,7 +125,7 @@ pub(crate) async fn serve_http<M: MemberApi>(
         response
     } else {
         let anonymous = ConnectionInfo { owner: conn.owner, ..ConnectionInfo::default() };
-        route(server, anonymous, path, request).await
+        route(&config, server, anonymous, path, request).await
     };
     if let Some(origin) = origin {
         let response_headers = response.headers_mut();
@@ -162,12 +141,13 @@ pub(crate) async fn serve_http<M: MemberApi>(
 }
 
 async fn route<M: MemberApi>(
+    config: &HttpConfig,
     server: Arc<ServerState<M>>,
     conn: ConnectionInfo,
     path: String,
     request: Request<Incoming>,
 ) -> Response<Body> {
-    if server.http.gateway && path.starts_with("/v3/") {
+    if config.gateway && path.starts_with("/v3/") {
         if !gateway::is_upgrade(request.headers()) {
             let (head, body) = request.into_parts();
             let gateway_request =
@@ -184,13 +164,15 @@ async fn route<M: MemberApi>(
         return response;
     }
     match path.as_str() {
-        "/v3" if server.http.gateway => redirect_to_directory(request.method(), "/v3/"),
-        "/version" if request.method() == Method::GET => version(&*server.services.0),
+        "/v3" if config.gateway => redirect_to_directory(request.method(), "/v3/"),
+        "/version" if request.method() == Method::GET => version(server.member()),
         "/debug/vars" if request.method() == Method::GET => {
-            metrics::debug_vars(&server.services.0.stats().raft)
+            debug::expvar::serve(&server.member().stats().raft)
         }
         "/version" | "/debug/vars" => method_not_allowed(),
-        path if path.starts_with("/debug/") => debug::serve(&server.http, path, request).await,
+        path if config.profiles => {
+            debug::serve_profiles(path, request).await.unwrap_or_else(not_found)
+        }
         _ => not_found(),
     }
 }
@@ -203,19 +185,26 @@ async fn serve_monitoring<M: MemberApi>(
     request: &Request<Incoming>,
 ) -> Option<Response<Body>> {
     if path == "/metrics" {
-        return Some(metrics::scrape(
-            &*server.services.0,
-            server.http.extensive_metrics,
-            request.headers(),
-        ));
+        return Some(serve_metrics(Some(&server.member().stats()), request.headers()));
     }
     let query = request.uri().query().unwrap_or_default();
     let probe = health::Probe::parse(path, query)?;
     Some(if request.method() == Method::GET {
-        probe.run(&*server.services.0).await
+        probe.run(server.member()).await
     } else {
         method_not_allowed()
     })
+}
+
+/// Serves a `/metrics` request with `headers`. A proxy has no `member`.
+pub fn serve_metrics(member: Option<&MemberStats>, headers: &HeaderMap) -> Response<Body> {
+    match metrics::scrape(member, headers) {
+        Ok(response) => response.map(Body::Text),
+        Err(err) => error(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("An error has occurred while serving metrics:\n\n{err}"),
+        ),
+    }
 }
 
 fn version<M: MemberApi>(member: &M) -> Response<Body> {
@@ -225,11 +214,6 @@ fn version<M: MemberApi>(member: &M) -> Response<Body> {
         api::version::SERVER
     );
     build_response(StatusCode::OK, JSON, text)
-}
-
-/// Redirects a directory path without its trailing slash to `directory`, as Go's `ServeMux` does.
-pub(crate) fn redirect_to_directory(method: &Method, directory: &'static str) -> Response<Body> {
-    redirect(method, HeaderValue::from_static(directory))
 }
 
 /// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if
@@ -260,61 +244,6 @@ fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
     .ok()
 }
 
-/// Responds as Go's `http.Redirect` does with status 307.
-fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
-    let mut response = match *method {
-        Method::GET | Method::HEAD => {
-            let html = HeaderValue::from_static("text/html; charset=utf-8");
-            let escapes =
-                [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
-            let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
-            let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
-            build_response(
-                StatusCode::TEMPORARY_REDIRECT,
-                html,
-                format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"),
-            )
-        }
-        _ => Response::new(Body::Empty),
-    };
-    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    response.headers_mut().insert(LOCATION, location);
-    response
-}
-
-fn method_not_allowed() -> Response<Body> {
-    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
-    response
-}
-
-fn not_found() -> Response<Body> {
-    error(StatusCode::NOT_FOUND, "404 page not found")
-}
-
-/// Builds a plain text error response like Go's `http.Error`.
-pub(crate) fn error(code: StatusCode, text: impl std::fmt::Display) -> Response<Body> {
-    text_response(code, format!("{text}\n"))
-}
-
-/// Builds a plain text response with content type sniffing disabled.
-pub(crate) fn text_response(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = build_response(code, TEXT, text);
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
-}
-
-pub(crate) fn build_response(
-    code: StatusCode,
-    content_type: HeaderValue,
-    text: impl Into<Bytes>,
-) -> Response<Body> {
-    let mut response = Response::new(Body::Text(text.into()));
-    *response.status_mut() = code;
-    response.headers_mut().insert(CONTENT_TYPE, content_type);
-    response
-}
-
 /// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's
 /// `httputil.GetHostname`).
 fn host_name(value: &str) -> &str {
@@ -334,25 +263,6 @@ fn misdirected(host: &str) -> String {
          Rebinding\" attacks (CVE-2018-5702).\n",
         gocompat::quote(host)
     )
-}
-
-/// Percent-decodes `text`, and also converts `+` to a space if `query` is set. Returns `None` for
-/// an invalid escape or invalid UTF-8.
-pub(crate) fn unescape(text: &str, query: bool) -> Option<String> {
-    let mut bytes = text.bytes();
-    let mut out = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'%' => {
-                let mut digit = || char::from(bytes.next()?).to_digit(16);
-                let (high, low) = (digit()?, digit()?);
-                u8::try_from(high * 16 + low).ok()?
-            }
-            b'+' if query => b' ',
-            byte => byte,
-        });
-    }
-    String::from_utf8(out).ok()
 }
 
 #[cfg(test)]
@@ -386,15 +296,6 @@ mod tests {
         }
         assert_eq!(location("//\\example.com").unwrap(), "/%5Cexample.com");
         assert_eq!(location("/.well-known/"), None);
-    }
-
-    #[test]
-    fn unescape_decodes_percent_escapes() {
-        assert_eq!(unescape("/v3/kv/r%61nge+", false).as_deref(), Some("/v3/kv/range+"));
-        assert_eq!(unescape("a+b%2B", true).as_deref(), Some("a b+"));
-        for bad in ["%", "%4", "%4g", "%ff"] {
-            assert_eq!(unescape(bad, true), None, "{bad}");
-        }
     }
 
     #[test]

@@ -2,18 +2,16 @@
 //! startup. A call costs six additions to thread-local counters, two of them for byte counts.
 //! Latency is measured only with `--metrics=extensive`.
 
-use super::Families;
-use super::instrument::{
+use crate::Families;
+use crate::instrument::{
     Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric,
 };
-use super::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
-use crate::spans::{CallTracer, Span, SpanOrigin};
+use crate::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
 use prometheus::proto::MetricType;
-use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
-use tonic::{Code, Status};
+use std::time::{Duration, Instant};
+use tonic::Code;
 
 /// The names that Go uses for gRPC status codes, indexed by code.
 const CODE_NAMES: [&str; CODES] = [
@@ -47,7 +45,7 @@ static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] =
 static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 
 /// Counts a call by its client's version (`client-api-version`).
-pub(crate) fn count_client_version(stream: bool, version: Option<&str>) {
+pub fn count_client_version(stream: bool, version: Option<&str>) {
     let version = version.unwrap_or("unknown");
     let new = || (version.into(), [Counter::new(), Counter::new()]);
     let known =
@@ -74,19 +72,27 @@ fn gather_versions(families: &mut Families) {
 static EXTENSIVE: AtomicBool = AtomicBool::new(false);
 
 /// Enables latency histograms for subsequent calls (`--metrics=extensive`).
-pub(crate) fn measure_latencies() {
+pub fn measure_latencies() {
     EXTENSIVE.store(true, Ordering::Relaxed);
 }
 
 /// The label values that identify a gRPC method.
 #[derive(Debug)]
-struct MethodLabels {
-    service: &'static str,
-    method: &'static str,
-    kind: &'static str,
+pub struct MethodLabels {
+    /// The full service name, such as `etcdserverpb.KV`.
+    pub service: &'static str,
+    /// The method name, such as `Range`.
+    pub method: &'static str,
+    /// `unary`, `server_stream` or `bidi_stream`.
+    pub kind: &'static str,
 }
 
 impl MethodLabels {
+    /// Returns the full method name, `/service/method`.
+    pub fn path(&self) -> String {
+        format!("/{}/{}", self.service, self.method)
+    }
+
     /// Returns whether the method's series appear only after its first call. In Go etcd, this
     /// applies to Lock and Election, which are registered late.
     fn is_lazily_exported(&self) -> bool {
@@ -101,11 +107,11 @@ impl MethodLabels {
 static LATENCY: [Histogram; METHODS] =
     [const { Histogram::new(Bounds::Listed(LATENCIES)) }; METHODS];
 
-/// A handle to the counters of a method, holding its index in the method table.
+/// Counts the request messages of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Meter(u8);
+pub struct RequestMeter(u8);
 
-impl Meter {
+impl RequestMeter {
     fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -119,7 +125,7 @@ impl Meter {
     }
 }
 
-/// Defines the labels of all methods, in the order of the table in the `methods` module.
+/// Defines the labels of all methods, in the order of the `grpc` crate's method table.
 macro_rules! meters {
     ($( in $service:literal: $( $method:literal $kind:literal, )* )*) => {
         static NAMES: [MethodLabels; METHODS] =
@@ -156,43 +162,46 @@ meters! {
 /// Records the metrics of one call. The call counts as started on creation, as handled when it
 /// ends, and as canceled if it is dropped before that.
 #[derive(Debug)]
-pub(crate) struct CallMetrics {
-    meter: Meter,
-    pub started_at: Instant,
+pub struct CallRecorder {
+    meter: RequestMeter,
+    started_at: Instant,
     ended: bool,
-    span: Option<Arc<dyn Span>>,
 }
 
-impl CallMetrics {
-    /// Records the start of a call to the method at `index` in the method table. Returns `None` if
-    /// the index is out of range.
-    pub fn begin(index: usize) -> Option<CallMetrics> {
-        let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(Meter)?;
+impl CallRecorder {
+    /// Records the start of a call to the method at `index` in [`methods`]. Returns `None` if the
+    /// index is out of range.
+    pub fn begin(index: usize) -> Option<CallRecorder> {
+        let meter = u8::try_from(index).ok().filter(|_| index < METHODS).map(RequestMeter)?;
         shards::with_local(|shard| shard.methods[index].started.add(1));
-        Some(CallMetrics { meter, started_at: Instant::now(), ended: false, span: None })
+        Some(CallRecorder { meter, started_at: Instant::now(), ended: false })
     }
 
-    /// Returns the full method name, `/service/method`.
-    pub fn method(&self) -> String {
-        let name = &NAMES[self.meter.index()];
-        format!("/{}/{}", name.service, name.method)
+    /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an
+    /// etcd method.
+    pub fn begin_path(path: &str) -> Option<CallRecorder> {
+        let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
+        let index =
+            NAMES.iter().position(|name| name.service == service && name.method == method)?;
+        CallRecorder::begin(index)
     }
 
-    pub fn meter(&self) -> Meter {
+    /// Returns the method that was called.
+    pub fn method(&self) -> &'static MethodLabels {
+        &NAMES[self.meter.index()]
+    }
+
+    /// Returns the time since the call started.
+    pub fn elapsed(&self) -> Duration {
+        self.started_at.elapsed()
+    }
+
+    /// Returns a handle for counting the messages received from the client.
+    pub fn request_meter(&self) -> RequestMeter {
         self.meter
     }
 
-    /// Starts the call's span, if `tracer` samples it.
-    pub fn start_span(&mut self, tracer: &dyn CallTracer, origin: &SpanOrigin<'_>) {
-        let MethodLabels { service, method, .. } = NAMES[self.meter.index()];
-        self.span = tracer.begin(service, method, origin);
-    }
-
-    /// Returns the span of the call, if it is sampled.
-    pub fn span(&self) -> Option<Arc<dyn Span>> {
-        self.span.clone()
-    }
-
+    /// Records that `messages` messages with a total size of `bytes` were sent to the client.
     pub fn sent(&self, messages: u64, bytes: u64) {
         shards::with_local(|shard| {
             shard.methods[self.meter.index()].sent.add(messages);
@@ -200,86 +209,34 @@ impl CallMetrics {
         });
     }
 
-    /// Counts an error response as a sent message, as Go etcd does.
-    pub fn sent_error(&self) {
-        shards::with_local(|shard| shard.methods[self.meter.index()].sent.add(1));
-    }
-
-    /// Records that the call ended with an error.
-    pub fn fail(&mut self, err: &Status) {
-        self.finish(err.code(), err.message());
-    }
-
+    /// Records the final status of the call. Only the first status counts.
     pub fn end(&mut self, code: Code) {
-        self.finish(code, "");
-    }
-
-    fn finish(&mut self, code: Code, message: &str) {
         if !std::mem::replace(&mut self.ended, true) {
             shards::with_local(|shard| {
                 shard.methods[self.meter.index()].handled[code as usize].add(1)
             });
             if EXTENSIVE.load(Ordering::Relaxed) {
-                LATENCY[self.meter.index()].observe_seconds(self.started_at.elapsed());
-            }
-            if let Some(span) = self.span.take() {
-                span.end(code, message);
+                LATENCY[self.meter.index()].observe_seconds(self.elapsed());
             }
         }
     }
 }
 
-/// Records a forwarded call in the proxy's own gRPC server metrics.
-#[derive(Debug)]
-pub struct ProxyCallMetrics(CallMetrics);
-
-impl ProxyCallMetrics {
-    /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an
-    /// etcd method.
-    pub fn begin(path: &str) -> Option<ProxyCallMetrics> {
-        let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
-        let index =
-            NAMES.iter().position(|name| name.service == service && name.method == method)?;
-        CallMetrics::begin(index).map(ProxyCallMetrics)
-    }
-
-    /// Returns a handle for counting the messages received from the client.
-    pub fn request_meter(&self) -> RequestMeter {
-        RequestMeter(self.0.meter())
-    }
-
-    /// Records that `messages` messages with a total size of `bytes` were sent to the client.
-    pub fn sent(&self, messages: u64, bytes: u64) {
-        self.0.sent(messages, bytes);
-    }
-
-    /// Records the final status of the call. A call that is dropped without one counts as canceled.
-    pub fn end(&mut self, code: Code) {
-        self.0.end(code);
-    }
-}
-
-/// Counts the request messages of a proxied call.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestMeter(Meter);
-
-impl RequestMeter {
-    /// Records a received message of size `bytes`.
-    pub fn received(self, bytes: usize) {
-        self.0.received(bytes);
-    }
-}
-
-impl Drop for CallMetrics {
+impl Drop for CallRecorder {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
 }
 
+/// Returns all gRPC methods, in the order of the `grpc` crate's method table.
+pub fn methods() -> &'static [MethodLabels] {
+    &NAMES
+}
+
 /// A per-method metric: its name, its help text, and an accessor for its counter.
 type Row = (&'static str, &'static str, fn(&MethodCounters) -> &LocalCounter);
 
-pub(super) fn gather(families: &mut Families, extensive: bool) {
+pub(crate) fn gather(families: &mut Families) {
     gather_versions(families);
     let bytes = shards::sum(|shard| &shard.sent_bytes) as f64;
     families.counter(
@@ -342,7 +299,7 @@ pub(super) fn gather(families: &mut Families, extensive: bool) {
         MetricType::COUNTER,
         handled,
     );
-    if extensive {
+    if EXTENSIVE.load(Ordering::Relaxed) {
         let latencies =
             shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].proto()));
         let help = "Histogram of response latency (seconds) of gRPC that had been \
@@ -354,16 +311,4 @@ pub(super) fn gather(families: &mut Families, extensive: bool) {
             latencies.collect(),
         );
     }
-}
-
-/// Returns the full method names in index order, for comparison with the method table.
-#[cfg(test)]
-pub(crate) fn names() -> Vec<String> {
-    NAMES.iter().map(|name| format!("/{}/{}", name.service, name.method)).collect()
-}
-
-/// Returns the `grpc_type` label of the method at `index`.
-#[cfg(test)]
-pub(crate) fn kind(index: usize) -> &'static str {
-    NAMES[index].kind
 }

@@ -1,7 +1,7 @@
 //! Go runtime metrics, which dashboards and etcd's tests expect. Memory metrics come from the
 //! allocator where it has an equivalent. The rest, such as garbage collection metrics, are 0.
 
-use super::Families;
+use crate::Families;
 use oxetcd_pprof::memory::Memory;
 use prometheus::proto::{Metric, MetricType, Quantile, Summary};
 
@@ -30,7 +30,7 @@ const ZERO_COUNTERS: [&str; 3] =
     ["go_memstats_alloc_bytes_total", "go_memstats_frees_total", "go_memstats_mallocs_total"];
 const QUANTILES: [f64; 5] = [0.0, 0.25, 0.5, 0.75, 1.0];
 
-pub(super) fn gather(families: &mut Families) {
+pub(crate) fn gather(families: &mut Families) {
     for name in ZERO_GAUGES {
         families.gauge(
             name,
@@ -84,8 +84,15 @@ pub(super) fn gather(families: &mut Families) {
     );
 }
 
+/// Returns the fields of Go's `runtime.MemStats` that have an equivalent, with their values in
+/// bytes.
+pub fn memstats() -> impl Iterator<Item = (&'static str, usize)> {
+    let resident = super::process::Process::read().resident as usize;
+    memory().into_iter().map(|(_, field, bytes)| (field, bytes)).chain([("Sys", resident)])
+}
+
 /// Returns the allocator statistics as (metric name, field name in Go's `runtime.MemStats`, bytes).
-pub(super) fn memory() -> [(&'static str, &'static str, usize); 6] {
+fn memory() -> [(&'static str, &'static str, usize); 6] {
     let memory = Memory::now().unwrap_or_default();
     [
         ("go_memstats_alloc_bytes", "Alloc", memory.allocated),

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 const BUCKETS_MAX: usize = 26;
 /// Maximum number of label sets per metric, because clients can control label values. Further sets
 /// are merged into one series.
-pub(super) const SETS_MAX: usize = 64;
+pub(crate) const SETS_MAX: usize = 64;
 /// The label value of the series that aggregates all label sets beyond the limit.
-pub(super) const OTHERS: &str = "others";
+pub(crate) const OTHERS: &str = "others";
 
 /// A metric that only increases.
 #[derive(Debug)]
@@ -159,7 +159,7 @@ impl Histogram {
         f64::from_bits(self.sum.load(Ordering::Relaxed))
     }
 
-    pub(super) fn proto(&self) -> proto::Histogram {
+    pub(crate) fn proto(&self) -> proto::Histogram {
         let counts: Vec<u64> = self.counts.iter().map(Counter::read).collect();
         histogram(self.bounds.iter().collect(), &counts, self.sum())
     }

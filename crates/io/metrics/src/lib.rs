@@ -1,45 +1,43 @@
-//! The `/metrics` endpoint, with Go etcd's metric names, types, labels and buckets.
+//! Prometheus metrics with Go etcd's names, types, labels and buckets.
 //!
-//! Metrics have three sources: instruments that are updated as events occur ([`mod@table`],
-//! [`calls`]), member state that is read at scrape time ([`MemberStats`]), and the operating system
-//! ([`process`]). Go runtime metrics are exported too, because dashboards and etcd's tests expect
-//! them. Those without an equivalent are 0.
+//! [`scrape`] collects them from three sources:
+//!
+//! * Instruments that are updated as events occur: statics such as [`WAL_FSYNC`], and a
+//!   [`CallRecorder`] for each gRPC call. As in Go etcd, they are global to the process.
+//! * Member state, which the caller reads at scrape time ([`MemberStats`]).
+//! * The operating system and the allocator. Go runtime metrics are exported too, because
+//!   dashboards and etcd's tests expect them. Those without an equivalent are 0.
 
-pub(crate) mod calls;
-mod expvar;
+mod calls;
 mod go;
 mod instrument;
+mod peers;
 mod process;
 mod protobuf;
 mod shards;
 mod stats;
 mod table;
 
-pub use calls::{ProxyCallMetrics, RequestMeter};
-pub(crate) use expvar::debug_vars;
+pub use calls::{
+    CallRecorder, MethodLabels, RequestMeter, count_client_version, measure_latencies, methods,
+};
+pub use go::memstats;
 pub use instrument::{Counter, Gauge, Histogram, Labeled};
-pub(crate) use process::parses_proc_file;
+pub use peers::{Distribution, PeerMetrics};
+#[doc(hidden)]
+pub use process::parses_proc_file;
 pub use stats::{KeyFileStats, MemberStats, Progress, RaftStats};
 pub use table::*;
 
-use crate::member_api::MemberApi;
-use crate::plain::error;
-use crate::response_body::Body;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response};
 use instrument::{Instrument, counter_metric, gauge_metric};
 use prometheus::TextEncoder;
 use prometheus::proto::{Metric, MetricFamily, MetricType};
-use std::convert::Infallible;
 use std::io::Write as _;
-
-/// Enables latency histograms for all gRPC calls (`--metrics=extensive`).
-pub(crate) fn measure_latencies() {
-    calls::measure_latencies();
-}
 
 const CONTENT: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
@@ -85,48 +83,27 @@ impl Families {
     }
 }
 
-/// Serves a member's `/metrics` request.
-pub(crate) fn scrape<M: MemberApi>(
-    member: &M,
-    extensive: bool,
+/// Builds the response to a `/metrics` request with `headers`. A proxy has no `member`.
+///
+/// # Errors
+/// Returns the reason if the metrics cannot be encoded.
+pub fn scrape(
+    member: Option<&MemberStats>,
     headers: &HeaderMap,
-) -> Response<Body> {
-    serve_scrape(headers, |families| {
-        calls::gather(families, extensive);
-        stats::gather(families, &member.stats());
-    })
-}
-
-/// Serves a proxy's `/metrics` request, which omits the gauges of member state.
-pub fn scrape_proxy(
-    headers: &HeaderMap,
-) -> Response<impl http_body::Body<Data = Bytes, Error = Infallible> + use<>> {
-    serve_scrape(headers, |families| calls::gather(families, false))
-}
-
-fn serve_scrape(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Response<Body> {
+) -> Result<Response<Bytes>, String> {
     IN_FLIGHT.add(1);
-    let result = encode(&collect(gather), headers);
+    let result = encode(&collect(member), headers);
     IN_FLIGHT.add(-1);
-    match result {
-        Ok(response) => {
-            SCRAPES.inc();
-            response
-        }
-        Err(err) => {
-            SCRAPES_FAILED.inc();
-            error(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                format!("An error has occurred while serving metrics:\n\n{err}"),
-            )
-        }
-    }
+    result.inspect(|_| SCRAPES.inc()).inspect_err(|_| SCRAPES_FAILED.inc())
 }
 
-fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
+fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
     let mut families = Families::default();
     table::gather(&mut families);
-    gather(&mut families);
+    calls::gather(&mut families);
+    if let Some(member) = member {
+        stats::gather(&mut families, member);
+    }
     process::gather(&mut families);
     go::gather(&mut families);
     families.gauge(
@@ -149,7 +126,7 @@ fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
 }
 
 /// Builds the response in the format and with the compression that `headers` ask for.
-fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Body>, String> {
+fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Bytes>, String> {
     let (content_type, page) = match protobuf::is_preferred(headers) {
         true => (protobuf::CONTENT, protobuf::encode(families)),
         false => (
@@ -169,7 +146,7 @@ fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Bod
         }
         false => page,
     };
-    let mut response = Response::new(Body::Text(body.into()));
+    let mut response = Response::new(Bytes::from(body));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     if gzip {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));

@@ -1,12 +1,12 @@
 //! Process metrics from `/proc/self` and resource limits. Metrics that cannot be read are omitted
 //! or 0.
 
-use super::Families;
+use crate::Families;
 use rustix::process::{Resource, getrlimit};
 
 /// Memory, thread and CPU statistics from `/proc/self/stat`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Process {
+pub(crate) struct Process {
     /// Virtual memory size in bytes.
     pub virtual_memory: f64,
     pub resident: f64,
@@ -59,13 +59,13 @@ fn parse_boot_time(text: &str) -> Option<f64> {
 }
 
 /// Fuzzing entry point that returns whether any of the `/proc` parsers accepts `text`.
-pub(crate) fn parses_proc_file(text: &str) -> bool {
+pub fn parses_proc_file(text: &str) -> bool {
     parse_stat(text, 100.0, 4096.0).is_some()
         || parse_netstat(text).is_some()
         || parse_boot_time(text).is_some()
 }
 
-pub(super) fn gather(families: &mut Families) {
+pub(crate) fn gather(families: &mut Families) {
     let process = Process::read();
     families.counter(
         "process_cpu_seconds_total",

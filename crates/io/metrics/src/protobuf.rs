@@ -8,14 +8,14 @@ use http::{HeaderMap, HeaderValue};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
 use prost::encoding::{bytes, double, encode_varint, string, uint64};
 
-pub(super) const CONTENT: HeaderValue = HeaderValue::from_static(
+pub(crate) const CONTENT: HeaderValue = HeaderValue::from_static(
     "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; \
      encoding=delimited; escaping=underscores",
 );
 
 /// Returns whether `Accept` ranks this format above the text format, as Go's `expfmt.Negotiate`
 /// does.
-pub(super) fn is_preferred(headers: &HeaderMap) -> bool {
+pub(crate) fn is_preferred(headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let supported = accept.split(',').filter_map(|clause| {
         let parameter = |name| {
@@ -41,7 +41,7 @@ pub(super) fn is_preferred(headers: &HeaderMap) -> bool {
 }
 
 /// Encodes each family, preceded by its length.
-pub(super) fn encode(families: &[MetricFamily]) -> Vec<u8> {
+pub(crate) fn encode(families: &[MetricFamily]) -> Vec<u8> {
     let (mut out, mut message) = (Vec::new(), Vec::new());
     for family in families {
         string::encode(1, &family.name().to_owned(), &mut message);

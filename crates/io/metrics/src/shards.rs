@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Total number of methods in all gRPC services.
-pub(super) const METHODS: usize = 52;
+pub(crate) const METHODS: usize = 52;
 /// Number of gRPC status codes.
-pub(super) const CODES: usize = 17;
+pub(crate) const CODES: usize = 17;
 
 /// A counter that one thread increments and any thread may read.
 #[derive(Debug, Default)]
-pub(super) struct LocalCounter(AtomicU64);
+pub(crate) struct LocalCounter(AtomicU64);
 
 impl LocalCounter {
     pub fn add(&self, n: u64) {
@@ -25,7 +25,7 @@ impl LocalCounter {
 
 /// The counters of one gRPC method.
 #[derive(Debug, Default)]
-pub(super) struct MethodCounters {
+pub(crate) struct MethodCounters {
     pub started: LocalCounter,
     pub handled: [LocalCounter; CODES],
     pub received: LocalCounter,
@@ -34,7 +34,7 @@ pub(super) struct MethodCounters {
 
 /// The counters of one thread.
 #[derive(Debug)]
-pub(super) struct Shard {
+pub(crate) struct Shard {
     pub methods: [MethodCounters; METHODS],
     pub received_bytes: LocalCounter,
     pub sent_bytes: LocalCounter,
@@ -59,12 +59,12 @@ fn register() -> &'static Shard {
 }
 
 /// Calls `count` with the current thread's shard.
-pub(super) fn with_local<T>(count: impl FnOnce(&Shard) -> T) -> T {
+pub(crate) fn with_local<T>(count: impl FnOnce(&Shard) -> T) -> T {
     SHARD.with(|shard| count(shard))
 }
 
 /// Returns the sum of a counter over all threads.
-pub(super) fn sum(counter: impl Fn(&Shard) -> &LocalCounter) -> u64 {
+pub(crate) fn sum(counter: impl Fn(&Shard) -> &LocalCounter) -> u64 {
     SHARDS
         .lock()
         .iter()

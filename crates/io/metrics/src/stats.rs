@@ -1,8 +1,8 @@
 //! Metrics that are read from the member's current state at scrape time.
 
-use super::Families;
-use super::instrument::{counter_metric, gauge_metric, histogram, histogram_metric};
-use crate::peer::{Distribution, PeerMetrics};
+use crate::Families;
+use crate::instrument::{counter_metric, gauge_metric, histogram, histogram_metric};
+use crate::peers::{Distribution, PeerMetrics};
 use prometheus::proto::{Metric, MetricType};
 
 /// The state of a member at the time of a metrics scrape.
@@ -79,7 +79,7 @@ fn flag(on: bool) -> f64 {
     if on { 1.0 } else { 0.0 }
 }
 
-pub(super) fn gather(families: &mut Families, stats: &MemberStats) {
+pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
     let raft = &stats.raft;
     for (name, help, value) in [

@@ -1,8 +1,8 @@
 //! Metrics that are updated as events occur. Each row gives the static, its type, its constructor,
 //! the metric name and the help text.
 
-use super::Families;
-use super::instrument::{Counter, Gauge, Histogram, Instrument, Labeled, histogram_metric};
+use crate::Families;
+use crate::instrument::{Counter, Gauge, Histogram, Instrument, Labeled, histogram_metric};
 use prometheus::proto::{Metric, MetricType};
 use store::Kind;
 
@@ -11,7 +11,7 @@ macro_rules! table {
         $( #[doc = concat!("`", $text, "`: ", $help)] pub static $name: $kind = $new; )*
 
         /// Adds every metric of the table to `families`.
-        pub(super) fn gather(families: &mut Families) {
+        pub(crate) fn gather(families: &mut Families) {
             $( families.instrument($text, $help, &$name); )*
         }
     };

@@ -4,12 +4,12 @@
 //! Each function sends one request to one URL, with a timeout. The caller chooses the URLs and
 //! handles retries.
 
-use super::check::{CLUSTER_ID_MISMATCH, parse_hex};
-use super::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
-use super::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
-use super::io::Connector;
-use super::local::{HashKv, LeaseInfo, MemberInfo};
-use super::url::Url;
+use crate::check::{CLUSTER_ID_MISMATCH, parse_hex};
+use crate::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
+use crate::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
+use crate::io::Connector;
+use crate::local::{HashKv, LeaseInfo, MemberInfo};
+use crate::url::Url;
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
 use bytes::Bytes;

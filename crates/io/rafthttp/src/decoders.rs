@@ -1,7 +1,7 @@
-//! Fuzzing entry points for the parsers of the peer protocol; see [`crate::decoders`].
+//! Fuzzing entry points for the parsers of the peer protocol. Not part of the public API.
 
-use super::endpoints;
-use super::{HashKv, MemberInfo, probe};
+use crate::endpoints;
+use crate::{HashKv, MemberInfo, probe};
 
 /// Parses a `GET /members` response, and returns the result with its re-encoded form.
 pub fn members(body: &[u8]) -> Option<(Vec<MemberInfo>, String)> {

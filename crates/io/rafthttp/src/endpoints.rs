@@ -1,9 +1,9 @@
 //! Handlers and JSON formats of the non-raft peer endpoints: members, promotion, hashes, leases,
 //! downgrade and version (Go etcd's `etcdhttp/peer.go`, `leasehttp/http.go` and `corrupt.go`).
 
-use super::check::{CLUSTER_ID, CLUSTER_ID_MISMATCH};
-use super::local::{ForwardedLeaseError, HashKv, LeaseInfo, MemberInfo};
-use super::serve::{
+use crate::check::{CLUSTER_ID, CLUSTER_ID_MISMATCH};
+use crate::local::{ForwardedLeaseError, HashKv, LeaseInfo, MemberInfo};
+use crate::serve::{
     AbortConnection, BodyError, PeerResponse, RequestHandler, error, not_allowed, plain,
 };
 use api::pb::etcdserverpb as pb;

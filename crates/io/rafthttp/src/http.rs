@@ -3,9 +3,9 @@
 //! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot
 //! serve it.
 
-use super::io::{Connector, RespondingFlag, TimeoutIo};
-use super::transport::Timeouts;
-use super::url::Url;
+use crate::io::{Connector, RespondingFlag, TimeoutIo};
+use crate::transport::Timeouts;
+use crate::url::Url;
 use bytes::{Bytes, BytesMut};
 use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderValue, Request, Response};

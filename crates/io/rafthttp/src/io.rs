@@ -4,7 +4,7 @@
 //! (`ConnReadTimeout` in `rafthttp/peer.go`). Link heartbeats keep streams open. The timeout closes
 //! idle pooled connections and connections to peers that disappeared.
 
-use super::url::{Scheme, Url};
+use crate::url::{Scheme, Url};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::collections::BTreeMap;

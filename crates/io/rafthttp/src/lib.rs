@@ -20,7 +20,7 @@
 //! | `serve`, `receive`, `endpoints` | incoming requests |
 //! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
 //! | `secure` | TLS |
-//! | `http`, `io`, `link`, `metrics` | connections, deadlines, per-peer state, counters |
+//! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
 //! The transport runs on one single-threaded runtime, the peer thread, which must not block. File
 //! I/O runs on blocking threads. Messages can be dropped at any time, which raft tolerates. Sending
@@ -57,7 +57,7 @@ mod idle;
 mod io;
 mod link;
 mod local;
-mod metrics;
+mod meters;
 mod outgoing;
 mod pipeline;
 mod probe;
@@ -79,7 +79,6 @@ pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, Identity, LeaseInfo,
     LocalMember, MemberInfo, ReplyReceiver,
 };
-pub use metrics::{Distribution, PeerMetrics};
 pub use secure::{PeerConnector, TlsAcceptor};
 pub use transport::{Config, Timeouts, Transport};
 pub use url::{Scheme, Url};

@@ -1,9 +1,9 @@
 //! Per-peer state shared by the transport's tasks: URLs, activity status and counters.
 
-use super::check::{CLUSTER_ID_MISMATCH, hex};
-use super::metrics::Meter;
-use super::transport::Shared;
-use super::url::{Url, UrlPicker};
+use crate::check::{CLUSTER_ID_MISMATCH, hex};
+use crate::meters::Meter;
+use crate::transport::Shared;
+use crate::url::{Url, UrlPicker};
 use api::raft::MessageType;
 use parking_lot::Mutex;
 use std::fmt;

@@ -1,10 +1,10 @@
 //! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is
 //! connected (rafthttp's `pipeline.go`).
 
-use super::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
-use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
-use super::link::Link;
-use super::url::Url;
+use crate::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
+use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
+use crate::link::Link;
+use crate::url::Url;
 use api::raft::{Message, MessageType};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;

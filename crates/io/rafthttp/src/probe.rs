@@ -1,10 +1,10 @@
 //! Measures round-trip time and clock drift with `GET /raft/probing`, every 4 s on each of two
 //! connections (rafthttp's `probing_status.go`). The results are only used for logs and metrics.
 
-use super::check::hex;
-use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
-use super::link::Link;
-use super::url::Url;
+use crate::check::hex;
+use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
+use crate::link::Link;
+use crate::url::Url;
 use http::{Request, StatusCode, Uri};
 use jiff::{SignedDuration, Timestamp};
 use std::sync::Arc;

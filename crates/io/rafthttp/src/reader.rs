@@ -9,13 +9,13 @@
 //!      └─ anything else ─► next URL ─────────────────────────────┘
 //! ```
 
-use super::check::{hex, supports_streams};
-use super::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
-use super::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
-use super::link::Link;
-use super::pipeline::precondition_error;
-use super::stream::Kind;
-use super::url::Url;
+use crate::check::{hex, supports_streams};
+use crate::codec::{AppDecoder, CodecError, Frame, MessageDecoder};
+use crate::http::{HttpClient, OutgoingBody, RESPONSE_MAX, format_error, next_chunk, read_body};
+use crate::link::Link;
+use crate::pipeline::precondition_error;
+use crate::stream::Kind;
+use crate::url::Url;
 use api::raft::Message;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, Uri};

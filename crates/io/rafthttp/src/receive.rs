@@ -1,16 +1,16 @@
 //! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's
 //! `pipelineHandler`, `snapshotHandler` and `streamHandler`).
 
-use super::check::{RAFT_TO, SERVER_VERSION, hex, parse_hex};
-use super::codec::{Frame, MESSAGE_MAX, MessageDecoder};
-use super::http::{format_error, next_chunk};
-use super::local::DbSnapshotSink;
-use super::metrics::Meter;
-use super::serve::{
+use crate::check::{RAFT_TO, SERVER_VERSION, hex, parse_hex};
+use crate::codec::{Frame, MESSAGE_MAX, MessageDecoder};
+use crate::http::{format_error, next_chunk};
+use crate::local::DbSnapshotSink;
+use crate::meters::Meter;
+use crate::serve::{
     AbortConnection, Body, BodyError, PeerResponse, RequestHandler, empty, error, not_allowed,
     plain,
 };
-use super::stream::{Kind, Outgoing};
+use crate::stream::{Kind, Outgoing};
 use api::raft::{Message, MessageType};
 use bytes::Bytes;
 use http::header::CONNECTION;

@@ -1,8 +1,8 @@
 //! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a
 //! peer would pick `h2` if it were offered.
 
-use super::io::{Acceptor, BoxedIo, Connecting, Connector, connect_plain, tcp, tcp_to};
-use super::url::{Scheme, Url};
+use crate::io::{Acceptor, BoxedIo, Connecting, Connector, connect_plain, tcp, tcp_to};
+use crate::url::{Scheme, Url};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};

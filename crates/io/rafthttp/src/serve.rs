@@ -9,14 +9,14 @@
 //! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members
 //! and misaddressed messages, never for an unknown sender or while the local member is not ready.
 
-use super::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, parse_hex};
-use super::endpoints::PROMOTE;
-use super::http::next_chunk;
-use super::idle::{BusyGuard, IdleConnections, TrackedConnection};
-use super::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
-use super::stream::Outgoing;
-use super::transport::{Shared, Timeouts};
-use super::url::Url;
+use crate::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, parse_hex};
+use crate::endpoints::PROMOTE;
+use crate::http::next_chunk;
+use crate::idle::{BusyGuard, IdleConnections, TrackedConnection};
+use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
+use crate::stream::Outgoing;
+use crate::transport::{Shared, Timeouts};
+use crate::url::Url;
 use bytes::{Bytes, BytesMut};
 use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};

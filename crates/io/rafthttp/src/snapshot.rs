@@ -11,13 +11,13 @@
 //! * Each transfer reports success or failure exactly once, unless its peer is removed or a
 //!   transfer of a later term replaces it.
 
-use super::check::hex;
-use super::codec::{self, SNAPSHOT_MESSAGE_MAX};
-use super::http::{HttpClient, OutgoingBody};
-use super::link::Link;
-use super::local::DbSnapshotSource;
-use super::pipeline::{PostError, check_post_response, request};
-use super::url::Url;
+use crate::check::hex;
+use crate::codec::{self, SNAPSHOT_MESSAGE_MAX};
+use crate::http::{HttpClient, OutgoingBody};
+use crate::link::Link;
+use crate::local::DbSnapshotSource;
+use crate::pipeline::{PostError, check_post_response, request};
+use crate::url::Url;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
 use std::io;

@@ -18,10 +18,10 @@
 //!   needs to apply its own removal and to respond to the client that requested it.
 //! * Output is flushed when the queue is empty, after 2048 messages, or at 64 KiB.
 
-use super::check::hex;
-use super::codec::{self, AppEncoder};
-use super::io::IO_TIMEOUT;
-use super::link::Link;
+use crate::check::hex;
+use crate::codec::{self, AppEncoder};
+use crate::io::IO_TIMEOUT;
+use crate::link::Link;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;

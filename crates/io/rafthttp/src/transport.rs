@@ -9,21 +9,22 @@
 //! | MsgApp | msgapp stream, else message stream, else `POST /raft` |
 //! | any other | message stream, else `POST /raft` |
 
-use super::check::{
+use crate::check::{
     CLUSTER_ID, MIN_CLUSTER_VERSION, MISMATCH_MEMBER, PEER_URLS, SERVER_FROM, SERVER_VERSION, hex,
 };
-use super::http::Dialer;
-use super::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
-use super::link::Link;
-use super::local::{DbSnapshotSource, Identity, LocalMember};
-use super::metrics::{Meters, PeerMetrics};
-use super::receive::DB_SNAPSHOTS_MAX;
-use super::serve::{self, BodyBudget, Listener};
-use super::stream::{EnqueueResult, Kind, Writer};
-use super::url::Url;
-use super::{outgoing, pipeline, probe, reader, snapshot};
+use crate::http::Dialer;
+use crate::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
+use crate::link::Link;
+use crate::local::{DbSnapshotSource, Identity, LocalMember};
+use crate::meters::Meters;
+use crate::receive::DB_SNAPSHOTS_MAX;
+use crate::serve::{self, BodyBudget, Listener};
+use crate::stream::{EnqueueResult, Kind, Writer};
+use crate::url::Url;
+use crate::{outgoing, pipeline, probe, reader, snapshot};
 use api::raft::{Message, MessageType};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use metrics::PeerMetrics;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::io;

@@ -298,7 +298,7 @@ fn from_env(
                 failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value)))
             }
             Ok(()) => {
-                let redacted = grpc::redact_flag_value(flag.name, value);
+                let redacted = cli::redact_flag_value(flag.name, value);
                 let record =
                     LogRecord::new(Level::Info, "recognized and used environment variable");
                 logs.push(

@@ -14,7 +14,6 @@ use super::{Clock, Inbox, Responder, Shared, queue};
 use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
-use grpc::metrics;
 use member::member::{JobKind, Verify};
 use member::{Fatal, Member, Output, Principal, Request, WalSynced};
 use std::collections::BTreeMap;

@@ -11,11 +11,11 @@ use super::throttle::Throttle;
 use super::{Inbox, Responder, Shared, background};
 use crate::config::{Config, gates::Gate};
 use api::pb::etcdserverpb as pb;
-use grpc::peer::{self, Connector, PeerClient, PeerError, Url};
 use member::corruption::{
     HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
 };
 use member::{Fatal, Principal, Request};
+use rafthttp::{Connector, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -155,9 +155,9 @@ impl Checker {
 
     async fn fetch(&self, urls: &[String], revision: i64) -> Option<PeerHash> {
         for url in Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default() {
-            match peer::hash_kv(&self.client, &url, self.cluster_id, revision).await {
+            match rafthttp::hash_kv(&self.client, &url, self.cluster_id, revision).await {
                 Ok(found) => {
-                    let peer::HashKv { hash, compact_revision, revision, .. } = found;
+                    let rafthttp::HashKv { hash, compact_revision, revision, .. } = found;
                     return Some(PeerHash { hash, compact_revision, revision });
                 }
                 Err(e) => log_fetch_failure(self.member_id, &url, revision, &e),

@@ -260,7 +260,7 @@ impl Drop for OutgoingSnapshot {
     }
 }
 
-impl grpc::peer::DbSnapshotSource for OutgoingSnapshot {
+impl rafthttp::DbSnapshotSource for OutgoingSnapshot {
     fn len(&self) -> u64 {
         self.size
     }

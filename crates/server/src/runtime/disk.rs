@@ -3,8 +3,8 @@
 use super::reclaim::Reclaimer;
 use crate::logging::{Level, LogRecord};
 use ::disk::{Disk, File, LockKind, Metadata, OpenOptions, RealDisk, SharedDisk};
-use grpc::metrics::{self, Histogram};
 use member::Fatal;
+use metrics::Histogram;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;

@@ -7,9 +7,9 @@
 use super::core::Message;
 use super::{Inbox, Responder, Shared, spawn};
 use api::pb::etcdserverpb as pb;
-use grpc::peer::{self, Connector, MemberInfo, PeerClient, PeerError, Url};
 use member::member::Outcome;
 use member::{Fatal, Principal, Request, Response, access};
+use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -151,7 +151,7 @@ async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<
             let urls =
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
-                if let Ok(versions) = peer::versions(&client, &url).await {
+                if let Ok(versions) = rafthttp::versions(&client, &url).await {
                     return (member.id, Some(versions.server));
                 }
             }
@@ -207,7 +207,7 @@ async fn forward_once(
     let header = Some(shared.applied.load().header());
     match request {
         Request::LeaseKeepAlive(r) => {
-            let ttl = match peer::renew_lease(client, url, r.id).await {
+            let ttl = match rafthttp::renew_lease(client, url, r.id).await {
                 // Report a missing lease as TTL 0, as the leader does for its own clients.
                 Err(PeerError::Rejected(api::Error::LeaseNotFound)) => 0,
                 other => other?,
@@ -217,7 +217,7 @@ async fn forward_once(
         Request::LeaseTimeToLive(r) => {
             let not_found =
                 pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
-            match peer::lease_time_to_live(client, url, r.id, r.keys).await {
+            match rafthttp::lease_time_to_live(client, url, r.id, r.keys).await {
                 Ok(lease) => Ok(Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse {
                     ttl: lease.ttl,
                     granted_ttl: lease.granted_ttl,
@@ -231,7 +231,7 @@ async fn forward_once(
             }
         }
         Request::MemberPromote(r) => {
-            let members = peer::promote(client, url, r.id, principal.token())
+            let members = rafthttp::promote(client, url, r.id, principal.token())
                 .await?
                 .into_iter()
                 .map(member)

@@ -2,7 +2,6 @@
 //! heartbeats can cause followers to start an election.
 
 use api::raft::{Message, MessageType};
-use grpc::metrics;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tracing::warn;

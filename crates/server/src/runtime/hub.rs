@@ -14,7 +14,7 @@ use super::queue::{Receiver, Sender, queue};
 use super::readers::{Job, Readers};
 use super::{Clock, Shared, core};
 use api::pb::etcdserverpb as pb;
-use grpc::{Caller, WatchOutput, metrics};
+use grpc::{Caller, WatchOutput};
 use member::{Principal, WatchAccess, access};
 use pb::watch_request::RequestUnion;
 use std::cell::Cell;

@@ -3,9 +3,8 @@
 //! names begin with `tmp`.
 
 use disk::RealDisk;
-use grpc::metrics;
-use grpc::peer::DbSnapshotSink;
 use member::member::db_snapshot_name;
+use rafthttp::DbSnapshotSink;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;

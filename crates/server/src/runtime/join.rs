@@ -21,8 +21,8 @@ pub mod decoders {
 use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::{cluster_id, member_id};
 use client::dns;
-use grpc::peer::{Connector, MemberInfo};
 use member::member::{InitialCluster, InitialMember};
+use rafthttp::{Connector, MemberInfo};
 use remote_peers::RemotePeers;
 use std::sync::Arc;
 

@@ -6,8 +6,9 @@ use super::security::Credentials;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
 use crate::signals;
-use grpc::{CallTracer, HttpConfig, Limits, Listener, Protocols, Security, peer};
+use grpc::{CallTracer, Diagnostics, Limits, Listener, Protocols, Security};
 use member::Fatal;
+use oxetcd_http::HttpConfig;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -242,17 +243,17 @@ pub fn serve_peers(
     config: &Config,
     credentials: &Credentials,
     listeners: Vec<PeerListener<'_>>,
-    local: Arc<dyn peer::LocalMember>,
-) -> Result<peer::Transport, Fatal> {
+    local: Arc<dyn rafthttp::LocalMember>,
+) -> Result<rafthttp::Transport, Fatal> {
     let failed = |e: io::Error| Fatal::new(format!("cannot serve peers: {e}"));
     let transport =
-        peer::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
+        rafthttp::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
     for PeerListener { url, socket } in listeners {
-        let acceptor: Arc<dyn peer::Acceptor> = match url.is_tls() {
+        let acceptor: Arc<dyn rafthttp::Acceptor> = match url.is_tls() {
             true => Arc::new(credentials.peer_acceptor(config, url)?),
             false => {
                 warn_ignored_peer_tls(config, url);
-                Arc::new(peer::Plain)
+                Arc::new(rafthttp::Plain)
             }
         };
         let served = match socket {
@@ -277,12 +278,12 @@ fn warn_ignored_peer_tls(config: &Config, url: &Url) {
     }
 }
 
-fn peer_settings(config: &Config, credentials: &Credentials) -> peer::Config {
-    peer::Config {
+fn peer_settings(config: &Config, credentials: &Credentials) -> rafthttp::Config {
+    rafthttp::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
         snapshot_rate: SNAPSHOT_RATE,
-        timeouts: peer::Timeouts {
+        timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,
         },
@@ -404,15 +405,19 @@ pub fn serve(
         slow_call: config.warning_unary_request_duration,
         election_timeout: Duration::from_millis(config.election_timeout),
     };
-    let web = Arc::new(HttpConfig {
+    if config.metrics == "extensive" {
+        metrics::measure_latencies();
+    }
+    let web = oxetcd_http::handler(HttpConfig {
         gateway: config.enable_grpc_gateway,
         cors: config.cors.clone(),
         host_whitelist: config.host_whitelist.clone(),
-        extensive_metrics: config.metrics == "extensive",
         profiles: init_profiling(config),
+    });
+    let diagnostics = Diagnostics {
         log_headers: std::env::var(GODEBUG).is_ok_and(|value| value.contains("http2debug=2")),
         tracer: spans,
-    });
+    };
     let (stop, stopped) = watch::channel(false);
     let mut conn_senders = Vec::new();
     let mut threads = Vec::new();
@@ -420,6 +425,7 @@ pub fn serve(
         let (conn_sender, conn_receiver) = mpsc::unbounded_channel();
         conn_senders.push(conn_sender);
         let handler = Arc::new(handler(worker));
+        let diagnostics = diagnostics.clone();
         let (stopped, web, runtime) =
             (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
         let thread = super::thread(format!("network-{}", worker.0));
@@ -430,7 +436,14 @@ pub fn serve(
                 handler.readers.clone(),
             ));
             runtime.spawn(handler.clone().wake_core());
-            runtime.block_on(grpc::serve(conn_receiver, handler, limits, web, stopped));
+            runtime.block_on(grpc::serve(
+                conn_receiver,
+                handler,
+                limits,
+                diagnostics,
+                web,
+                stopped,
+            ));
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         };
         threads.push(thread.spawn(work).map_err(failed)?);
@@ -487,6 +500,9 @@ mod tests {
         let config =
             Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
         let credentials = Credentials::open(&config).unwrap();
-        assert_eq!(peer_settings(&config, &credentials).timeouts, peer::Timeouts { read, write });
+        assert_eq!(
+            peer_settings(&config, &credentials).timeouts,
+            rafthttp::Timeouts { read, write }
+        );
     }
 }

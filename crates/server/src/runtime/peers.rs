@@ -11,12 +11,12 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
-use grpc::peer::{
+use member::member::{Outcome, db_snapshot_name};
+use member::{Principal, Request, Response};
+use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
     ReplyReceiver, Transport,
 };
-use member::member::{Outcome, db_snapshot_name};
-use member::{Principal, Request, Response};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;

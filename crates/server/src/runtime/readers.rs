@@ -13,7 +13,6 @@ use super::queue::{Sender, queue};
 use super::throttle::Throttle;
 use super::{Responder, Shared, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
-use grpc::metrics;
 use member::member::Outcome;
 use member::{Principal, Request, Response, access, read};
 use std::cell::Cell;

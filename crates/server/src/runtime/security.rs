@@ -3,9 +3,9 @@
 
 use super::join::reverse_resolver;
 use crate::config::{Config, Url, gates::Gate, join_urls, tls_version};
-use grpc::metrics::KeyFileStats;
-use grpc::{TlsPolicy, peer};
+use grpc::TlsPolicy;
 use member::Fatal;
+use metrics::KeyFileStats;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tls::{CertStore, Settings, self_signed_cert};
@@ -22,7 +22,7 @@ pub struct Credentials {
     /// TLS files for dialing peers. They are also used to serve peers if they include a
     /// certificate.
     pub peers: Arc<CertStore>,
-    pub connector: Arc<dyn peer::Connector>,
+    pub connector: Arc<dyn rafthttp::Connector>,
 }
 
 impl Credentials {
@@ -47,7 +47,8 @@ impl Credentials {
             opened => opened.map_err(Fatal::new)?,
         };
         let peers = CertStore::open(peers).map_err(Fatal::new)?;
-        let connector = Arc::new(peer::PeerConnector::new(peers.clone(), local_address(config)));
+        let connector =
+            Arc::new(rafthttp::PeerConnector::new(peers.clone(), local_address(config)));
         Ok(Credentials { clients, peers, connector })
     }
 
@@ -107,11 +108,15 @@ impl Credentials {
     ///
     /// # Errors
     /// The peer certificate or a required trusted CA is missing.
-    pub fn peer_acceptor(&self, config: &Config, url: &Url) -> Result<peer::TlsAcceptor, Fatal> {
+    pub fn peer_acceptor(
+        &self,
+        config: &Config,
+        url: &Url,
+    ) -> Result<rafthttp::TlsAcceptor, Fatal> {
         let addresses = peer_san_resolver(config);
         let failed =
             |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
-        peer::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
+        rafthttp::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
     }
 }
 

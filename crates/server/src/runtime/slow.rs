@@ -2,7 +2,6 @@
 //! `txn.WarnOfExpensive…`).
 
 use super::trace;
-use grpc::metrics;
 use member::{Request, Response};
 use std::time::{Duration, Instant};
 use tracing::warn;

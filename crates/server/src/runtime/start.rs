@@ -18,10 +18,10 @@ use super::{
 };
 use crate::config::{Config, Url, gates::Gate};
 use crossbeam_channel::bounded;
-use grpc::peer::Identity;
 use member::member::{BootConfig, InitialCluster, Tuning, Verify};
 use member::{Fatal, Member};
 use parking_lot::Mutex;
+use rafthttp::Identity;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};

@@ -4,9 +4,9 @@
 
 use super::events::size_text;
 use super::{Shared, slow};
-use grpc::metrics::{self, Progress, RaftStats};
 use member::Member;
 use member::member::MemberStats;
+use metrics::{Progress, RaftStats};
 use raft::progress::ProgressState;
 use std::time::{Duration, Instant, SystemTime};
 use store::{Counts, Kind, TTL_BOUNDS};

@@ -20,12 +20,14 @@ mod help;
 pub mod manual;
 mod out;
 pub mod prompt;
+mod redact;
 pub mod table;
 pub mod terminal;
 
 pub use flags::{Flag, Kind, Parsed, Value, parse};
 pub use help::{flag_usages, flag_usages_and_help, usage};
 pub use out::{Out, eprint, eprint_line, print, print_line};
+pub use redact::{command_line, redact_flag_value};
 
 use std::ffi::{OsStr, OsString};
 

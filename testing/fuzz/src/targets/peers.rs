@@ -9,9 +9,9 @@ use api::raft::{
     SnapshotMetadata,
 };
 use bytes::{Bytes, BytesMut};
-use grpc::decoders::peer;
-use grpc::peer::codec;
 use raft::confchange::ConfChangeV2;
+use rafthttp::codec;
+use rafthttp::decoders;
 
 pub use super::ports::{REQUESTS, RESPONSES};
 
@@ -78,29 +78,29 @@ pub const ENDPOINT_BODIES: Target = Target {
 /// Parses the input as each JSON body of the peer API, and checks that accepted values survive a
 /// round trip.
 fn endpoint_bodies(input: &[u8]) -> bool {
-    let members = peer::members(input);
+    let members = decoders::members(input);
     if let Some((members, text)) = &members {
         assert_eq!(
-            peer::members(text.as_bytes()).map(|(members, _)| members).as_ref(),
+            decoders::members(text.as_bytes()).map(|(members, _)| members).as_ref(),
             Some(members),
             "{text}"
         );
     }
-    let hash = peer::hash_kv(input);
+    let hash = decoders::hash_kv(input);
     if let Some((hash, text)) = &hash {
-        assert_eq!(peer::hash_kv(text.as_bytes()).map(|(hash, _)| hash), Some(*hash), "{text}");
+        assert_eq!(decoders::hash_kv(text.as_bytes()).map(|(hash, _)| hash), Some(*hash), "{text}");
     }
-    let request = peer::hash_kv_request(input);
+    let request = decoders::hash_kv_request(input);
     if let Some((revision, text)) = &request {
         assert_eq!(
-            peer::hash_kv_request(text.as_bytes()).map(|(revision, _)| revision),
+            decoders::hash_kv_request(text.as_bytes()).map(|(revision, _)| revision),
             Some(*revision),
             "{text}"
         );
     }
-    let clock = peer::clock(input);
+    let clock = decoders::clock(input);
     if let Some((now, text)) = &clock {
-        assert_eq!(peer::clock(text.as_bytes()).map(|(now, _)| now), Some(*now), "{text}");
+        assert_eq!(decoders::clock(text.as_bytes()).map(|(now, _)| now), Some(*now), "{text}");
     }
     members.is_some() || hash.is_some() || request.is_some() || clock.is_some()
 }

@@ -7,14 +7,14 @@ use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use grpc::peer::{
-    BoxedIo, Config, Connecting, Connector, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity,
-    LeaseInfo, LocalMember, MemberInfo, PeerClient, ReplyReceiver, Timeouts, Transport, Url, codec,
-};
 use grpc::{Caller, ChunkStream, Limits, MemberApi, ResponseReceiver, WatchStream, decoders};
 use http::HeaderValue;
 use member::{Principal, Request};
 use prost::Message as _;
+use rafthttp::{
+    BoxedIo, Config, Connecting, Connector, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity,
+    LeaseInfo, LocalMember, MemberInfo, PeerClient, ReplyReceiver, Timeouts, Transport, Url, codec,
+};
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::{Arc, LazyLock};
@@ -147,7 +147,7 @@ impl MemberApi for StubMember {
         self.call(Caller::default(), Request::Range(range))
     }
 
-    fn stats(&self) -> grpc::metrics::MemberStats {
+    fn stats(&self) -> metrics::MemberStats {
         Default::default()
     }
 
@@ -314,20 +314,25 @@ pub const GATEWAY_JSON: Target = Target {
 /// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON
 /// values does not depend on the chunk size.
 fn gateway_json(input: &[u8]) -> bool {
-    assert_eq!(decoders::json_values(input, 1), decoders::json_values(input, usize::MAX));
+    assert_eq!(
+        oxetcd_http::decoders::json_values(input, 1),
+        oxetcd_http::decoders::json_values(input, usize::MAX)
+    );
     let mut accepted = false;
     for path in methods() {
-        let Some(message) = checked_ok(decoders::json_request(path, input)) else { continue };
+        let Some(message) = checked_ok(oxetcd_http::decoders::json_request(path, input)) else {
+            continue;
+        };
         accepted = true;
-        let json = checked_ok(decoders::request_to_json(path, &message))
+        let json = checked_ok(oxetcd_http::decoders::request_to_json(path, &message))
             .expect("a decoded request should encode as JSON");
-        let reparsed = checked_ok(decoders::json_request(path, &json))
+        let reparsed = checked_ok(oxetcd_http::decoders::json_request(path, &json))
             .expect("the gateway should accept its own JSON");
         assert_eq!(reparsed, message, "{path}");
     }
     // An input with several JSON values counts as accepted, because streaming calls decode them one
     // at a time.
-    accepted || decoders::json_values(input, usize::MAX).len() > 1
+    accepted || oxetcd_http::decoders::json_values(input, usize::MAX).len() > 1
 }
 
 pub const PROC_FILES: Target = Target {
@@ -352,7 +357,7 @@ pub const PROC_FILES: Target = Target {
             "cpu 1\nbtime 1700\n",
         ])
     },
-    run: |input| decoders::proc_files(&String::from_utf8_lossy(input)),
+    run: |input| metrics::parses_proc_file(&String::from_utf8_lossy(input)),
     ..EMPTY
 };
 
@@ -361,7 +366,7 @@ pub const PPROF_SYMBOLS: Target = Target {
     covers: &["rpc/debug/pprof.rs::addresses"],
     shape: Shape::Text(&["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"]),
     corpus: || super::texts(&["0x10+17+0xfg+0", "0x55d0+ 0x55e8"]),
-    run: |input| decoders::symbol_addresses(&String::from_utf8_lossy(input)),
+    run: |input| oxetcd_http::decoders::symbol_addresses(&String::from_utf8_lossy(input)),
     ..EMPTY
 };
 
@@ -507,7 +512,8 @@ fn grpc_connection(input: &[u8]) -> bool {
     };
     runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
-        let served = tokio::spawn(decoders::serve_one(theirs, stub_member(), limits));
+        let http = oxetcd_http::handler(oxetcd_http::HttpConfig::default());
+        let served = tokio::spawn(decoders::serve_one(theirs, stub_member(), limits, http));
         static VALID_INPUTS: ValidInputs =
             LazyLock::new(|| connection_corpus().into_iter().collect());
         let response = send_and_receive(ours, input, &VALID_INPUTS).await;
@@ -823,13 +829,13 @@ fn responses(input: &[u8]) -> bool {
     let url = Url::parse("http://a:1").expect("test URL should be valid");
     runtime().block_on(async {
         let accepted = [
-            checked_ok(grpc::peer::members(&client, &url).await).is_some(),
-            checked_ok(grpc::peer::versions(&client, &url).await).is_some(),
-            checked_ok(grpc::peer::downgrade_enabled(&client, &url).await).is_some(),
-            checked_ok(grpc::peer::promote(&client, &url, 5, None).await).is_some(),
-            checked_ok(grpc::peer::hash_kv(&client, &url, 7, 9).await).is_some(),
-            checked_ok(grpc::peer::renew_lease(&client, &url, 5).await).is_some(),
-            checked_ok(grpc::peer::lease_time_to_live(&client, &url, 5, true).await).is_some(),
+            checked_ok(rafthttp::members(&client, &url).await).is_some(),
+            checked_ok(rafthttp::versions(&client, &url).await).is_some(),
+            checked_ok(rafthttp::downgrade_enabled(&client, &url).await).is_some(),
+            checked_ok(rafthttp::promote(&client, &url, 5, None).await).is_some(),
+            checked_ok(rafthttp::hash_kv(&client, &url, 7, 9).await).is_some(),
+            checked_ok(rafthttp::renew_lease(&client, &url, 5).await).is_some(),
+            checked_ok(rafthttp::lease_time_to_live(&client, &url, 5, true).await).is_some(),
         ];
         accepted.contains(&true)
     })

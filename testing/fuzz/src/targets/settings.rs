@@ -215,11 +215,11 @@ fn urls(input: &[u8]) -> bool {
     if let Some(list) = &list {
         assert_eq!(config::Url::parse_list(&config::url::join_urls(list)).as_ref(), Ok(list));
     }
-    if let Some(url) = checked_ok(grpc::peer::Url::parse(&text)) {
-        assert_eq!(grpc::peer::Url::parse(&url.to_string()).as_ref(), Ok(&url));
+    if let Some(url) = checked_ok(rafthttp::Url::parse(&text)) {
+        assert_eq!(rafthttp::Url::parse(&url.to_string()).as_ref(), Ok(&url));
         assert!(url.address().is_none_or(|(host, _)| url.host.contains(host)));
     }
-    drop(checked_ok(grpc::peer::Url::parse_list(text.split(','))));
+    drop(checked_ok(rafthttp::Url::parse_list(text.split(','))));
     let address = client::Address::parse(&text);
     assert!(address.authority().contains(address.server_name()));
     assert!(text.contains('%') || text.contains(address.authority()));

@@ -70,7 +70,7 @@ const FLAGS: &[Flag] = &[
 
 fn start(call: &mut Call) -> Result<(), Exit> {
     logging::init(&Settings::default()).map_err(fail)?;
-    LogRecord::new(Level::Info, "Running: ").with("args", grpc::command_line()).log();
+    LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|e| fail(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(call))

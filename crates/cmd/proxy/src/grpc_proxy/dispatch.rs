@@ -12,10 +12,10 @@ use super::web::HttpService;
 use api::pb::etcdserverpb as pb;
 use client::Client;
 use grpc::RelayFuture;
-use grpc::metrics::ProxyCallMetrics;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, Version};
 use hyper::body::Incoming;
+use metrics::CallRecorder;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_stream::StreamExt as _;
@@ -56,7 +56,7 @@ impl grpc::Relay for ClientHandler {
             let log = services.logs_calls.then(|| CallLog::begin(&path));
             // Start recording metrics now, so that an RPC abandoned by the client is counted as
             // canceled.
-            let call_metrics = ProxyCallMetrics::begin(&path);
+            let call_metrics = CallRecorder::begin_path(&path);
             let request = instrument_request(call_metrics.as_ref(), request);
             instrument_response(call_metrics, log, services.call(&path, request).await)
         })
@@ -121,7 +121,7 @@ impl Services {
     async fn serve_http(&self, request: Request<Incoming>) -> Response<Body> {
         // Update the gauge on demand, before metrics are scraped.
         let shared = self.watches.coalesced();
-        grpc::metrics::PROXY_WATCHERS.set(i64::try_from(shared).unwrap_or(i64::MAX));
+        metrics::PROXY_WATCHERS.set(i64::try_from(shared).unwrap_or(i64::MAX));
         self.web.handle(request).await
     }
 

@@ -5,7 +5,6 @@ use super::call::CallContext;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Client, Leasing, Namespace, Ordered};
-use grpc::metrics;
 use parking_lot::Mutex;
 use pb::request_op::Request;
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! gRPC proxy metrics: the same per-RPC metrics as a member, plus the savings from coalescing.
 
 use bytes::{Buf as _, Bytes};
-use grpc::metrics::{self, ProxyCallMetrics, RequestMeter};
 use http::{HeaderMap, Request, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
+use metrics::{CallRecorder, RequestMeter};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Instant;
@@ -21,10 +21,10 @@ pub fn events_coalesced(watchers: usize) {
 
 /// Wraps a request body to count received messages, if the method is a known etcd RPC.
 pub fn instrument_request(
-    call_metrics: Option<&ProxyCallMetrics>,
+    call_metrics: Option<&CallRecorder>,
     request: Request<Incoming>,
 ) -> Request<Body> {
-    let counter = call_metrics.map(ProxyCallMetrics::request_meter);
+    let counter = call_metrics.map(CallRecorder::request_meter);
     request.map(|body| match counter {
         Some(counter) => {
             Body::new(CountedRequestBody { body, counter, messages: MessageScanner::default() })
@@ -36,7 +36,7 @@ pub fn instrument_request(
 /// Wraps a response to record its metrics and log the RPC on completion. Unknown methods have no
 /// metrics.
 pub fn instrument_response(
-    call_metrics: Option<ProxyCallMetrics>,
+    call_metrics: Option<CallRecorder>,
     log: Option<CallLog>,
     response: Response<Body>,
 ) -> Response<Body> {
@@ -81,7 +81,7 @@ impl Drop for CallLog {
 
 /// The metrics and log record to update when an RPC finishes.
 struct CallObserver {
-    call_metrics: Option<ProxyCallMetrics>,
+    call_metrics: Option<CallRecorder>,
     log: Option<CallLog>,
 }
 

@@ -41,7 +41,7 @@ impl HttpService {
         let is_get = request.method() == Method::GET;
         match request.uri().path() {
             "/metrics" => self.metrics().await,
-            "/proxy/metrics" => grpc::metrics::scrape_proxy(request.headers()).map(Body::new),
+            "/proxy/metrics" => oxetcd_http::serve_metrics(None, request.headers()).map(Body::new),
             "/health" | "/proxy/health" if !is_get => {
                 let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
                 response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
@@ -49,7 +49,7 @@ impl HttpService {
             }
             "/health" => health(check_health(&self.cluster).await),
             "/proxy/health" => health(self.check_proxy_health().await),
-            _ if self.profiles => match grpc::profiles(request).await {
+            _ if self.profiles => match oxetcd_http::profiles(request).await {
                 Some(response) => response.map(Body::new),
                 None => error(StatusCode::NOT_FOUND, "404 page not found"),
             },

@@ -5,8 +5,7 @@ use super::*;
 use crate::dispatch::{ConnectionHandler, ConnectionInfo};
 use crate::member_api::{ChunkStream, WatchOutput, WatchStream};
 use crate::methods::Access;
-use crate::plain::Protocols;
-use crate::serve::Limits;
+use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::Services;
 use api::pb::etcdserverpb as pb;
 use futures_util::future::BoxFuture;
@@ -133,7 +132,7 @@ impl MemberApi for FakeMember {
         self.call(Caller::default(), Request::Range(range))
     }
 
-    fn stats(&self) -> crate::metrics::MemberStats {
+    fn stats(&self) -> metrics::MemberStats {
         Default::default()
     }
 
@@ -178,7 +177,13 @@ impl Server {
             leader: watch::channel(true).0,
             renewed: Arc::default(),
         }));
-        let state = Arc::new(ServerState { services, limits, http: Arc::default(), stop: stopped });
+        let state = Arc::new(ServerState {
+            services,
+            limits,
+            diagnostics: Diagnostics::default(),
+            http: Arc::new(|_, _, _, _| unreachable!("these tests only send gRPC")),
+            stop: stopped,
+        });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         let handler = ConnectionHandler {
             server: state.clone(),

@@ -1,23 +1,21 @@
 //! Serves `/debug/vars` in the format of Go's expvar: one variable per line, sorted by name.
 
-use super::RaftStats;
-use super::process::Process;
-use crate::plain::build_response;
-use crate::response_body::Body;
+use crate::util::build_response;
+use grpc::handler::Body;
 use http::{HeaderValue, Response, StatusCode};
+use metrics::RaftStats;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 
 /// Builds the response to `GET /debug/vars`.
-pub(crate) fn debug_vars(raft: &RaftStats) -> Response<Body> {
+pub(crate) fn serve(raft: &RaftStats) -> Response<Body> {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let resident = Process::read().resident;
     let variables = [
-        ("cmdline", Value::from(crate::command_line()).to_string()),
+        ("cmdline", Value::from(cli::command_line()).to_string()),
         ("file_descriptor_limit", descriptors.to_string()),
-        ("memstats", memory(resident).to_string()),
+        ("memstats", memory().to_string()),
         ("raft.status", status(raft)),
     ];
     let lines: Vec<_> =
@@ -26,7 +24,7 @@ pub(crate) fn debug_vars(raft: &RaftStats) -> Response<Body> {
 }
 
 /// Returns Go's `runtime.MemStats` as JSON. Fields without an equivalent in oxetcd are zero.
-fn memory(resident: f64) -> Value {
+fn memory() -> Value {
     const NUMBERS: [&str; 20] = [
         "TotalAlloc",
         "Lookups",
@@ -52,8 +50,7 @@ fn memory(resident: f64) -> Value {
     let mut stats =
         json!({"PauseNs": [], "PauseEnd": [], "BySize": [], "EnableGC": false, "DebugGC": false});
     NUMBERS.iter().for_each(|name| stats[*name] = 0.into());
-    stats["Sys"] = (resident as u64).into();
-    super::go::memory().into_iter().for_each(|(_, name, value)| stats[name] = value.into());
+    metrics::memstats().for_each(|(name, bytes)| stats[name] = bytes.into());
     stats
 }
 
@@ -82,8 +79,8 @@ fn status(raft: &RaftStats) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Progress;
     use super::*;
+    use metrics::Progress;
 
     #[test]
     fn raft_status_json_matches_go() {

@@ -4,11 +4,9 @@
 //! samples for the heap. Contention is not sampled, so the block and mutex profiles are empty. A Go
 //! program that does not enable sampling behaves the same, apart from runtime-internal locks.
 
-use crate::gateway::run_blocking;
-use crate::health::query_pairs;
-use crate::plain::{build_response, error, text_response};
-use crate::response_body::Body;
+use crate::util::{build_response, error, query_pairs, run_blocking, text_response};
 use bytes::Bytes;
+use grpc::handler::Body;
 use http::header::{CONTENT_DISPOSITION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
@@ -51,7 +49,7 @@ type HandlerResult = Result<Response<Body>, (StatusCode, String)>;
 pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<Body> {
     let result = match name {
         "" => Ok(index()),
-        "cmdline" => Ok(text_response(StatusCode::OK, crate::command_line().join("\0"))),
+        "cmdline" => Ok(text_response(StatusCode::OK, cli::command_line().join("\0"))),
         "symbol" => symbol(query, body).await,
         "profile" => cpu_profile(query).await,
         "heap" => heap(DefaultSampleType::InUse, query).await,

@@ -1,7 +1,7 @@
 //! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and
 //! `google.rpc.Status`.
 
-use crate::response_body::Body;
+use grpc::handler::Body;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;

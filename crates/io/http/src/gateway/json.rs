@@ -107,7 +107,7 @@ fn framed(message: &(impl prost::Message + 'static)) -> Result<Bytes, Box<dyn Er
     let length = message.encoded_len();
     let prefix = u32::try_from(length)
         .map_err(|_| format!("message of {length} bytes is too large to encode"))?;
-    let mut out = BytesMut::with_capacity(length + crate::messages::PREFIX_LEN);
+    let mut out = BytesMut::with_capacity(length + grpc::handler::PREFIX_LEN);
     out.put_u8(0);
     out.put_u32(prefix);
     api::wire::encode(message, &mut out);

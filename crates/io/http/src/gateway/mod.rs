@@ -1,7 +1,7 @@
 //! The HTTP/JSON gateway (`POST /v3/...`), which translates requests into in-process gRPC calls.
 //!
 //! ```text
-//! body ─► values ─► decode_request ───────► dispatch::grpc ─► response ─► encode_response ─► body
+//! body ─► values ─► decode_request ───────► gRPC call ─► response ─► encode_response ─► body
 //! websocket ─┘      (once per message)      (same checks, limits and metrics as any other call)
 //! ```
 //!
@@ -18,17 +18,14 @@ mod values;
 mod websocket;
 
 pub(crate) use json::{decode_request, encode_response, method_descriptors};
-pub(crate) use response::run_blocking;
-pub(crate) use source::{RequestBody, Source};
+pub(crate) use source::Source;
 pub(crate) use websocket::{is_upgrade, upgrade};
 
-use crate::budget::{claimed, guarded};
-use crate::dispatch::{self, ConnectionInfo, ServerState};
-use crate::member_api::MemberApi;
-use crate::methods::Kind;
-use crate::response_body::Body;
+use crate::util::run_blocking;
 use bytes::Bytes;
 use error::{error_response, no_route};
+use grpc::MemberApi;
+use grpc::handler::{Body, ConnectionInfo, MethodType, RequestBody, ServerState, claimed, guarded};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use prost_reflect::MessageDescriptor;
@@ -76,8 +73,8 @@ pub(crate) async fn serve<M: MemberApi>(
         source.drain().await;
         return no_route(StatusCode::NOT_IMPLEMENTED, Code::Unimplemented, "Method Not Allowed");
     }
-    let known = json::method_descriptors(path).zip(dispatch::find::<M>(path).ok());
-    let Some(((input, output), method)) = known else {
+    let known = json::method_descriptors(path).zip(server.method_type(path));
+    let Some(((input, output), method_type)) = known else {
         source.drain().await;
         return no_route(StatusCode::NOT_FOUND, Code::NotFound, "Not Found");
     };
@@ -88,27 +85,23 @@ pub(crate) async fn serve<M: MemberApi>(
             return error_response(&err);
         }
     };
-    let limit = memory_limit(server.limits.max_message());
+    let limit = memory_limit(server.max_message());
     let mut values = ValueReader::new(&request.conn.owner, source, limit);
-    let requests = match &method.kind {
-        Kind::BidiStreaming(_) => {
+    let requests = match method_type {
+        MethodType::BidiStreaming => {
             let (out, requests) = mpsc::channel(READ_AHEAD);
             tokio::spawn(forward_requests(values, input, out));
             RequestBody::Many(requests)
         }
-        Kind::Unary(_) | Kind::UnaryService(_) | Kind::ServerStreaming(_) => {
+        MethodType::Unary | MethodType::ServerStreaming => {
             match read_single_request(&mut values, input).await {
                 Ok(message) => RequestBody::One(Some(message)),
                 Err(err) => return error_response(&err),
             }
         }
     };
-    let call = dispatch::grpc(&server, &request.conn, head, |()| requests);
-    let response = match call.await {
-        Ok(response) => response,
-        Err(never) => match never {},
-    };
-    match method.kind.is_stream() {
+    let response = server.call(&request.conn, head.map(|()| requests)).await;
+    match method_type != MethodType::Unary {
         true => response::stream(&request.conn.owner, output, response).await,
         false => response::unary(&request.conn.owner, output, response).await,
     }
@@ -147,7 +140,7 @@ async fn read_single_request(
 
 async fn decode_json(descriptor: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
     match value.len() > response::INLINE_MAX {
-        true => response::run_blocking(move || decode_request(&descriptor, &value)).await,
+        true => run_blocking(move || decode_request(&descriptor, &value)).await,
         false => decode_request(&descriptor, &value),
     }
 }
@@ -206,7 +199,7 @@ fn grpc_request_head(path: &'static str, headers: &HeaderMap) -> Result<Request<
         }
     }
     if let Some(timeout) = headers.get("grpc-timeout") {
-        let known = dispatch::parse_grpc_timeout(Some(timeout));
+        let known = grpc::parse_grpc_timeout(Some(timeout));
         let text =
             || format!("invalid grpc-timeout: {}", String::from_utf8_lossy(timeout.as_bytes()));
         known.map_err(|_| Status::invalid_argument(text()))?;

@@ -3,11 +3,10 @@
 
 use super::error::{JSON, error_line, error_response, stream_error_response};
 use super::json::{encode_response, escape_html};
-use crate::budget::{Owner, guarded};
-use crate::messages::PREFIX_LEN;
-use crate::response_body::{Body, StreamingBody};
-use crate::responses::{self, Unsent};
+use crate::util::run_blocking;
 use bytes::{Bytes, BytesMut};
+use grpc::handler::{Body, PREFIX_LEN, StreamingBody, guarded, undelayed};
+use grpc::{Owner, Unsent};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use http_body::{Body as _, Frame};
@@ -102,13 +101,6 @@ pub(crate) async fn unary(
     }
 }
 
-/// Runs `work` on the blocking thread pool so that it does not delay other calls on this thread.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(e.to_string()))
-}
-
 /// Converts a streaming gRPC response to newline-delimited JSON. As in grpc-gateway, the headers
 /// wait for the first message.
 pub(crate) async fn stream(
@@ -160,7 +152,7 @@ impl JsonLines {
         out.extend_from_slice(b"{\"result\":");
         encode_response(&self.descriptor, message, &mut out).map_err(Status::internal)?;
         out.extend_from_slice(b"}\n");
-        responses::undelayed(&self.owner, escape_html(out).into())
+        undelayed(&self.owner, escape_html(out).into())
     }
 }
 

@@ -4,10 +4,27 @@
 //! This module only finds where each value ends. The JSON parser validates it later.
 
 use super::source::Source;
-use crate::budget::{Claim, Owner};
-use crate::footprint::json_footprint;
 use bytes::{Bytes, BytesMut};
+use grpc::Owner;
+use grpc::handler::Claim;
 use tonic::Status;
+
+/// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
+/// field map.
+const JSON_OBJECT: usize = 1024;
+/// Bytes per JSON array element or object member.
+const JSON_VALUE: usize = 128;
+
+/// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including
+/// `json` itself.
+fn json_footprint(json: &[u8]) -> usize {
+    let structure = json.iter().map(|byte| match byte {
+        b'{' => JSON_OBJECT,
+        b',' => JSON_VALUE,
+        _ => 0,
+    });
+    3 * json.len() + structure.sum::<usize>()
+}
 
 /// Reads consecutive JSON values from a request body.
 pub(crate) struct ValueReader {
@@ -44,7 +61,7 @@ impl ValueReader {
     /// truncated.
     ///
     /// # Errors
-    /// Fails if the value is too large or the [budget](crate::budget) is exhausted.
+    /// Fails if the value is too large or the memory budget is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.claim.renew();
         loop {

@@ -3,13 +3,11 @@
 //! are also sent as messages, because there is no HTTP status.
 
 use super::{GatewayRequest, Source};
-use crate::budget::{CONNECTIONS, Claim, claimed};
-use crate::dispatch::{ConnectionInfo, ServerState};
-use crate::member_api::MemberApi;
-use crate::response_body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
+use grpc::MemberApi;
+use grpc::handler::{Body, Claim, ConnectionInfo, ServerState, claimed};
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
@@ -43,7 +41,7 @@ const MESSAGE_FACTOR: usize = 16;
 /// Bytes that precede the payload of a client's control frame (RFC 6455, section 5.2).
 const CONTROL_HEADER: usize = 6;
 
-/// Counts the read buffer of a websocket against [`CONNECTIONS`]. The buffer grows to the largest
+/// Counts the read buffer of a websocket against the memory budget. The buffer grows to the largest
 /// message and never shrinks.
 struct Buffered<S> {
     stream: S,
@@ -65,7 +63,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
         let peak = self.peak.max(self.unparsed);
         self.peak = peak;
         Poll::Ready(
-            self.claim.hold_in(&CONNECTIONS, peak).map_err(|_| io::ErrorKind::OutOfMemory.into()),
+            self.claim.hold_connection_buffer(peak).map_err(|_| io::ErrorKind::OutOfMemory.into()),
         )
     }
 }
@@ -127,7 +125,7 @@ pub(crate) fn upgrade<M: MemberApi>(
     let connection = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(connection) = connection.await else { return };
-        let limit = server.limits.max_message().saturating_mul(MESSAGE_FACTOR);
+        let limit = server.max_message().saturating_mul(MESSAGE_FACTOR);
         let settings =
             WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
         let stream = Buffered {
@@ -187,7 +185,7 @@ async fn serve_socket<M: MemberApi, S>(
     let (requests, source) = mpsc::channel(CHANNEL_CAPACITY);
     let mut requests = Some(requests);
     let owner = gateway_request.conn.owner.clone();
-    let mut stop = server.stop.clone();
+    let mut stop = server.stopping();
     let (lines, mut responses) = mpsc::channel(CHANNEL_CAPACITY);
     let call = tokio::spawn(async move {
         forward_lines(super::serve(server, gateway_request, Source::WebSocket(source)).await, lines)

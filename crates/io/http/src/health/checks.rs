@@ -1,9 +1,8 @@
 //! The checks behind `/livez` and `/readyz`.
 
 use super::read;
-use crate::member_api::MemberApi;
-use crate::metrics;
 use api::pb::etcdserverpb::AlarmType;
+use grpc::MemberApi;
 use std::fmt;
 
 /// A named liveness or readiness check.

@@ -2,12 +2,11 @@
 
 mod checks;
 
-use crate::member_api::MemberApi;
-use crate::metrics;
-use crate::plain::{TEXT, build_response, error, text_response, unescape};
-use crate::response_body::Body;
+use crate::util::{TEXT, build_response, error, query_pairs, text_response};
 use api::pb::etcdserverpb::AlarmType;
 use checks::{Check, CheckResult};
+use grpc::MemberApi;
+use grpc::handler::Body;
 use http::{Response, StatusCode};
 use member::Response as MemberResponse;
 use std::time::Duration;
@@ -145,19 +144,6 @@ async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), String
         Ok(other) => Err(format!("unexpected response to the health check read: {other:?}")),
         Err(e) => Err(e.message().to_owned()),
     }
-}
-
-/// Parses a query string into key-value pairs. As in Go, malformed pairs are skipped.
-pub(crate) fn query_pairs(query: &str) -> Vec<(String, String)> {
-    let pair = |pair: &str| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Some((unescape(key, true)?, unescape(value, true)?))
-    };
-    query
-        .split('&')
-        .filter(|pair| !pair.is_empty() && !pair.contains(';'))
-        .filter_map(pair)
-        .collect()
 }
 
 #[cfg(test)]

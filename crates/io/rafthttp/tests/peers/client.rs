@@ -3,7 +3,7 @@
 use crate::node::{CLUSTER, Node, TIMEOUT, config};
 use crate::raw::round_trip;
 use api::Error as E;
-use grpc::peer::{Connecting, Connector, PeerClient, PeerError, Url};
+use rafthttp::{Connecting, Connector, PeerClient, PeerError, Url};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,13 +24,13 @@ fn rejected<T>(err: E) -> Result<T, PeerError> {
 #[tokio::test]
 async fn client_fetches_members_versions_and_downgrade_status() {
     let node = Node::start(1);
-    let (cluster, members) = grpc::peer::members(&client(), &url(&node)).await.unwrap();
+    let (cluster, members) = rafthttp::members(&client(), &url(&node)).await.unwrap();
     assert_eq!(cluster, CLUSTER);
     assert_eq!(members.iter().map(|m| m.id).collect::<Vec<_>>(), [1, u64::MAX]);
     assert!(members[1].is_learner && members[0].name == "m1");
-    let versions = grpc::peer::versions(&client(), &url(&node)).await.unwrap();
+    let versions = rafthttp::versions(&client(), &url(&node)).await.unwrap();
     assert_eq!((versions.server.as_str(), versions.cluster.as_str()), ("3.7.5", "3.7.0"));
-    assert_eq!(grpc::peer::downgrade_enabled(&client(), &url(&node)).await, Ok(true));
+    assert_eq!(rafthttp::downgrade_enabled(&client(), &url(&node)).await, Ok(true));
     let text = round_trip(&node, "GET /version", "Host: x\r\n", b"");
     assert_eq!(text.text(), r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
     let text = round_trip(&node, "GET /raft/probing", "Host: x\r\n", b"");
@@ -43,7 +43,7 @@ async fn client_fetches_members_versions_and_downgrade_status() {
 #[tokio::test]
 async fn promote_responses_map_to_etcd_errors() {
     let node = Node::start(1);
-    let promote = async |id, token| grpc::peer::promote(&client(), &url(&node), id, token).await;
+    let promote = async |id, token| rafthttp::promote(&client(), &url(&node), id, token).await;
     assert_eq!(promote(1, None).await, rejected(E::MemberNotFound));
     assert_eq!(promote(2, None).await, rejected(E::MemberNotLearner));
     assert_eq!(promote(3, None).await, rejected(E::LearnerNotReady));
@@ -56,7 +56,7 @@ async fn promote_responses_map_to_etcd_errors() {
 async fn hash_kv_responses_map_to_etcd_errors() {
     let node = Node::start(1);
     let hash = async |cluster, revision| {
-        grpc::peer::hash_kv(&client(), &url(&node), cluster, revision).await
+        rafthttp::hash_kv(&client(), &url(&node), cluster, revision).await
     };
     assert_eq!(hash(CLUSTER, 7).await.map(|h| (h.hash, h.hash_revision)), Ok((3_868_138_104, 7)));
     assert_eq!(hash(CLUSTER, 0).await.map(|h| h.hash_revision), Ok(0));
@@ -74,23 +74,20 @@ async fn hash_kv_responses_map_to_etcd_errors() {
 async fn lease_responses_map_to_etcd_errors() {
     let node = Node::start(1);
     let (client, url) = (client(), url(&node));
-    assert_eq!(grpc::peer::renew_lease(&client, &url, 5).await, Ok(50));
-    assert_eq!(grpc::peer::renew_lease(&client, &url, 1).await, rejected(E::LeaseNotFound));
+    assert_eq!(rafthttp::renew_lease(&client, &url, 5).await, Ok(50));
+    assert_eq!(rafthttp::renew_lease(&client, &url, 1).await, rejected(E::LeaseNotFound));
     let text = "lease: unknown error(not a primary lessor\n)".to_owned();
-    assert_eq!(
-        grpc::peer::renew_lease(&client, &url, 2).await,
-        Err(PeerError::Failed(text.clone()))
-    );
+    assert_eq!(rafthttp::renew_lease(&client, &url, 2).await, Err(PeerError::Failed(text.clone())));
     let timed_out = E::TimeoutWaitAppliedIndex.to_string();
     assert_eq!(
-        grpc::peer::renew_lease(&client, &url, 3).await,
+        rafthttp::renew_lease(&client, &url, 3).await,
         Err(PeerError::Failed(timed_out)),
         "the error must be retryable"
     );
-    let info = grpc::peer::lease_time_to_live(&client, &url, 7, true).await.unwrap();
+    let info = rafthttp::lease_time_to_live(&client, &url, 7, true).await.unwrap();
     assert_eq!((info.ttl, info.granted_ttl, info.keys.len()), (7, 14, 2));
     assert_eq!(
-        grpc::peer::lease_time_to_live(&client, &url, 2, false).await,
+        rafthttp::lease_time_to_live(&client, &url, 2, false).await,
         Err(PeerError::Failed(text))
     );
     let response = round_trip(&node, "POST /leases", "Host: x\r\n", &[0xff]);
@@ -116,7 +113,7 @@ async fn requests_reuse_connections() {
     let connector = Arc::new(CountingConnector(config.connector, dialed.clone()));
     let (client, url) = (PeerClient::new(connector, config.dial_timeout, TIMEOUT), url(&node));
     for _ in 0..20 {
-        assert_eq!(grpc::peer::renew_lease(&client.clone(), &url, 5).await, Ok(50));
+        assert_eq!(rafthttp::renew_lease(&client.clone(), &url, 5).await, Ok(50));
     }
     // Allow a few reconnects, because a loaded machine may stall for longer than the idle timeout.
     let dialed = dialed.load(Ordering::Relaxed);
@@ -128,5 +125,5 @@ async fn request_to_stopped_peer_fails() {
     let node = Node::start(1);
     let url = url(&node);
     drop(node);
-    assert!(matches!(grpc::peer::members(&client(), &url).await, Err(PeerError::Failed(_))));
+    assert!(matches!(rafthttp::members(&client(), &url).await, Err(PeerError::Failed(_))));
 }

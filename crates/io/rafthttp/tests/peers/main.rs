@@ -2,6 +2,7 @@
 //! The tests wait for events instead of sleeping, and use OS-assigned ports.
 
 mod client;
+mod go_member;
 mod hostile;
 mod messaging;
 mod node;

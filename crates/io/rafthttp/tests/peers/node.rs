@@ -1,11 +1,11 @@
 //! A fake member that records the calls from its transport.
 
 use api::raft::{Message, MessageType};
-use grpc::peer::{
+use parking_lot::{Condvar, Mutex};
+use rafthttp::{
     Config, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember,
     MemberInfo, Plain, ReplyReceiver, Timeouts, Transport,
 };
-use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;

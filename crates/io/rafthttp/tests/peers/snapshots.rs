@@ -3,7 +3,7 @@
 use crate::node::{Event, Node, TIMEOUT};
 use crate::raw;
 use api::raft::{ConfState, Message, MessageType as T, Snapshot, SnapshotMetadata};
-use grpc::peer::DbSnapshotSource;
+use rafthttp::DbSnapshotSource;
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
 use std::net::TcpListener;

@@ -1,7 +1,7 @@
 //! Tests of the I/O timeouts and the source address of peer connections.
 
 use crate::node::{Node, TIMEOUT};
-use grpc::peer::{Connector, PeerConnector, Timeouts, Transport, Url};
+use rafthttp::{Connector, PeerConnector, Timeouts, Transport, Url};
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::pin::Pin;

@@ -3,9 +3,9 @@
 
 use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
-use grpc::metrics::KeyFileStats;
 use member::access::User;
 use member::{TokenChange, Tokens, token_index};
+use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;

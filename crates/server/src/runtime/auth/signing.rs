@@ -4,7 +4,7 @@
 
 use super::jwt::Jwt;
 use arc_swap::ArcSwap;
-use grpc::metrics::KeyFileStats;
+use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 use super::super::peers::url_strings;
 use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::member_id;
-use grpc::peer::MemberInfo;
 use member::member::InitialCluster;
+use rafthttp::MemberInfo;
 use std::time::Instant;
 
 /// The cluster ID and membership that a peer reported.

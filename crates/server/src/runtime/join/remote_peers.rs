@@ -4,8 +4,8 @@
 use super::remote_cluster::RemoteCluster;
 use crate::config::{Config, Url, UrlsMap};
 use api::version::{self, Version};
-use grpc::peer::{self, Connector, MemberInfo, PeerClient};
 use member::member::InitialCluster;
+use rafthttp::{Connector, MemberInfo, PeerClient};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -129,8 +129,8 @@ impl<'a> RemotePeers<'a> {
 }
 
 async fn fetch_cluster(client: &PeerClient, url: &str) -> Result<RemoteCluster, String> {
-    let url = peer::Url::parse(url)?;
-    let (id, mut members) = peer::members(client, &url).await.map_err(|e| e.to_string())?;
+    let url = rafthttp::Url::parse(url)?;
+    let (id, mut members) = rafthttp::members(client, &url).await.map_err(|e| e.to_string())?;
     members.sort_by_key(|m| m.id);
     Ok(RemoteCluster { id, members })
 }
@@ -138,13 +138,13 @@ async fn fetch_cluster(client: &PeerClient, url: &str) -> Result<RemoteCluster, 
 /// Tries `query` on each of the member's peer URLs until it succeeds.
 async fn query_member<T, F>(
     member: &MemberInfo,
-    query: impl Fn(peer::Url) -> F,
+    query: impl Fn(rafthttp::Url) -> F,
 ) -> Result<T, String>
 where
-    F: Future<Output = Result<T, peer::PeerError>>,
+    F: Future<Output = Result<T, rafthttp::PeerError>>,
 {
     let mut last_error = "no peer URL".to_owned();
-    for url in peer::Url::parse_list(member.peer_urls.iter().map(String::as_str))? {
+    for url in rafthttp::Url::parse_list(member.peer_urls.iter().map(String::as_str))? {
         match query(url).await {
             Ok(response) => return Ok(response),
             Err(e) => last_error = e.to_string(),
@@ -161,7 +161,7 @@ async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(
         tasks.spawn(async move {
             let query = |url| {
                 let client = client.clone();
-                async move { peer::versions(&client, &url).await }
+                async move { rafthttp::versions(&client, &url).await }
             };
             (member.id, query_member(&member, query).await)
         });
@@ -185,7 +185,7 @@ async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(
 /// from a linearizable read.
 async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
     for member in members {
-        let query = |url| async move { peer::downgrade_enabled(client, &url).await };
+        let query = |url| async move { rafthttp::downgrade_enabled(client, &url).await };
         match query_member(member, query).await {
             Ok(enabled) => return enabled,
             Err(e) => {

@@ -1,6 +1,6 @@
 //! Runs a Go etcd member as a child process, with access to its log and to etcdctl.
 
-use crate::rust_member::RustMember;
+use super::rust_member::RustMember;
 use oxetcd_e2e::process::free_port;
 use parking_lot::Mutex;
 use std::io::Write as _;

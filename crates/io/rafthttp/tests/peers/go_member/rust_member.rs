@@ -1,14 +1,14 @@
 //! A minimal in-memory member: the peer transport, a raft core and a runtime thread. It applies
 //! only configuration changes.
 
-use crate::go::TOKEN;
+use super::go::TOKEN;
 use api::raft::{ConfChange, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
-use grpc::peer::{
+use parking_lot::Mutex;
+use raft::{Config, MemoryStorage, RawNode};
+use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
     Plain, ReplyReceiver, Transport,
 };
-use parking_lot::Mutex;
-use raft::{Config, MemoryStorage, RawNode};
 use sha1::{Digest, Sha1};
 use std::collections::BTreeSet;
 use std::io;
@@ -86,11 +86,11 @@ impl RustMember {
             streamed: Mutex::default(),
             removed: AtomicBool::new(false),
         });
-        let config = grpc::peer::Config {
+        let config = rafthttp::Config {
             connector: Arc::new(Plain),
             dial_timeout: Duration::from_secs(2),
             snapshot_rate: 64 << 20,
-            timeouts: grpc::peer::Timeouts::default(),
+            timeouts: rafthttp::Timeouts::default(),
         };
         let transport = Transport::start(config, member.clone()).unwrap();
         transport.listen(self.listener.try_clone().unwrap(), Arc::new(Plain)).unwrap();

@@ -1,0 +1,61 @@
+//! Reports the progress of a call to the metrics and to its tracing span.
+
+use crate::spans::{CallTracer, Span, SpanOrigin};
+use metrics::CallRecorder;
+use std::sync::Arc;
+use tonic::{Code, Status};
+
+/// The metrics and the span of one call. A call that is dropped before it ends counts as canceled.
+#[derive(Debug)]
+pub(crate) struct CallMetrics {
+    pub recorder: CallRecorder,
+    /// Boxed to keep the call's future small, because most calls have no span.
+    span: Option<Box<Arc<dyn Span>>>,
+}
+
+impl CallMetrics {
+    /// Records the start of a call to the method at `index` in the method table. Returns `None` if
+    /// the index is out of range.
+    pub fn begin(index: usize) -> Option<CallMetrics> {
+        Some(CallMetrics { recorder: CallRecorder::begin(index)?, span: None })
+    }
+
+    /// Starts the call's span, if `tracer` samples it.
+    pub fn start_span(&mut self, tracer: &dyn CallTracer, origin: &SpanOrigin<'_>) {
+        let name = self.recorder.method();
+        self.span = tracer.begin(name.service, name.method, origin).map(Box::new);
+    }
+
+    /// Returns the span of the call, if it is sampled.
+    pub fn span(&self) -> Option<Arc<dyn Span>> {
+        self.span.as_deref().cloned()
+    }
+
+    /// Counts an error response as a sent message, as Go etcd does.
+    pub fn sent_error(&self) {
+        self.recorder.sent(1, 0);
+    }
+
+    /// Records that the call ended with an error.
+    pub fn fail(&mut self, err: &Status) {
+        self.finish(err.code(), err.message());
+    }
+
+    /// Records that the call ended with `code` and no message.
+    pub fn end(&mut self, code: Code) {
+        self.finish(code, "");
+    }
+
+    fn finish(&mut self, code: Code, message: &str) {
+        self.recorder.end(code);
+        if let Some(span) = self.span.take() {
+            span.end(code, message);
+        }
+    }
+}
+
+impl Drop for CallMetrics {
+    fn drop(&mut self) {
+        self.end(Code::Cancelled);
+    }
+}

@@ -1,0 +1,77 @@
+//! The interface for serving plain HTTP on the client port.
+//!
+//! Requests that are not gRPC go to an [`HttpHandler`]. The handler can make gRPC calls in process
+//! with [`ServerState::call`], and counts its buffers against the connection's memory budgets with
+//! [`Claim`].
+
+pub use crate::budget::{Claim, claimed, guarded};
+pub use crate::dispatch::{ConnectionInfo, ServerState};
+pub use crate::messages::PREFIX_LEN;
+pub use crate::request_body::RequestBody;
+pub use crate::response_body::{Body, StreamingBody};
+pub use crate::responses::undelayed;
+
+use crate::methods::Kind;
+use crate::{MemberApi, Protocols, dispatch};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The pending response of an [`HttpHandler`].
+pub type HttpFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+
+/// Serves a request that is not gRPC, given the protocols of its listener and its connection.
+pub type HttpHandler<M> = Arc<
+    dyn Fn(Arc<ServerState<M>>, Protocols, ConnectionInfo, Request<Incoming>) -> HttpFuture
+        + Send
+        + Sync,
+>;
+
+/// Which sides of a gRPC method are streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MethodType {
+    /// One request and one response.
+    Unary,
+    /// One request and a stream of responses.
+    ServerStreaming,
+    /// Streams of both requests and responses.
+    BidiStreaming,
+}
+
+impl<M: MemberApi> ServerState<M> {
+    /// Returns the member that serves the calls.
+    pub fn member(&self) -> &M {
+        &self.services.0
+    }
+
+    /// Returns the maximum size of a request message, in bytes.
+    pub fn max_message(&self) -> usize {
+        self.limits.max_message()
+    }
+
+    /// Returns a receiver whose value becomes true when the server shuts down.
+    pub fn stopping(&self) -> watch::Receiver<bool> {
+        self.stop.clone()
+    }
+
+    /// Returns the type of the method `/service/method`, or `None` if it is unknown.
+    pub fn method_type(&self, path: &str) -> Option<MethodType> {
+        Some(match dispatch::find::<M>(path).ok()?.kind {
+            Kind::Unary(_) | Kind::UnaryService(_) => MethodType::Unary,
+            Kind::ServerStreaming(_) => MethodType::ServerStreaming,
+            Kind::BidiStreaming(_) => MethodType::BidiStreaming,
+        })
+    }
+
+    /// Makes a gRPC call in process, with the same checks, limits and metrics as any other call.
+    pub async fn call(
+        self: &Arc<Self>,
+        conn: &ConnectionInfo,
+        request: Request<RequestBody>,
+    ) -> Response<Body> {
+        let Ok(response) = dispatch::grpc(self, conn, request, std::convert::identity).await;
+        response
+    }
+}
