@@ -81,7 +81,7 @@ fn is_registered(name: &str) -> bool {
         .find_map(|part| name.strip_suffix(part))
         .unwrap_or(name);
     let tables = ["table", "stats", "process", "calls"]
-        .map(|file| read_source(&format!("crates/io/grpc/src/metrics/{file}.rs")));
+        .map(|file| read_source(&format!("crates/io/metrics/src/{file}.rs")));
     tables.iter().any(|table| table.contains(&format!("\"{name}\"")))
 }
 

@@ -59,7 +59,7 @@ pub const REQUESTS: Target = Target {
         "api/wire.rs::decode",
         "api/wire.rs::decode_with_rules",
         "api/wire/normalize.rs::parse",
-        "rpc/methods.rs::allow_on_learner",
+        "grpc/methods.rs::allow_on_learner",
         "store/validate.rs::check_txn",
         "server/member/admit.rs::admit",
     ],

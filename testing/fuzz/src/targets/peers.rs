@@ -26,7 +26,7 @@ pub const RAFT_TYPES: Target = Target {
 
 pub const MESSAGE_STREAM: Target = Target {
     name: "peer-messages",
-    covers: &["rpc/peer/codec.rs::next", "rpc/peer/codec.rs::message"],
+    covers: &["rafthttp/codec.rs::next", "rafthttp/codec.rs::message"],
     corpus: peer_message_corpus,
     fixup: Some(|input| fix_lengths(input)),
     run: peer_messages,
@@ -35,7 +35,7 @@ pub const MESSAGE_STREAM: Target = Target {
 
 pub const APPEND_STREAM: Target = Target {
     name: "peer-appends",
-    covers: &["rpc/peer/codec.rs::entry", "rpc/peer/codec.rs::count"],
+    covers: &["rafthttp/codec.rs::entry", "rafthttp/codec.rs::count"],
     corpus: peer_append_corpus,
     run: peer_appends,
     ..EMPTY
@@ -43,7 +43,7 @@ pub const APPEND_STREAM: Target = Target {
 
 pub const SNAPSHOT_HEAD: Target = Target {
     name: "peer-snapshots",
-    covers: &["rpc/peer/codec.rs::into_rest"],
+    covers: &["rafthttp/codec.rs::into_rest"],
     corpus: peer_snapshot_corpus,
     fixup: Some(|input| fix_lengths(input)),
     run: peer_snapshots,
@@ -53,10 +53,10 @@ pub const SNAPSHOT_HEAD: Target = Target {
 pub const ENDPOINT_BODIES: Target = Target {
     name: "peer-bodies",
     covers: &[
-        "rpc/peer/endpoints.rs::parse_members",
-        "rpc/peer/endpoints.rs::parse_hash_kv",
-        "rpc/peer/endpoints.rs::parse_hash_kv_request",
-        "rpc/peer/probe.rs::parse_response",
+        "rafthttp/endpoints.rs::parse_members",
+        "rafthttp/endpoints.rs::parse_hash_kv",
+        "rafthttp/endpoints.rs::parse_hash_kv_request",
+        "rafthttp/probe.rs::parse_response",
     ],
     shape: Shape::Text(&[
         "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true",

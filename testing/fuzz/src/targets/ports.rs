@@ -174,7 +174,7 @@ pub fn decode(method: &str, bytes: Bytes) -> Option<decoders::Decoded> {
 
 pub const GRPC_MESSAGES: Target = Target {
     name: "grpc-messages",
-    covers: &["rpc/messages.rs::split", "rpc/gzip.rs::inflate", "rpc/frames.rs::parse"],
+    covers: &["grpc/messages.rs::split", "grpc/gzip.rs::inflate", "grpc/frames.rs::parse"],
     corpus: || {
         let message = |compressed: u8, bytes: &[u8]| {
             let length =
@@ -235,7 +235,7 @@ fn grpc_messages(input: &[u8]) -> bool {
 
 pub const GRPC_FIELDS: Target = Target {
     name: "grpc-fields",
-    covers: &["rpc/dispatch.rs::parse_grpc_timeout", "rpc/dispatch.rs::grpc_content_type"],
+    covers: &["grpc/dispatch.rs::parse_grpc_timeout", "grpc/dispatch.rs::grpc_content_type"],
     shape: Shape::Text(&[
         "application/grpc",
         "+",
@@ -266,12 +266,12 @@ pub const GRPC_FIELDS: Target = Target {
 pub const GATEWAY_JSON: Target = Target {
     name: "gateway-json",
     covers: &[
-        "rpc/gateway/json.rs::decode_request",
-        "rpc/gateway/json.rs::transcode",
-        "rpc/gateway/normalize.rs::normalize_value",
-        "rpc/gateway/json.rs::encode_response",
-        "rpc/gateway/mod.rs::decode_json",
-        "rpc/gateway/values.rs::scan",
+        "http/gateway/json.rs::decode_request",
+        "http/gateway/json.rs::transcode",
+        "http/gateway/normalize.rs::normalize_value",
+        "http/gateway/json.rs::encode_response",
+        "http/gateway/mod.rs::decode_json",
+        "http/gateway/values.rs::scan",
     ],
     shape: Shape::Text(&[
         "{",
@@ -337,7 +337,7 @@ fn gateway_json(input: &[u8]) -> bool {
 
 pub const PROC_FILES: Target = Target {
     name: "proc-files",
-    covers: &["rpc/metrics/process.rs::parse_stat", "rpc/metrics/process.rs::parse_netstat"],
+    covers: &["metrics/process.rs::parse_stat", "metrics/process.rs::parse_netstat"],
     shape: Shape::Text(&[
         "(",
         ")",
@@ -363,7 +363,7 @@ pub const PROC_FILES: Target = Target {
 
 pub const PPROF_SYMBOLS: Target = Target {
     name: "pprof-symbols",
-    covers: &["rpc/debug/pprof.rs::addresses"],
+    covers: &["http/debug/pprof.rs::addresses"],
     shape: Shape::Text(&["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"]),
     corpus: || super::texts(&["0x10+17+0xfg+0", "0x55d0+ 0x55e8"]),
     run: |input| oxetcd_http::decoders::symbol_addresses(&String::from_utf8_lossy(input)),
@@ -373,19 +373,19 @@ pub const PPROF_SYMBOLS: Target = Target {
 pub const GRPC_CONNECTION: Target = Target {
     name: "grpc-connection",
     covers: &[
-        "rpc/methods.rs::allow_on_learner",
-        "rpc/streams.rs::forward",
-        "rpc/keepalive.rs::submit",
-        "rpc/services.rs::request",
-        "rpc/slow_log.rs::request_stats",
-        "rpc/slow_log.rs::format_request",
-        "rpc/gateway/websocket.rs::upgrade",
-        "rpc/hpack.rs::decode_field",
-        "rpc/hpack.rs::decode_integer",
-        "rpc/hpack.rs::split_off",
-        "rpc/hpack/huffman.rs::decode",
-        "rpc/footprint.rs::decoded_footprint",
-        "rpc/footprint.rs::scan_txn",
+        "grpc/methods.rs::allow_on_learner",
+        "grpc/streams.rs::forward",
+        "grpc/keepalive.rs::submit",
+        "grpc/services.rs::request",
+        "grpc/slow_log.rs::request_stats",
+        "grpc/slow_log.rs::format_request",
+        "http/gateway/websocket.rs::upgrade",
+        "grpc/hpack.rs::decode_field",
+        "grpc/hpack.rs::decode_integer",
+        "grpc/hpack.rs::split_off",
+        "grpc/hpack/huffman.rs::decode",
+        "grpc/footprint.rs::decoded_footprint",
+        "grpc/footprint.rs::scan_txn",
     ],
     corpus: connection_corpus,
     fixup: Some(|input| fix_frame_lengths(input)),
@@ -641,12 +641,12 @@ impl Connector for FailingConnector {
 pub const REQUESTS: Target = Target {
     name: "peer-requests",
     covers: &[
-        "rpc/peer/receive.rs::read_message",
-        "rpc/peer/endpoints.rs::lease_lookup",
-        "rpc/peer/endpoints.rs::lease_renewal",
-        "rpc/peer/endpoints.rs::parse_decimal",
-        "rpc/peer/check.rs::parse_hex",
-        "rpc/peer/serve.rs::read",
+        "rafthttp/receive.rs::read_message",
+        "rafthttp/endpoints.rs::lease_lookup",
+        "rafthttp/endpoints.rs::lease_renewal",
+        "rafthttp/endpoints.rs::parse_decimal",
+        "rafthttp/check.rs::parse_hex",
+        "rafthttp/serve.rs::read",
     ],
     shape: Shape::Text(&[
         "\r\n",
@@ -770,10 +770,10 @@ impl Connector for FixedResponseConnector {
 pub const RESPONSES: Target = Target {
     name: "peer-responses",
     covers: &[
-        "rpc/peer/client.rs::lease_time_to_live",
-        "rpc/peer/client.rs::renew_lease",
-        "rpc/peer/client.rs::versions",
-        "rpc/peer/http.rs::read_body",
+        "rafthttp/client.rs::lease_time_to_live",
+        "rafthttp/client.rs::renew_lease",
+        "rafthttp/client.rs::versions",
+        "rafthttp/http.rs::read_body",
     ],
     shape: Shape::Text(&[
         "\r\n",

@@ -180,8 +180,8 @@ pub const URLS: Target = Target {
         "go/member_url.rs::parse_list",
         "go/member_url.rs::parse_all",
         "go/proxy.rs::parse",
-        "rpc/peer/url.rs::parse",
-        "rpc/peer/url.rs::parse_list",
+        "rafthttp/url.rs::parse",
+        "rafthttp/url.rs::parse_list",
         "client/config.rs::parse",
     ],
     shape: Shape::Text(&[
