@@ -14,13 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that parse external input. Excluded are `sim` and `disk` (no formats), `failpoint`
-/// (not in releases), `profile` (reads only kernel and jemalloc data about this process), and
-/// `xtask` and `tests` (development tools).
-const CRATES: [&str; 15] = [
-    "api", "raft", "wal", "bolt", "store", "server", "rpc", "go", "cobra", "client", "tls", "etcd",
-    "etcdctl", "etcdutl", "bench",
-];
+/// Crates that parse no external input: `disk` has no formats, `failpoint` is not in releases, and
+/// `pprof` reads only kernel and jemalloc data about this process.
+const SKIPPED_CRATES: [&str; 3] = ["disk", "failpoint", "pprof"];
 
 const DECODER_PREFIXES: [&str; 14] = [
     "base64",
@@ -74,57 +70,60 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("bolt/tx.rs::take", "uses a page parsed by bolt/page.rs"),
     ("bolt/node.rs::sweep", "iterates over a page parsed by bolt/page.rs"),
     ("rafthttp/local.rs::read_at", "reads an outgoing database snapshot as opaque bytes"),
-    ("etcd/driver/db_snapshot.rs::read_at", "reads an outgoing database snapshot as opaque bytes"),
-    ("etcd/driver/disk.rs::open", "only forwards a path"),
-    ("etcd/driver/disk.rs::read_at", "only forwards bytes"),
-    ("etcd/driver/disk.rs::read_at_once", "only forwards bytes"),
-    ("etcd/driver/disk.rs::read_dir", "only forwards file names"),
+    (
+        "server/runtime/db_snapshot.rs::read_at",
+        "reads an outgoing database snapshot as opaque bytes",
+    ),
+    ("server/runtime/disk.rs::open", "only forwards a path"),
+    ("server/runtime/disk.rs::read_at", "only forwards bytes"),
+    ("server/runtime/disk.rs::try_read_at", "only forwards bytes"),
+    ("server/runtime/disk.rs::read_dir", "only forwards file names"),
     (
         "metrics/process.rs::parses_proc_file",
         "the fuzzer's entry point to the parsers in this file",
     ),
     ("grpc/concurrency.rs::open_watch", "the service generates the key"),
     (
-        "etcd/driver/auth/jwt.rs::parse_verifier",
+        "server/runtime/auth/jwt.rs::parse_verifier",
         "the key comes from a file that the operator provides",
     ),
-    ("etcd/driver/auth/jwt.rs::signer", "the key comes from a file that the operator provides"),
+    ("server/runtime/auth/jwt.rs::signer", "the key comes from a file that the operator provides"),
     ("tls/files.rs::read_file", "returns the bytes of a file"),
     ("tls/files.rs::read_limited", "returns the bytes of a file"),
     ("tls/material.rs::read_chain", "passes a file to tls/pem.rs and tls/x509/certificate.rs"),
-    ("etcd/config/tls.rs::tls_version", "matches one of two fixed strings"),
-    ("server/member/verify.rs::parse", "matches one of three fixed strings"),
+    ("server/config/tls.rs::tls_version", "matches one of two fixed strings"),
+    ("member/member/verify.rs::parse", "matches one of three fixed strings"),
     (
-        "server/member/leases.rs::regranted",
+        "member/member/leases.rs::regranted",
         "decodes the same entries as store/apply.rs and discards them",
     ),
     (
-        "server/member/peers.rs::sets_attributes",
+        "member/member/peers.rs::sets_attributes",
         "decodes the same entries as store/apply.rs and discards them",
     ),
     (
-        "server/member/peers.rs::adds_no_data",
+        "member/member/peers.rs::adds_no_data",
         "decodes the same entries as store/apply.rs and discards them",
     ),
     ("tls/store.rs::open", "the string is internal, and tls/material.rs parses the files"),
-    ("etcd/driver/memory.rs::has_cap_ipc_lock", "parses kernel data about this process"),
-    ("etcd/logging/journal.rs::open", "only forwards a path"),
+    ("server/runtime/memory.rs::has_cap_ipc_lock", "parses kernel data about this process"),
+    ("server/logging/journal.rs::open", "only forwards a path"),
     (
-        "etcd/logging/layer.rs::record_debug",
+        "server/logging/layer.rs::record_debug",
         "parses lists that this program formatted, and keeps other text as is",
     ),
-    ("etcd/logging/rotate.rs::open", "only forwards a path"),
-    ("etcd/logging/rotate.rs::open_for_append", "only forwards a path"),
+    ("server/logging/rotate.rs::open", "only forwards a path"),
+    ("server/logging/rotate.rs::open_for_append", "only forwards a path"),
     ("etcdutl/dump/prototext.rs::descriptor", "decodes built-in protobuf descriptors"),
-    ("etcdctl/auth.rs::exact_args", "counts arguments parsed by cobra/flags.rs"),
+    ("etcdctl/auth.rs::exact_args", "counts arguments parsed by cli/flags.rs"),
     ("etcdctl/hints/rpc.rs::jwt_expiry", "the operator supplies the token"),
     (
-        "etcd/driver/auth/passwords.rs::verify",
+        "server/runtime/auth/passwords.rs::verify",
         "the hash comes from a member or the trusted root user",
     ),
     (
         "etcdctl/globals.rs::open_logging_as",
-        "the string is internal, and cobra/flags.rs parses the flags",
+        "the string is internal, and cli/flags.rs parses the flags",
     ),
     ("bench/compare/rows.rs::parse", "the operator supplies the benchmark name"),
     ("bench/compare/server.rs::parse", "the operator supplies the command"),
@@ -136,6 +135,29 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     (
         "bench/wire/mod.rs::percent_decode",
         "decodes an error message that is only counted and printed",
+    ),
+    ("bolt/view.rs::scan_reader", "the caller supplies the bucket name"),
+    ("cli/prompt.rs::read_line", "reads a line of bounded length without parsing it"),
+    ("client/stm.rs::read_keys", "sends the caller's keys without parsing them"),
+    (
+        "etcdctl/doctor/diagnose.rs::parse_alarm",
+        "only splits at fixed strings and calls str::parse",
+    ),
+    (
+        "etcdctl/watch.rs::parse_watch_line",
+        "the operator types the line, and cli/flags.rs parses it",
+    ),
+    ("etcdutl/dump/logs.rs::decode", "pipes opaque bytes through the operator's decoder program"),
+    ("etcdutl/dump/logs.rs::parse_entry_types", "matches a few fixed strings"),
+    ("etcdutl/migrate.rs::parse_target", "the operator supplies the version"),
+    ("etcdutl/recover/mod.rs::parse_dir_arg", "the operator supplies the paths"),
+    ("http/debug/pprof.rs::read_body", "collects a body of bounded size without parsing it"),
+    ("server/config/yaml.rs::decode_error", "formats an error message"),
+    ("store/store.rs::decode_error", "formats an error message"),
+    ("store/store.rs::read_consistent_index", "reads one integer from a file that bolt parses"),
+    (
+        "tls/material.rs::read_cert_summary",
+        "passes a file to tls/pem.rs and tls/x509/certificate.rs",
     ),
 ];
 
@@ -210,23 +232,38 @@ fn scan_detects_decoders_by_name_signature_and_calls() {
 const SKIPPED_FILES: [&str; 2] = ["tests.rs", "decoders.rs"];
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("crate should be inside the workspace")
-        .to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// A source file with its test module removed.
 struct Source {
-    /// The file's path, as `crate/directory/file.rs`.
+    /// The file's path, as `<crate>/<path under src>`.
     name: String,
     text: String,
 }
 
+/// Returns the directories of all crates at or below `dir`.
+fn crates_in(dir: PathBuf) -> Vec<PathBuf> {
+    if dir.join("Cargo.toml").is_file() {
+        return vec![dir];
+    }
+    fs::read_dir(dir)
+        .expect("failed to list a directory")
+        .map(|entry| entry.expect("failed to read a directory entry").path())
+        .filter(|path| path.is_dir())
+        .flat_map(crates_in)
+        .collect()
+}
+
 fn sources() -> Vec<Source> {
     let mut all = Vec::new();
-    for name in CRATES {
-        let src = root().join("crates").join(name).join("src");
+    for krate in crates_in(root().join("crates")).into_iter().chain([root().join("testing/bench")])
+    {
+        let name = krate.file_name().and_then(|name| name.to_str()).expect("invalid crate name");
+        if SKIPPED_CRATES.contains(&name) {
+            continue;
+        }
+        let src = krate.join("src");
         let mut dirs = vec![src.clone()];
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(&dir).expect("failed to list a source directory") {

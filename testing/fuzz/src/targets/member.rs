@@ -61,7 +61,7 @@ pub const REQUESTS: Target = Target {
         "api/wire/normalize.rs::parse",
         "grpc/methods.rs::allow_on_learner",
         "store/validate.rs::check_txn",
-        "server/member/admit.rs::admit",
+        "member/member/admit.rs::admit",
     ],
     shape: Shape::Proto(0),
     corpus: call_corpus,
@@ -291,7 +291,7 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
 
 pub const STEPS: Target = Target {
     name: "raft-steps",
-    covers: &["raft/leader.rs::conf_change", "server/member/peers.rs::receive"],
+    covers: &["raft/leader.rs::conf_change", "member/member/peers.rs::receive"],
     shape: Shape::Proto(0),
     corpus: step_corpus,
     run: steps,
@@ -382,9 +382,9 @@ fn steps(input: &[u8]) -> bool {
 pub const BOOT: Target = Target {
     name: "boot",
     covers: &[
-        "server/member/boot.rs::identity",
-        "server/member/boot.rs::check_torn",
-        "server/member/member_set.rs::apply",
+        "member/member/boot.rs::identity",
+        "member/member/boot.rs::check_torn",
+        "member/member/member_set.rs::apply",
     ],
     corpus: || vec![directory().wal.clone()],
     fixup: Some(super::files::fix_wal_checksums),

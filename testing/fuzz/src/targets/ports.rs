@@ -337,7 +337,11 @@ fn gateway_json(input: &[u8]) -> bool {
 
 pub const PROC_FILES: Target = Target {
     name: "proc-files",
-    covers: &["metrics/process.rs::parse_stat", "metrics/process.rs::parse_netstat"],
+    covers: &[
+        "metrics/process.rs::parse_stat",
+        "metrics/process.rs::parse_netstat",
+        "metrics/process.rs::parse_boot_time",
+    ],
     shape: Shape::Text(&[
         "(",
         ")",
@@ -386,6 +390,7 @@ pub const GRPC_CONNECTION: Target = Target {
         "grpc/hpack/huffman.rs::decode",
         "grpc/footprint.rs::decoded_footprint",
         "grpc/footprint.rs::scan_txn",
+        "http/health/mod.rs::parse",
     ],
     corpus: connection_corpus,
     fixup: Some(|input| fix_frame_lengths(input)),
@@ -647,6 +652,7 @@ pub const REQUESTS: Target = Target {
         "rafthttp/endpoints.rs::parse_decimal",
         "rafthttp/check.rs::parse_hex",
         "rafthttp/serve.rs::read",
+        "rafthttp/receive.rs::read_snapshot_message",
     ],
     shape: Shape::Text(&[
         "\r\n",

@@ -12,7 +12,11 @@ use server::runtime::decoders::{
 
 pub const COMMAND_LINE: Target = Target {
     name: "command-line",
-    covers: &["etcd/config/table.rs::parse_uint32", "etcd/config/cli.rs::load"],
+    covers: &[
+        "server/config/table.rs::parse_uint32",
+        "server/config/cli.rs::load",
+        "server/config/cli.rs::parse_flag",
+    ],
     shape: Shape::Text(&[
         "--",
         "-",
@@ -74,7 +78,7 @@ fn command_line(input: &[u8]) -> bool {
 
 pub const CONFIG_FILE: Target = Target {
     name: "config-file",
-    covers: &["etcd/config/yaml.rs::read", "etcd/config/yaml.rs::read_with_sources"],
+    covers: &["server/config/yaml.rs::read", "server/config/yaml.rs::read_with_sources"],
     shape: Shape::Text(&[
         ":",
         "\n",
@@ -126,7 +130,7 @@ pub const CONFIG_FILE: Target = Target {
 
 pub const VALUES: Target = Target {
     name: "setting-values",
-    covers: &["etcd/logging/mod.rs::parse", "etcd/logging/rotate.rs::parse"],
+    covers: &["server/logging/mod.rs::parse", "server/logging/rotate.rs::parse"],
     shape: Shape::Text(&[
         "=",
         ",",
@@ -170,19 +174,20 @@ pub const VALUES: Target = Target {
 pub const URLS: Target = Target {
     name: "urls",
     covers: &[
-        "go/url.rs::parse",
-        "go/url.rs::parse_reference",
-        "go/url.rs::parse_authority",
-        "go/url.rs::parse_host",
-        "go/url.rs::split_scheme",
-        "go/url.rs::split_host_port",
-        "go/member_url.rs::parse",
-        "go/member_url.rs::parse_list",
-        "go/member_url.rs::parse_all",
-        "go/proxy.rs::parse",
+        "gocompat/url.rs::parse",
+        "gocompat/url.rs::parse_reference",
+        "gocompat/url.rs::parse_authority",
+        "gocompat/url.rs::parse_host",
+        "gocompat/url.rs::split_scheme",
+        "gocompat/url.rs::split_host_port",
+        "gocompat/member_url.rs::parse",
+        "gocompat/member_url.rs::parse_list",
+        "gocompat/member_url.rs::parse_all",
+        "gocompat/proxy.rs::parse",
         "rafthttp/url.rs::parse",
         "rafthttp/url.rs::parse_list",
         "client/config.rs::parse",
+        "server/config/initial_cluster.rs::parse_urls_map",
     ],
     shape: Shape::Text(&[
         "http://", "https://", "unix://", "unixs:", "[", "]", ":", "/", "?", "#", "@", "%41", "%",
@@ -351,7 +356,7 @@ pub const RESOLV_CONF: Target = Target {
 /// from flags or DNS.
 pub const PROXIES: Target = Target {
     name: "proxies",
-    covers: &["client/naming.rs::parse", "etcd/proxy/cluster.rs::proxy"],
+    covers: &["client/naming.rs::parse", "proxy/grpc_proxy/cluster.rs::proxy"],
     shape: Shape::Text(&[
         "{",
         "}",
@@ -401,7 +406,10 @@ pub const PROXIES: Target = Target {
 
 pub const DISCOVERY: Target = Target {
     name: "discovery",
-    covers: &["etcd/driver/join/discovery.rs::parse_size"],
+    covers: &[
+        "server/runtime/join/discovery.rs::parse_size",
+        "server/runtime/join/discovery.rs::parse_discovery_members",
+    ],
     shape: Shape::Text(&["\n", "=", ",", "http://", "a=http://b:1", ":", "\t", "é", "-", "3"]),
     corpus: || {
         texts(&["2\na=http://a:1\nb=http://b:1,b=http://b:2\nc=http://c:1", "1\na=http://a:1"])
@@ -430,7 +438,7 @@ pub const DISCOVERY: Target = Target {
 
 pub const JWT: Target = Target {
     name: "jwt",
-    covers: &["etcd/driver/auth/jwt.rs::decode_object", "etcd/driver/auth/jwt.rs::user"],
+    covers: &["server/runtime/auth/jwt.rs::decode_object", "server/runtime/auth/jwt.rs::user"],
     corpus: token_corpus,
     run: tokens,
     ..EMPTY

@@ -10,7 +10,11 @@ const DIGITS: &[&str] =
 
 pub const NUMBERS: Target = Target {
     name: "go-numbers",
-    covers: &["go/number.rs::parse_bool", "go/number.rs::parse_uint", "go/number.rs::parse_int"],
+    covers: &[
+        "gocompat/number.rs::parse_bool",
+        "gocompat/number.rs::parse_uint",
+        "gocompat/number.rs::parse_int",
+    ],
     shape: Shape::Text(DIGITS),
     corpus: || {
         texts(&[
@@ -51,7 +55,7 @@ fn radix_16(n: i64) -> String {
 
 pub const DURATIONS: Target = Target {
     name: "go-durations",
-    covers: &["go/duration.rs::parse_duration"],
+    covers: &["gocompat/duration.rs::parse_duration"],
     shape: Shape::Text(&[
         "h",
         "m",
@@ -85,7 +89,7 @@ pub const DURATIONS: Target = Target {
 
 pub const QUOTED: Target = Target {
     name: "go-quoted",
-    covers: &["go/text.rs::unquote", "go/text.rs::number"],
+    covers: &["gocompat/text.rs::unquote", "gocompat/text.rs::number"],
     shape: Shape::Text(&[
         "\\x",
         "\\u",
@@ -115,7 +119,7 @@ pub const QUOTED: Target = Target {
 
 pub const CSV: Target = Target {
     name: "go-csv",
-    covers: &["go/text.rs::split_csv"],
+    covers: &["gocompat/text.rs::split_csv"],
     shape: Shape::Text(&["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"]),
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {

@@ -66,7 +66,7 @@ pub const TXN_LINES: Target = Target {
 
 pub const CTL_ARGS: Target = Target {
     name: "ctl-words",
-    covers: &["cobra/flags.rs::parse"],
+    covers: &["cli/flags.rs::parse"],
     shape: Shape::Text(&[
         "--",
         "-",
@@ -216,7 +216,14 @@ pub const STORED_RECORD: Target = Target {
 
 pub const DATABASE_PAGES: Target = Target {
     name: "database-pages",
-    covers: &["etcdutl/dump/db.rs::open_db"],
+    covers: &[
+        "etcdutl/dump/db.rs::open_db",
+        "etcdutl/pages/mod.rs::open_locked",
+        "etcdutl/pages/mod.rs::open_unlocked",
+        "etcdutl/pages/mod.rs::open_unvalidated",
+        "etcdutl/pages/mod.rs::read_u32",
+        "etcdutl/pages/mod.rs::read_u64",
+    ],
     corpus: || vec![populated_db().to_vec()],
     fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: database_pages,
@@ -272,6 +279,7 @@ pub const DUMPED_RECORDS: Target = Target {
         "etcdutl/dump/records.rs::message",
         "etcdutl/member_state.rs::parse_member",
         "etcdutl/dump/logs.rs::decode_normal_entry",
+        "etcdutl/dump/records.rs::parse_revision",
     ],
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
@@ -304,6 +312,7 @@ pub const MEMBER_DIRECTORY: Target = Target {
         "etcdutl/dump/logs.rs::read_entries",
         "etcdutl/dump/logs.rs::format_conf_change",
         "etcdutl/dump/logs.rs::format_record",
+        "etcdutl/member_state.rs::read_meta_u64",
     ],
     corpus: super::files::member_wal,
     fixup: Some(super::files::fix_wal_checksums),
