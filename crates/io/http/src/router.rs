@@ -1,7 +1,8 @@
 //! Access control and routing for plain HTTP requests on the client port.
 //!
 //! ```text
-//! access (legacy paths, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
+//! access checks (legacy paths, Host, CORS, OPTIONS)
+//!   └─► /v3/… gateway, /version, /health …, /metrics, /debug/…
 //! ```
 
 use crate::debug;
