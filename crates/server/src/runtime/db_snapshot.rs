@@ -196,7 +196,7 @@ impl DbSnapshots {
         }
         let Some(mut source) = state.lock().spare.take() else { return false };
         let path =
-            self.dir.join(format!("tmp.image.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
+            self.dir.join(format!("tmp.spool.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
         // Not throttled, because the database file grows until the copy is complete.
         if let Err(error) = source.spill_to(&*disk, &path, offset, &|_| ()) {
             tracing::warn!(path = %path.display(), %error, "failed to spool database snapshot");
