@@ -249,6 +249,10 @@ impl Inode {
     }
 
     fn sync(&mut self) {
+        if self.failed_pages.is_empty() {
+            // Reuse the buffer, because allocating a copy of a large file for every sync is slow.
+            return self.synced.clone_from(&self.current);
+        }
         let before = std::mem::replace(&mut self.synced, self.current.clone());
         for page in &self.failed_pages {
             let end = ((page + 1) * PAGE).min(self.synced.len());
