@@ -317,8 +317,15 @@ fn leases() {
         "get leased",
         "lease revoke LEASE",
     ] {
-        let go_result = comparison.go.run(&line.replace("LEASE", &ids[0]), "", &[]);
-        let ours = comparison.ours.run(&line.replace("LEASE", &ids[1]), "", &[]);
+        let mut go_result = comparison.go.run(&line.replace("LEASE", &ids[0]), "", &[]);
+        let mut ours = comparison.ours.run(&line.replace("LEASE", &ids[1]), "", &[]);
+        if line.contains("timetolive") {
+            // The remaining TTL depends on how long each tool has taken since the grant.
+            for ttl in 990..999 {
+                go_result.out = go_result.out.replace(&ttl.to_string(), "999");
+                ours.out = ours.out.replace(&ttl.to_string(), "999");
+            }
+        }
         assert_eq!(go_result, ours, "etcdctl {line}");
         comparison.equal += 1;
     }
@@ -788,7 +795,7 @@ fn suggested_commands_repeat_connection_flags() {
     ] {
         // Adding a third member fails because the second never started.
         let output = etcdctl(&format!("{flags} member add third --peer-urls=http://127.0.0.1:8"));
-        let line = format!("type etcdctl --endpoints={url} {repeated} check doctor");
+        let line = format!("run etcdctl --endpoints={url} {repeated} check doctor");
         assert!(output.code == Some(1) && output.err.contains(&line), "{output:?}");
     }
 }

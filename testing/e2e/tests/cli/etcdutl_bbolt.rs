@@ -400,6 +400,9 @@ fn dump_db_output_matches_go() {
                 );
             }
         }
+        // Run `scan-keys` first, because it also prints free pages, and Go's other commands
+        // overwrite one of them with the freelist.
+        lines.sort_by_key(|line| !line.starts_with("scan-keys"));
         for line in lines {
             let go_result =
                 run(&go, dir, &line.replace("FILE", "go-db").replace("DATA", "go-data"));

@@ -163,7 +163,7 @@ fn cross_release_reports_missing_target() {
     assert_eq!(output.status.code(), Some(1), "{reason}");
     assert!(
         reason.contains(&format!(
-            "the target {target} is not installed here: `rustup target add {target}`"
+            "the target {target} is not installed here: run `rustup target add {target}`"
         )),
         "{reason}"
     );

@@ -12,7 +12,6 @@ use store::{Applied, Change, CompactionPhase, Options, Reply, Store, SweepLimit}
 
 pub struct World {
     pub disk: SimDisk,
-    options: Options,
     pub store: Store,
     index: u64,
 }
@@ -21,7 +20,7 @@ impl World {
     pub fn new(options: Options) -> World {
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX });
         let store = open(&disk.shared(), &options);
-        World { disk, options, store, index: 0 }
+        World { disk, store, index: 0 }
     }
 
     /// Flushes, closes and reopens the store with `options`.
@@ -30,7 +29,7 @@ impl World {
         flush(&mut store);
         drop(store);
         let store = open(&disk.shared(), &options);
-        World { disk, options, store, index }
+        World { disk, store, index }
     }
 
     pub fn apply(
