@@ -57,6 +57,7 @@ fn text(output: &Output) -> String {
 /// are removed.
 #[test]
 fn comparing_server_with_itself_reports_no_errors() {
+    oxetcd_e2e::long_test!();
     let server = oxetcd_binary();
     let (a, b) = (format!("one={}", server.display()), format!("two={}", server.display()));
     let dir = std::env::temp_dir().join(format!("bench-black-box-{}", std::process::id()));
@@ -121,6 +122,7 @@ fn comparing_server_with_itself_reports_no_errors() {
 
 #[test]
 fn floors_are_measured() {
+    oxetcd_e2e::long_test!();
     let output = bench(&[
         "floors",
         "--run",

@@ -294,11 +294,13 @@ async fn auth_is_consistent_with_go_3_7_members() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_is_consistent_with_go_3_6_members() {
+    oxetcd_e2e::long_test!();
     check_mixed_cluster_auth("3.6").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_is_consistent_with_go_3_5_members() {
+    oxetcd_e2e::long_test!();
     check_mixed_cluster_auth("3.5").await;
 }
 
@@ -772,6 +774,7 @@ async fn use_token_beyond_ttl(side: &ScriptSession, token: &str, start: Instant)
 /// Using a simple token refreshes its TTL. Changing the user's password invalidates the token.
 #[tokio::test]
 async fn simple_tokens_expire_when_idle_or_on_password_change() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("auth-ttl");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
         .with_flags(&[MIN_BCRYPT_COST, "--auth-token-ttl=2"])

@@ -23,6 +23,7 @@ differential_tests! {
 
 #[tokio::test]
 async fn generated_requests() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let mut responses = 0;
     for seed in 0..env_count("OXETCD_SEEDS", 4) {

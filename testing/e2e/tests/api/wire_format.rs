@@ -217,6 +217,7 @@ async fn mutated_requests_through_a_go_member_apply_identically() {
 
 #[tokio::test]
 async fn mutated_requests_through_a_go_3_6_member_apply_identically() {
+    oxetcd_e2e::long_test!();
     send_mutations_through("3.6").await;
 }
 

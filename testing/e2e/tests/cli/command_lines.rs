@@ -188,26 +188,31 @@ fn unused_address() -> String {
 
 #[test]
 fn keys_transactions_and_leases() {
+    oxetcd_e2e::long_test!();
     run_scenarios(&["keys", "transactions", "leases"]);
 }
 
 #[test]
 fn watches_locks_and_elections() {
+    oxetcd_e2e::long_test!();
     run_scenarios(&["watches", "locks and elections", "checks and mirrors"]);
 }
 
 #[test]
 fn endpoints_and_members() {
+    oxetcd_e2e::long_test!();
     run_scenarios(&["endpoints", "members"]);
 }
 
 #[test]
 fn users_and_authentication() {
+    oxetcd_e2e::long_test!();
     run_scenarios(&["users", "authentication"]);
 }
 
 #[test]
 fn arguments_flags_and_env_vars() {
+    oxetcd_e2e::long_test!();
     run_scenarios(&["usage", "flags and variables"]);
 }
 
@@ -245,6 +250,7 @@ fn create_fixtures() -> TempDir {
 
 #[test]
 fn etcdutl_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let programs = [reference.program("3.7", "etcdutl"), our_etcdutl()];
     let (source, mut tally) = (create_fixtures(), Tally::default());

@@ -88,6 +88,7 @@ fn programs() -> Vec<PathBuf> {
 
 #[test]
 fn doctor_distinguishes_healthy_degraded_and_lost_quorum() {
+    oxetcd_e2e::long_test!();
     for (program, auth_enabled) in
         programs().iter().flat_map(|program| [(program, false), (program, true)])
     {

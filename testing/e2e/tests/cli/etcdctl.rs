@@ -226,6 +226,7 @@ fn keys_and_values() {
 
 #[test]
 fn transactions() {
+    oxetcd_e2e::long_test!();
     let Some(mut comparison) = Comparison::new("txn") else { return };
     let inputs = [
         "ver(\"zz\") = \"0\"\n\nput a \"x y\"\nget k\n\nget b\n\n",
@@ -406,6 +407,7 @@ fn endpoints_members_and_maintenance() {
 
 #[test]
 fn arguments_flags_and_env_vars() {
+    oxetcd_e2e::long_test!();
     let Some(mut comparison) = Comparison::new("words") else { return };
     let (dead, _) = free_ports();
     comparison.compare_all(&[
@@ -534,6 +536,7 @@ const ROLES: &[&str] = &[
 
 #[test]
 fn users_and_roles() {
+    oxetcd_e2e::long_test!();
     let Some(mut comparison) = Comparison::new("users") else { return };
     for format in ["simple", "fields", "json", "table"] {
         ROLES.iter().for_each(|line| comparison.compare(&format!("-w {format} {line}"), "", &[]));
@@ -1411,6 +1414,7 @@ fn lock_with_zero_ttl_uses_default() {
 /// keys afterwards.
 #[test]
 fn check_datascale_matches_go_and_cleans_up() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("datascale");
     let go = Reference::find().map(|reference| reference.program("3.7", "etcdctl"));
     let found = [our_etcdctl()].into_iter().chain(go).enumerate().map(|(n, tool)| {

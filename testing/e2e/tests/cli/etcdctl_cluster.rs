@@ -189,6 +189,7 @@ const FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
 #[test]
 fn endpoints_of_a_cluster() {
+    oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new("endpoints") else { return };
     for n in 0..5 {
         fixture.go(&format!("ALL put key{n} value"));
@@ -233,6 +234,7 @@ fn endpoints_of_a_cluster() {
 
 #[test]
 fn leaders_and_downgrades() {
+    oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new("leaders") else { return };
     for line in [
         "ONE downgrade validate 3.6",
@@ -360,6 +362,7 @@ fn wait_until_changeable(fixture: &Fixture, urls: &mut Urls) {
 
 #[test]
 fn membership_commands_match_go() {
+    oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new("members") else { return };
     let mut urls = Urls(10_000);
     wait_until_changeable(&fixture, &mut urls);
@@ -481,6 +484,7 @@ fn learner(fixture: &Fixture, n: usize) -> Learner {
 
 #[test]
 fn learners_are_promoted() {
+    oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new("learners") else { return };
     wait_until_changeable(&fixture, &mut Urls(10_000));
     for (n, format) in ["simple", "json"].into_iter().enumerate() {

@@ -128,6 +128,7 @@ impl Mirrors {
 
 #[test]
 fn mirrored_data_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some(mirrors) = Mirrors::new() else { return };
     let pairs: Vec<String> = (0..2100).map(|n| format!("put bulk/{n:04} {n}")).collect();
     for part in pairs.chunks(100) {
@@ -203,6 +204,7 @@ impl Mirrors {
 
 #[test]
 fn mirror_errors_match_go() {
+    oxetcd_e2e::long_test!();
     let Some(mirrors) = Mirrors::new() else { return };
     mirrors.change(&["put a 1", "put a 2", "put a 3", "compaction 4"]);
     let lines = [

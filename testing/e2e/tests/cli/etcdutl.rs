@@ -64,6 +64,7 @@ fn run_both(
 
 #[test]
 fn output_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let source = TempDir::new("utl");
     create_snapshot(&source);
@@ -133,6 +134,7 @@ fn output_matches_go() {
 
 #[test]
 fn restored_data_dir_works_with_both_servers() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let source = TempDir::new("utl");
     create_snapshot(&source);
@@ -257,6 +259,7 @@ fn go_tools_read_defragmented_db() {
 /// creates no files.
 #[test]
 fn damaged_files_are_refused_with_a_reason() {
+    oxetcd_e2e::long_test!();
     let source = TempDir::new("utl-damage");
     create_snapshot(&source);
     let snapshot_bytes = std::fs::read(source.join("image.db")).expect("failed to read the file");

@@ -76,6 +76,7 @@ fn comparable(output: &ToolOutput) -> (Option<i32>, String, String) {
 
 #[test]
 fn bbolt_output_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
     let mut equal = 0;
@@ -166,6 +167,7 @@ fn page_of(line: &str) -> &str {
 /// unchanged.
 #[test]
 fn bbolt_surgery_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
     let mut equal = 0;
@@ -248,6 +250,7 @@ fn bbolt_surgery_matches_go() {
 /// the file.
 #[test]
 fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
+    oxetcd_e2e::long_test!();
     let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("bbolt");
     for dir in &fixtures {
@@ -295,6 +298,7 @@ fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
 /// Both tools report the same errors after one leaf page is copied over another.
 #[test]
 fn corruption_reports_match_go() {
+    oxetcd_e2e::long_test!();
     let Some((reference, fixtures)) = create_fixtures() else { return };
     let (go, ours, status) =
         (reference.tool("bbolt"), our_etcdutl(), reference.program("3.7", "etcdutl"));
@@ -360,6 +364,7 @@ fn dump_db() -> PathBuf {
 
 #[test]
 fn dump_db_output_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some((reference, fixtures)) = create_fixtures() else { return };
     let go = reference.tool("etcd-dump-db");
     let mut equal = 0;

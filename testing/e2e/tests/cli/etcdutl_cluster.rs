@@ -169,6 +169,7 @@ fn serve(
 
 #[test]
 fn members_restored_by_either_tool_are_one_cluster() {
+    oxetcd_e2e::long_test!();
     let Some(fixture) = Fixture::new("utl-cluster") else { return };
     for (name, extra_flags) in [("plain", ""), ("raised", "--bump-revision 1000 --mark-compacted")]
     {
@@ -205,6 +206,7 @@ fn restore_warns_unless_revision_is_bumped() {
 
 #[test]
 fn migrate_matches_go() {
+    oxetcd_e2e::long_test!();
     let Some(fixture) = Fixture::new("utl-migrate") else { return };
     let dir = |name: &str| fixture.dir.join(name);
     let copy = |from: &str, to: &str| {

@@ -45,6 +45,7 @@ const USERS: [&str; 5] = [
 
 #[test]
 fn reset_root_sets_password_or_disables_auth() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("reset-root");
     let mut launch =
         Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&[MIN_BCRYPT_COST]);
@@ -287,6 +288,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 #[test]
 fn recover_bootstraps_from_most_up_to_date_member() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("recover");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     let put = |urls: &[String], n: usize| {

@@ -242,6 +242,7 @@ fn join_rejects_incompatible_cluster_version() {
 /// `--initial-cluster` are ignored.
 #[tokio::test]
 async fn join_accepts_equivalent_urls_and_different_names() {
+    oxetcd_e2e::long_test!();
     let pair = Pair::new("join-names");
     let named = pair.second.peer_url();
     pair.add_learner(&named).await;
@@ -273,6 +274,7 @@ fn bootstrap_hint(launch: &Launch) -> String {
 
 #[tokio::test]
 async fn a_cluster_can_be_rebuilt_member_by_member_on_its_addresses() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("in-place");
     let launches = plan(&oxetcd_binary(), dir.path(), 3);
     let old = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
@@ -294,6 +296,7 @@ async fn a_cluster_can_be_rebuilt_member_by_member_on_its_addresses() {
 
 #[tokio::test]
 async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("rejoin");
     let launches = plan(&oxetcd_binary(), dir.path(), 2);
     let mut servers = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
@@ -431,6 +434,7 @@ const SLOW_PEER_DELAY: Duration = Duration::from_millis(2500);
 /// busy member of another cluster.
 #[test]
 fn bootstrap_waits_for_slow_peer() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("late-answer");
     let members =
         r#"[{"id":7,"peerURLs":["SELF"],"name":"m1","clientURLs":["http://127.0.0.1:1"]}]"#;
@@ -586,6 +590,7 @@ async fn force_new_cluster_from_follower() {
 
 #[tokio::test]
 async fn force_new_cluster_from_leader() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("force-leader");
     let launches = stopped_cluster(&dir, &oxetcd_binary()).await;
     check_force_new_cluster(&dir, &launches[2], &oxetcd_binary()).await;
@@ -593,6 +598,7 @@ async fn force_new_cluster_from_leader() {
 
 #[tokio::test]
 async fn force_new_cluster_from_go_data_dir() {
+    oxetcd_e2e::long_test!();
     for go in ["3.7", "3.6", "3.5"].into_iter().filter_map(go_etcd) {
         let dir = TempDir::for_cluster("force-go");
         let launches = stopped_cluster(&dir, &go).await;
@@ -602,6 +608,7 @@ async fn force_new_cluster_from_go_data_dir() {
 
 #[tokio::test]
 async fn go_forces_new_cluster_from_oxetcd_data_dir() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     let dir = TempDir::for_cluster("force-ours");
     let launches = stopped_cluster(&dir, &oxetcd_binary()).await;
@@ -611,6 +618,7 @@ async fn go_forces_new_cluster_from_oxetcd_data_dir() {
 /// `--force-new-cluster` works on a learner. Go etcd fails here with `removed all voters`.
 #[tokio::test]
 async fn force_new_cluster_from_learner() {
+    oxetcd_e2e::long_test!();
     let pair = Pair::new("force-learner");
     pair.add_learner(&pair.second.peer_url()).await;
     let launch = pair.second(&["--initial-cluster=BOTH", "--initial-cluster-state=existing"]);

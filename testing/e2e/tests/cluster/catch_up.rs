@@ -120,6 +120,7 @@ async fn run_catch_up(flags: &[&str], keys: u64, missed: u64) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_from_db_snapshot_under_load() {
+    oxetcd_e2e::long_test!();
     let keys = env_count("OXETCD_CATCH_UP", 3_000);
     let received =
         run_catch_up(&["--snapshot-count=100", "--snapshot-catchup-entries=100"], keys, keys / 8)
@@ -129,6 +130,7 @@ async fn follower_catches_up_from_db_snapshot_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_from_raft_log_under_load() {
+    oxetcd_e2e::long_test!();
     let missed = env_count("OXETCD_CATCH_UP", 3_000) / 8;
     let received = run_catch_up(&["--snapshot-catchup-entries=1000000"], 0, missed).await;
     assert!(received < 1.0, "the follower unexpectedly received a database snapshot");

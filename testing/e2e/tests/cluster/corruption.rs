@@ -146,11 +146,13 @@ async fn periodic_check_detects_corruption() {
 
 #[tokio::test]
 async fn compact_hash_check_detects_corruption() {
+    oxetcd_e2e::long_test!();
     check_runtime_detection(ours(), 1, COMPACT_HASH_CHECK_FLAGS).await;
 }
 
 #[tokio::test]
 async fn go_leader_detects_corrupted_oxetcd_member() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go() else { return };
     check_runtime_detection([go.clone(), oxetcd_binary(), go.clone()], 1, PERIODIC_CHECK_FLAGS)
         .await;
@@ -159,6 +161,7 @@ async fn go_leader_detects_corrupted_oxetcd_member() {
 
 #[tokio::test]
 async fn oxetcd_leader_detects_corrupted_go_member() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go() else { return };
     check_runtime_detection(
         [oxetcd_binary(), go.clone(), oxetcd_binary()],
@@ -187,6 +190,7 @@ async fn initial_check_detects_corruption() {
 
 #[tokio::test]
 async fn initial_check_does_not_pass_without_comparing() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("unchecked-start");
     let check = ["--feature-gates=InitialCorruptCheck=true"];
     let mut cluster =
@@ -205,6 +209,7 @@ async fn initial_check_does_not_pass_without_comparing() {
 
 #[tokio::test]
 async fn corrupted_leader_is_blamed_instead_of_a_follower() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("corrupted-leader");
     let mut cluster = start_cluster(&dir, ours(), &[]).await;
     let (member, launch) = corrupt_member(&mut cluster, 0).await;

@@ -75,6 +75,7 @@ async fn leader_transfers_leadership_on_sigterm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_killed_is_replaced() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("failover");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
     let load = load(&cluster);

@@ -156,6 +156,7 @@ async fn leases_survive_leader_changes() {
 /// forward them.
 #[tokio::test]
 async fn a_follower_queues_a_burst_of_keepalives() {
+    oxetcd_e2e::long_test!();
     const PER_STREAM: usize = 1000;
     let dir = TempDir::for_cluster("keepalive-burst");
     // The request timeout grows with the election timeout.
@@ -192,15 +193,18 @@ async fn check_leases_with_go(version: &str) {
 
 #[tokio::test]
 async fn leases_work_with_go_3_7_members() {
+    oxetcd_e2e::long_test!();
     check_leases_with_go("3.7").await;
 }
 
 #[tokio::test]
 async fn leases_work_with_go_3_6_members() {
+    oxetcd_e2e::long_test!();
     check_leases_with_go("3.6").await;
 }
 
 #[tokio::test]
 async fn leases_work_with_go_3_5_members() {
+    oxetcd_e2e::long_test!();
     check_leases_with_go("3.5").await;
 }

@@ -59,30 +59,35 @@ async fn cluster_with_one_go_3_7_member_survives_leader_crashes() {
 
 #[tokio::test]
 async fn cluster_with_two_go_3_7_members_survives_leader_crashes() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     check_leader_failover(&[go.clone(), oxetcd_binary(), go]).await;
 }
 
 #[tokio::test]
 async fn cluster_with_two_go_3_6_members_survives_leader_crashes() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.6") else { return };
     check_leader_failover(&[go.clone(), oxetcd_binary(), go]).await;
 }
 
 #[tokio::test]
 async fn cluster_with_one_go_3_6_member_survives_leader_crashes() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.6") else { return };
     check_leader_failover(&[oxetcd_binary(), go, oxetcd_binary()]).await;
 }
 
 #[tokio::test]
 async fn cluster_with_two_go_3_5_members_survives_leader_crashes() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.5") else { return };
     check_leader_failover(&[go.clone(), oxetcd_binary(), go]).await;
 }
 
 #[tokio::test]
 async fn cluster_with_one_go_3_5_member_survives_leader_crashes() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.5") else { return };
     check_leader_failover(&[oxetcd_binary(), go, oxetcd_binary()]).await;
 }
@@ -94,11 +99,13 @@ async fn member_update_and_promote_work_with_go_3_7() {
 
 #[tokio::test]
 async fn member_update_and_promote_work_with_go_3_6() {
+    oxetcd_e2e::long_test!();
     check_member_update_and_promote("3.6").await;
 }
 
 #[tokio::test]
 async fn member_update_and_promote_work_with_go_3_5() {
+    oxetcd_e2e::long_test!();
     check_member_update_and_promote("3.5").await;
 }
 
@@ -156,18 +163,21 @@ async fn check_consistency_after_random_requests(binaries: &[PathBuf], oldest: &
 
 #[tokio::test]
 async fn random_requests_keep_go_3_7_members_consistent() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     check_consistency_after_random_requests(&[go.clone(), oxetcd_binary(), go], "3.7").await;
 }
 
 #[tokio::test]
 async fn random_requests_keep_go_3_6_members_consistent() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.6") else { return };
     check_consistency_after_random_requests(&[go.clone(), oxetcd_binary(), go], "3.6").await;
 }
 
 #[tokio::test]
 async fn random_requests_keep_go_3_5_members_consistent() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.5") else { return };
     check_consistency_after_random_requests(&[go.clone(), oxetcd_binary(), go], "3.5").await;
 }
@@ -195,6 +205,7 @@ async fn a_member_joins_a_running_cluster_and_is_removed_again() {
 /// advises, running members must connect to the new member without a restart.
 #[tokio::test]
 async fn member_joins_after_invalid_peer_url_is_corrected() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     let dir = TempDir::for_cluster("slip");
     let mut cluster =
@@ -215,6 +226,7 @@ async fn member_joins_after_invalid_peer_url_is_corrected() {
 /// removing a running member, is rejected if it would lose the quorum.
 #[tokio::test]
 async fn reconfiguration_requires_enough_started_members() {
+    oxetcd_e2e::long_test!();
     for binary in [Some(oxetcd_binary()), go_etcd("3.7")].into_iter().flatten() {
         let dir = TempDir::for_cluster("not-started");
         let cluster = TestCluster::bootstrap(&vec![binary; 3], dir.path(), &[]);

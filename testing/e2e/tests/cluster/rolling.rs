@@ -221,6 +221,7 @@ async fn check_in_place_replacement(version: &str, flags: &[&str], steps: &[Step
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_7_members_are_replaced_in_place_and_back() {
+    oxetcd_e2e::long_test!();
     let steps =
         [Step::Ours(0), Step::Ours(1), Step::Ours(2), Step::Go(0), Step::Go(1), Step::Go(2)];
     check_in_place_replacement("3.7", &FLAGS, &steps).await;
@@ -245,11 +246,13 @@ const UPGRADE_WITH_ROLLBACK: [Step; 5] =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_6_members_are_replaced_in_place_and_back() {
+    oxetcd_e2e::long_test!();
     check_in_place_replacement("3.6", &FLAGS, &UPGRADE_THEN_DOWNGRADE).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_5_members_are_replaced_in_place() {
+    oxetcd_e2e::long_test!();
     // Pass only `--snapshot-count`, because the catch-up entries flag has a different name in Go
     // etcd 3.5.
     check_in_place_replacement("3.5", &FLAGS[..1], &UPGRADE_WITH_ROLLBACK).await;
@@ -292,6 +295,7 @@ async fn replace(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacement_members_receive_db_snapshot() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     let ours = oxetcd_binary();
     let (dir, start) = (TempDir::for_cluster("renewal"), Instant::now());
@@ -346,10 +350,12 @@ async fn check_db_snapshot_exchange(version: &str, flags: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn db_snapshots_are_exchanged_with_go_3_6() {
+    oxetcd_e2e::long_test!();
     check_db_snapshot_exchange("3.6", &FLAGS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn db_snapshots_are_exchanged_with_go_3_5() {
+    oxetcd_e2e::long_test!();
     check_db_snapshot_exchange("3.5", &FLAGS_3_5).await;
 }

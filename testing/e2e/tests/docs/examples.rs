@@ -187,6 +187,7 @@ impl Members {
 /// disconnects and compactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn config_watch_misses_nothing() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("examples-config");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let forwarder = Forwarder::start(&server.client_address());
@@ -247,6 +248,7 @@ async fn config_watch_misses_nothing() {
 /// Clients acquire the lock one at a time in FIFO order, regardless of their language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_held_in_one_language_excludes_the_others() {
+    oxetcd_e2e::long_test!();
     let members = Members::bootstrap("examples-lock");
     let client = Wire::retrying(&members.cluster.url(0));
     let store = members._dir.join("store");
@@ -285,6 +287,7 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
 /// newer holder uses another language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_rejects_stale_fencing_token() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("examples-fence");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
@@ -316,6 +319,7 @@ async fn store_rejects_stale_fencing_token() {
 /// change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_works_across_languages() {
+    oxetcd_e2e::long_test!();
     let members = Members::bootstrap("examples-election");
     let client = Wire::retrying(&members.cluster.url(0));
     let mut candidates = Vec::new();
@@ -354,6 +358,7 @@ async fn election_works_across_languages() {
 /// An election leader exits with an error when its lease is revoked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_leader_exits_when_session_is_lost() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("examples-lost");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
@@ -377,6 +382,7 @@ async fn election_leader_exits_when_session_is_lost() {
 /// member crash or a lost lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn service_registry_works_across_languages() {
+    oxetcd_e2e::long_test!();
     let mut members = Members::bootstrap("examples-registry");
     // All programs first connect to member 0, which is killed below.
     let endpoints = members.endpoints(0);
@@ -427,6 +433,7 @@ async fn service_registry_works_across_languages() {
 /// ignore malformed values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn registry_watchers_resync_after_compaction() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("examples-compacted");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let forwarder = Forwarder::start(&server.client_address());

@@ -138,6 +138,7 @@ fn reference() -> Option<Reference> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_cluster_migrates_in_place_and_with_new_member() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = reference() else { return };
     let mut runner = GuideRunner::new("migrate", &reference.program("3.7", "etcd"));
     runner.prepare().await;
@@ -201,6 +202,7 @@ async fn with_a_fresh_member(runner: &mut GuideRunner) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oxetcd_cluster_downgrades_to_go_3_6_and_3_5() {
+    oxetcd_e2e::long_test!();
     let Some(_) = reference() else { return };
     let mut runner = GuideRunner::new("back", &oxetcd_binary());
     runner.prepare().await;

@@ -105,6 +105,7 @@ fn unpack(archive: &Path, to: &Path) {
 
 #[test]
 fn tarball_is_reproducible_and_installs_as_in_tutorials() {
+    oxetcd_e2e::long_test!();
     let out = release("tarball", &["tarball"]);
     let tarball = find_by_suffix(out.path(), ".tar.gz");
     let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("failed to read the file");
@@ -171,6 +172,7 @@ fn cross_release_reports_missing_target() {
 
 #[test]
 fn debian_package_is_valid_and_installs() {
+    oxetcd_e2e::long_test!();
     if !is_installed("dpkg-deb") {
         oxetcd_e2e::skipped!("dpkg-deb is not installed");
         return;
@@ -482,6 +484,7 @@ impl Drop for Container {
 /// Builds the container image and runs the tutorial's backup and restore commands in it.
 #[test]
 fn container_image_runs_backup_and_restore_walkthrough() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("image");
     let mut xtask = Command::new(programs_dir().join("xtask"));
     xtask.args(["release", "image", "--out"]).arg(dir.path()).arg("--bin-dir").arg(programs());

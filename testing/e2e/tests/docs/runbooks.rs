@@ -355,6 +355,7 @@ fn quorum_is_restored_by_restarting_a_member() {
 
 #[test]
 fn cluster_is_rebuilt_after_permanent_quorum_loss() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         env.check(3, "", "/registry/later", Some("that"));
@@ -418,6 +419,7 @@ fn certificates_are_renewed() {
 
 #[test]
 fn ca_is_rotated() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, true, "");
         env.run_section("Rotate the CA");

@@ -36,6 +36,7 @@ async fn send_without_reading(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_streams_do_not_block_reads_or_writes() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("stalled");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let connection = Wire::connect(&server.client_url()).await;
@@ -144,6 +145,7 @@ async fn coalesced_ranges_include_each_clients_own_write() {
 /// `StopGRPCServiceOnDefrag` is enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn defrag_does_not_block_requests() {
+    oxetcd_e2e::long_test!();
     for stop_on_defrag in [false, true] {
         check_requests_during_defrag(stop_on_defrag).await;
     }
@@ -225,6 +227,7 @@ async fn send_requests_during_defrag(
 /// briefly instead of letting memory grow until requests are rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backpressure_bounds_memory_under_sustained_large_writes() {
+    oxetcd_e2e::long_test!();
     const WRITERS: usize = 32;
     const PUTS_PER_WRITER: usize = 1_250;
     let dir = TempDir::new("stretch");

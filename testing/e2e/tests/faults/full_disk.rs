@@ -161,6 +161,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn member_survives_full_disk_until_wal_is_exhausted() {
+    oxetcd_e2e::long_test!();
     let Some(mut fixture) = Fixture::new(&oxetcd_binary()) else { return };
     // Write only a little, so that no backend flush is in progress when the disk fills up.
     fixture.load(0, 2).await;
@@ -198,6 +199,7 @@ async fn member_survives_full_disk_until_wal_is_exhausted() {
 
 #[tokio::test]
 async fn go_member_exits_on_full_disk() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let Some(mut fixture) = Fixture::new(&reference.program("3.7", "etcd")) else { return };
     fixture.load(0, 20).await;

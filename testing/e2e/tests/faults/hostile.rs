@@ -170,6 +170,7 @@ async fn malicious_input_does_not_affect_other_clients() {
 /// of it.
 #[tokio::test]
 async fn gzip_bomb_is_rejected_in_bounded_memory() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("bomb");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     assert_serves(&server, "nothing").await;
@@ -207,6 +208,7 @@ fn zeros_in_gzip(count: u64) -> Vec<u8> {
 /// that finally completes is served. Set `OXETCD_SLOW_HEADS=1000` for more connections.
 #[tokio::test]
 async fn unfinished_headers_do_not_delay_other_clients() {
+    oxetcd_e2e::long_test!();
     use std::io::Write as _;
     let dir = TempDir::new("slow-heads");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
@@ -260,6 +262,7 @@ async fn assert_stalled_requests_are_evicted(
 
 #[tokio::test]
 async fn unfinished_grpc_messages_are_evicted_in_bounded_memory() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("hoard");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let part = Bytes::from(message(0, 1_500_000, &vec![7; 1 << 20]));
@@ -297,6 +300,7 @@ async fn unfinished_grpc_messages_are_evicted_in_bounded_memory() {
 
 #[tokio::test]
 async fn unfinished_json_requests_are_evicted_in_bounded_memory() {
+    oxetcd_e2e::long_test!();
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     const EACH_MIB: usize = 3;
     let dir = TempDir::new("json-hoard");

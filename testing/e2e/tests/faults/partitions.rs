@@ -222,6 +222,7 @@ fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
 
 #[test]
 fn oxetcd_cluster_is_linearizable_under_faults() {
+    oxetcd_e2e::long_test!();
     trial(
         "3 oxetcd",
         &[oxetcd_binary(), oxetcd_binary(), oxetcd_binary()],
@@ -232,31 +233,37 @@ fn oxetcd_cluster_is_linearizable_under_faults() {
 
 #[test]
 fn cluster_with_one_go_3_7_member_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("2 oxetcd, 1 Go etcd 3.7", "3.7", 2, 2..2 + rounds().div_ceil(3));
 }
 
 #[test]
 fn cluster_with_two_go_3_7_members_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("1 oxetcd, 2 Go etcd 3.7", "3.7", 1, 0..rounds().div_ceil(3));
 }
 
 #[test]
 fn cluster_with_two_go_3_6_members_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("1 oxetcd, 2 Go etcd 3.6", "3.6", 1, 4..4 + rounds().div_ceil(3));
 }
 
 #[test]
 fn cluster_with_one_go_3_6_member_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("2 oxetcd, 1 Go etcd 3.6", "3.6", 2, 8..8 + rounds() / 10);
 }
 
 #[test]
 fn cluster_with_two_go_3_5_members_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("1 oxetcd, 2 Go etcd 3.5", "3.5", 1, 9..9 + rounds() / 10);
 }
 
 #[test]
 fn cluster_with_one_go_3_5_member_is_linearizable() {
+    oxetcd_e2e::long_test!();
     mixed("2 oxetcd, 1 Go etcd 3.5", "3.5", 2, 10..10 + rounds() / 10);
 }
 
@@ -264,6 +271,7 @@ fn cluster_with_one_go_3_5_member_is_linearizable() {
 /// writes or linearizable reads.
 #[test]
 fn majority_continues_when_leader_is_in_minority() {
+    oxetcd_e2e::long_test!();
     let Some(net) = Net::routed(5) else { return };
     net::run(Some(&net), async {
         let dir = TempDir::for_cluster("minority");
@@ -289,6 +297,7 @@ fn majority_continues_when_leader_is_in_minority() {
 /// Tests the linearizability checker itself: it must flag a stale read from a partitioned leader.
 #[test]
 fn checker_detects_stale_reads() {
+    oxetcd_e2e::long_test!();
     let Some(net) = Net::routed(3) else { return };
     net::run(Some(&net), async {
         let dir = TempDir::for_cluster("stale");

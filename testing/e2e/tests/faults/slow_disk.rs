@@ -120,12 +120,14 @@ async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
 
 #[tokio::test]
 async fn slow_follower_disk_causes_no_election() {
+    oxetcd_e2e::long_test!();
     let Some(after) = with_slow_disk(1).await else { return };
     assert_eq!(after, (0, 0));
 }
 
 #[tokio::test]
 async fn a_leader_with_a_slow_disk_is_replaced() {
+    oxetcd_e2e::long_test!();
     let Some((leader, _)) = with_slow_disk(0).await else { return };
     assert_ne!(leader, 0);
 }

@@ -130,6 +130,7 @@ async fn check_fault_tolerance(binary: &Path, count: usize) {
 
 #[tokio::test]
 async fn one_and_two_members_tolerate_no_failure() {
+    oxetcd_e2e::long_test!();
     check_fault_tolerance(&oxetcd_binary(), 1).await;
     check_fault_tolerance(&oxetcd_binary(), 2).await;
 }
@@ -141,22 +142,26 @@ async fn three_members_tolerate_one_failure() {
 
 #[tokio::test]
 async fn four_members_tolerate_one_failure() {
+    oxetcd_e2e::long_test!();
     check_fault_tolerance(&oxetcd_binary(), 4).await;
 }
 
 #[tokio::test]
 async fn five_members_tolerate_two_failures() {
+    oxetcd_e2e::long_test!();
     check_fault_tolerance(&oxetcd_binary(), 5).await;
 }
 
 #[tokio::test]
 async fn seven_members_tolerate_three_failures() {
+    oxetcd_e2e::long_test!();
     check_fault_tolerance(&oxetcd_binary(), 7).await;
 }
 
 /// Runs the same check on Go etcd to validate the list of expected errors.
 #[tokio::test]
 async fn three_go_members_tolerate_one_failure() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     check_fault_tolerance(&reference.program("3.7", "etcd"), 3).await;
 }
@@ -167,6 +172,7 @@ const HEALTH: &str = "/grpc.health.v1.Health/Check";
 /// Other calls that need no leader are still served.
 #[tokio::test]
 async fn require_leader_calls_fail_without_leader() {
+    oxetcd_e2e::long_test!();
     requires_a_leader(&oxetcd_binary()).await;
     if let Some(reference) = Reference::find() {
         requires_a_leader(&reference.program("3.7", "etcd")).await;

@@ -718,6 +718,7 @@ async fn move_leader_works_through_proxy_connected_to_follower() {
 /// an idle watch expects no traffic.
 #[tokio::test(flavor = "multi_thread")]
 async fn keepalive_moves_watches_off_hung_member() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("proxy-pings");
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
     let all = [cluster.url(0), cluster.url(1), cluster.url(2)].join(",");

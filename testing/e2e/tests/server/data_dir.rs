@@ -35,6 +35,7 @@ fn inspect(reference: &Reference, data: &Path, history: &History) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_dir_is_interchangeable_with_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     let mut verified = 0;

@@ -805,6 +805,7 @@ impl Drop for StopOnDrop<'_> {
 /// the old CA.
 #[test]
 fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
+    oxetcd_e2e::long_test!();
     const WATCHES: usize = 8;
     let pki = Pki::new("tls-load");
     let (dir, etcdctl) = (pki.dir.path(), our_etcdctl());

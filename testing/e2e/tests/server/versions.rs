@@ -105,6 +105,7 @@ async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downgrade_procedure_lets_go_3_6_start() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let dir = TempDir::new("downgrade");
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));

@@ -137,6 +137,7 @@ fn assert_complete(mut snapshot: Vec<pb::SnapshotResponse>) {
 
 #[tokio::test]
 async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-many");
     let (server, client) = start(&dir).await;
     let (unread, mut stalled) = (Unread::connect(&server.client_address()).await, Vec::new());
@@ -189,6 +190,7 @@ async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
 
 #[tokio::test]
 async fn unread_ranges_and_watches_do_not_exhaust_the_quota() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-ranges");
     let (server, client) = start(&dir).await;
     let unread = Unread::connect(&server.client_address()).await;
@@ -206,6 +208,7 @@ async fn unread_ranges_and_watches_do_not_exhaust_the_quota() {
 
 #[tokio::test]
 async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-snapshot");
     let (server, client) = start(&dir).await;
     let stalled = Unread::connect(&server.client_address())
@@ -222,6 +225,7 @@ async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
 
 #[tokio::test]
 async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-proxy");
     let (server, _) = start(&dir).await;
     let proxy = proxy_of(&server);

@@ -54,6 +54,7 @@ fn assert_within_budget(server: &Server) {
 
 #[tokio::test]
 async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("large-token");
     let server = start_with_auth(&dir).await;
     let before = server.memory_peak_kib();
@@ -73,6 +74,7 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
 /// budget either.
 #[tokio::test]
 async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("decoded-txns");
     let server = start_with_auth(&dir).await;
     let txn = gzip(&b"\x12\x00".repeat(1_000_000));
@@ -103,6 +105,7 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
 
 #[tokio::test]
 async fn watchers_count_against_a_budget() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("large-watchers");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let create = gzip(&request::create(request::watch(&"k".repeat(2_000_000), "")).encode_to_vec());
@@ -118,6 +121,7 @@ async fn watchers_count_against_a_budget() {
 
 #[tokio::test]
 async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("fair-watchers");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let create = gzip(&request::create(request::watch(&"k".repeat(500_000), "")).encode_to_vec());
@@ -143,6 +147,7 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
 
 #[tokio::test]
 async fn unread_responses_on_many_connections_take_bounded_memory() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-connections");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;
@@ -195,6 +200,7 @@ async fn flood_unread(dir: &TempDir, path: &str, request: &[u8]) -> (Server, Raw
 
 #[tokio::test]
 async fn unread_range_streams_are_delayed_instead_of_piling_up() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-range-streams");
     let request = request::all_keys().encode_to_vec();
     let (server, mut stalled) = flood_unread(&dir, request::RANGE_STREAM, &request).await;
@@ -225,6 +231,7 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
 
 #[tokio::test]
 async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
+    oxetcd_e2e::long_test!();
     use pb::request_op::Request::{RequestPut, RequestRange};
     let dir = TempDir::new("unread-writes");
     let ops = [RequestPut(request::put("a", "b")), RequestRange(request::all_keys())];
@@ -241,6 +248,7 @@ async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
 
 #[tokio::test]
 async fn unread_lists_of_lease_keys_take_bounded_memory() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("unread-lease-keys");
     let request = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
     let (server, mut stalled) = flood_unread(&dir, request::TIME_TO_LIVE, &request).await;
@@ -252,6 +260,7 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
 /// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.
 #[tokio::test]
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("open-streams");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let open = |stream, more: &[u8]| {
@@ -269,6 +278,7 @@ async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
 
 #[tokio::test]
 async fn unread_responses_delay_reads_instead_of_piling_up() {
+    oxetcd_e2e::long_test!();
     const READS: u32 = 1000;
     let dir = TempDir::new("unread-responses");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
