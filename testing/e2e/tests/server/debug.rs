@@ -143,7 +143,7 @@ fn pprof_profiles_contain_server_threads_and_symbols() {
     });
     assert!(!cpu_profile.samples.is_empty() && cpu_profile.has("nanoseconds"), "{cpu_profile:?}");
     assert!(
-        cpu_profile.has("etcd::runtime::"),
+        cpu_profile.has("server::runtime::"),
         "the CPU profile lacks function names: {cpu_profile:?}"
     );
     let heap = profile(&server, "heap");
