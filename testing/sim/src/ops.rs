@@ -42,6 +42,8 @@ pub enum Op {
 
 /// Maximum request size configured on simulated members, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The `--max-txn-ops` of simulated members.
+pub const TXN_OPS_MAX: usize = 128;
 /// Maximum size of a log entry excluding its request, in bytes.
 const HEADER_BYTES_MAX: usize = 100;
 

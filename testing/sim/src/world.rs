@@ -19,6 +19,7 @@ use crate::streams::{Streams, allow_all};
 use crate::verify::PendingOp;
 use db_snapshots::{DbSnapshotTransfer, Pin};
 use disk::{Crash, Fault, SimDisk, SimOptions};
+use member::Input;
 use member::member::{FlushDone, FlushJob};
 use member::{Fatal, Member, WalWriter};
 use requests::Call;
@@ -393,7 +394,7 @@ impl World {
     fn advance_job(&mut self) -> Result<(), String> {
         let outcome = match (self.done.take(), self.job.take(), &mut self.member) {
             (Some(done), _, Some(member)) => {
-                let outcome = member.on_flush_done(self.now_ms, done);
+                let outcome = member.handle(self.now_ms, Input::FlushDone(Box::new(done)));
                 self.log_event(|| "flush".into());
                 outcome
             }
@@ -453,7 +454,7 @@ impl World {
         if let (Some(streams), Some(member)) = (&mut self.streams, &mut self.member)
             && let Some(on) = streams.want_prev.take()
         {
-            member.set_capture_prev(on);
+            member.handle(self.now_ms, Input::CapturePrev(on)).expect("this input does no I/O");
         }
     }
 

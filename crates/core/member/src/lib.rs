@@ -17,6 +17,7 @@
 
 pub mod access;
 mod autocompact;
+pub mod call;
 pub mod corruption;
 mod fatal;
 mod ids;
@@ -31,11 +32,12 @@ mod watch_access;
 
 pub use access::Principal;
 pub use autocompact::{AutoCompactor, Policy};
+pub use call::{Call, Responder};
 pub use fatal::Fatal;
 pub use ids::IdGenerator;
 pub use layout::Layout;
-pub use member::{Member, Output};
+pub use member::{Effects, Input, Member, Output};
 pub use request::{Request, Response};
-pub use tokens::{TokenChange, Tokens, index as token_index};
+pub use tokens::{TokenChange, TokenStatus, Tokens, index as token_index};
 pub use wal_writer::{WalSynced, WalTask, WalWriter};
 pub use watch_access::WatchAccess;

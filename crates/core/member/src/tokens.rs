@@ -8,8 +8,10 @@
 //!                     does not know the token yet
 //! ```
 
-use crate::access::User;
+use crate::access::{Client, Principal, User};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use store::{Applied, Effect};
 
 /// Minimum interval between scans for expired tokens (etcd `simpleTokenTTLResolution`).
 const SWEEP_MS: u64 = 1000;
@@ -20,6 +22,44 @@ pub enum TokenChange {
     Assigned { user: String, token: String, auth_revision: u64 },
     UserInvalidated { user: String },
     AllInvalidated,
+}
+
+impl TokenChange {
+    /// Returns the token change that an effect of an applied entry describes, if any.
+    pub(crate) fn of(effect: &Effect) -> Option<TokenChange> {
+        match effect {
+            Effect::TokenAssigned { user, token, auth_revision } => Some(TokenChange::Assigned {
+                user: user.clone(),
+                token: token.clone(),
+                auth_revision: *auth_revision,
+            }),
+            Effect::UserTokensInvalidated { user } => {
+                Some(TokenChange::UserInvalidated { user: user.clone() })
+            }
+            Effect::AllTokensInvalidated => Some(TokenChange::AllInvalidated),
+            _ => None,
+        }
+    }
+}
+
+/// The result of checking an auth token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenStatus {
+    Valid(User),
+    /// This member may not have applied the entry that assigned the token. Check again later.
+    NotYetApplied,
+    Invalid,
+}
+
+impl TokenStatus {
+    /// Returns the principal of a client that presented `token` and cannot wait any longer.
+    pub fn into_principal(self, token: Arc<str>) -> Principal {
+        let user = match self {
+            TokenStatus::Valid(user) => Ok(user),
+            TokenStatus::NotYetApplied | TokenStatus::Invalid => Err(api::Error::InvalidAuthToken),
+        };
+        Principal::Client(Arc::new(Client { user, token: Some(token) }))
+    }
 }
 
 /// The set of valid simple auth tokens.
@@ -69,6 +109,26 @@ impl Tokens {
             revision: None,
             login_revision: Some(known.auth_revision),
         })
+    }
+
+    /// Checks a token, and extends its lifetime if it is valid. `applied` must have been published
+    /// before this call.
+    ///
+    /// An unknown token is worth waiting for only while auth is enabled, because it is ignored
+    /// otherwise.
+    pub fn check(&mut self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
+        if let Some(user) = self.user(token, now_ms) {
+            return TokenStatus::Valid(user);
+        }
+        if failpoint::mutant!("unappliedTokenRejected") {
+            return TokenStatus::Invalid;
+        }
+        match index(token) {
+            Some(index) if applied.auth().is_enabled() && index >= applied.index() => {
+                TokenStatus::NotYetApplied
+            }
+            _ => TokenStatus::Invalid,
+        }
     }
 
     fn sweep(&mut self, now_ms: u64) {

@@ -1,10 +1,10 @@
-//! The core thread, which runs the `Member` state machine and applies entries. All replicated
-//! decisions are made here. Requests that arrive during one WAL sync share the next one.
+//! The core thread, which runs consensus. It feeds inputs to the [`Member`] and passes the effects
+//! to other threads; the member makes all decisions. Requests that arrive during one WAL sync share
+//! the next one.
 
-use super::backpressure::{self, Backpressure};
-use super::first_election::FirstElection;
 use super::forward::Forwarder;
-use super::peers::{Input, Peers};
+use super::inbox::Message;
+use super::peers::{PeerEvent, Peers};
 use super::readers::{Job, Readers};
 use super::reply_batcher::ReplyBatcher;
 use super::stats::MetricsRecorder;
@@ -15,6 +15,7 @@ use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
 use member::member::{JobKind, Verify};
+use member::{Effects, Input};
 use member::{Fatal, Member, Output, Principal, Request, WalSynced};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,33 +33,8 @@ const FLUSH_LAG_BYTES: usize = 16 << 20;
 /// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks
 /// flushes, and writes are rejected at 512 MiB.
 const DEFRAG_LAG_BYTES: usize = 128 << 20;
-/// Factor by which a low-priority compaction pass is charged against the background CPU share. With
-/// the full share on one busy CPU, put p99 latency was 20% above the baseline.
-const LOW_PRIORITY_WEIGHT: u32 = 2;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
-
-/// A message to the core thread.
-#[derive(Debug)]
-pub enum Message {
-    Call {
-        responder: Responder,
-        principal: Principal,
-        request: member::Request,
-    },
-    FlushDone(Box<member::member::FlushDone>),
-    /// The WAL thread finished a batch of tasks.
-    WalSynced(Box<WalSynced>),
-    /// The server versions that the peers reported.
-    Versions(BTreeMap<u64, Option<String>>),
-    /// Wakes the core thread because its separate peer queue has input.
-    Peers,
-    /// Raise the CORRUPT alarm for this member ID, which is 0 if the corrupt member cannot be
-    /// identified.
-    Corrupt(u64),
-    CapturePrev(bool),
-    Stop,
-}
 
 /// The core thread's state: the member, and the channels to which its outputs are dispatched.
 pub struct Core {
@@ -74,6 +50,7 @@ pub struct Core {
     pub replies: ReplyBatcher,
     pub hub: super::hub::Feed,
     pub flush_jobs: crossbeam_channel::Sender<Box<member::member::FlushJob>>,
+    pub apply_jobs: queue::Sender<Box<member::member::ApplyJob>>,
     pub clock: Clock,
     pub recorder: MetricsRecorder,
     /// Tracks request activity in order to throttle key index compaction.
@@ -81,47 +58,35 @@ pub struct Core {
     /// How long to sleep after a compaction step, so that network threads can use the CPU. A new
     /// message ends the sleep.
     pub compaction_sleep: Duration,
-    /// Writes that are delayed until the backend or apply catches up.
-    pub backpressure: Backpressure<(Responder, Principal, Request)>,
-    pub first_election: FirstElection,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
     /// load balancers avoid this member.
     pub stop_grpc_on_defrag: bool,
-    /// How long a leader waits for its leadership transfer at shutdown.
-    pub transfer_timeout_ms: u64,
     /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
 }
 
 impl Core {
-    /// Runs the event loop until `Message::Stop`, after first dispatching the `outputs` produced
-    /// during startup. A fatal error exits the process, because no response may be sent after it.
-    pub fn run(mut self, mut outputs: Vec<Output<Responder>>) {
+    /// Runs the event loop until a shutdown completes.
+    ///
+    /// # Errors
+    /// The member hit a fatal error. No response is sent after it.
+    pub fn run(mut self) -> Result<(), Fatal> {
         // Publish metrics before announcing readiness, because reads can be served before the first
-        // loop iteration.
+        // step.
         self.recorder.publish_status(&self.member, &self.shared);
-        self.deliver(&mut outputs);
-        loop {
-            match self.step(&mut outputs) {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(e) => die(&e),
-            }
-        }
-        if let Err(e) =
-            self.transfer_leadership(&mut outputs).and_then(|()| self.wait_for_flush(&mut outputs))
-        {
-            die(&e);
+        let startup = self.member.take_effects();
+        self.dispatch(self.clock.now_ms(), startup)?;
+        while !self.member.is_stopped() {
+            let now = self.receive_inputs()?;
+            while self.step(now)? {}
+            self.publish_status();
         }
         self.peers.stop();
         // Drop the inbox, so that further requests fail immediately.
         let Core { member, wal, shared, readers, inbox, verify, .. } = self;
         drop(inbox);
-        if let Err(e) =
-            wal.into_writer().and_then(|wal| member.stop_and_verify(wal, verify, &mut outputs))
-        {
-            die(&e);
-        }
+        let mut outputs = Vec::new();
+        member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
         for output in outputs {
             if let Output::Reply { responder, result } = output {
                 responder.respond(result);
@@ -132,134 +97,65 @@ impl Core {
         }
         drop(readers);
         shared.leader.send_replace(false);
+        Ok(())
     }
 
-    /// Transfers leadership at shutdown to the longest-connected voter (etcd `TransferLeadership`),
-    /// and forwards the proposals that arrive meanwhile. Gives up after an election timeout,
-    /// leaving the peers to hold an election.
-    fn transfer_leadership(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
-        let (local_id, _) = self.member.identity();
-        let now = self.clock.now_ms();
-        let since = self.peers.active_since_ms(now);
-        let voters = self
-            .member
-            .applied()
-            .members()
-            .into_iter()
-            .filter(|m| !m.is_learner && m.id != local_id);
-        let connected = voters.filter_map(|m| Some((since.get(&m.id)?, m.id)));
-        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == local_id)
-        else {
-            super::events::skipped_leadership_transfer(&self.member);
-            return Ok(());
+    /// Waits for input or for the member's next timer, and passes a batch of inputs to the member.
+    /// Returns the current time.
+    fn receive_inputs(&mut self) -> Result<u64, Fatal> {
+        let sleep = std::mem::take(&mut self.compaction_sleep);
+        let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
+        let wait = match self.peers.has_input() || timer_ms == 0 && self.member.has_backlog() {
+            true => Duration::ZERO,
+            false => Duration::from_millis(timer_ms).max(sleep),
         };
-        let request = Request::MoveLeader(pb::MoveLeaderRequest { target_id });
-        self.member.call(now, Responder::callback(|_| ()), request);
-        self.step_and_deliver(outputs)?;
-        while [local_id, 0].contains(&self.member.leader())
-            && self.clock.now_ms() < now + self.transfer_timeout_ms
-        {
-            self.step(outputs)?;
+        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must
+        // not appear to be serving.
+        self.shared.can_read_locally.store(self.member.can_skip_read_index(), Ordering::SeqCst);
+        let first = self.inbox.recv_timeout(wait).ok();
+        self.shared.can_read_locally.store(false, Ordering::SeqCst);
+        if first.is_some() {
+            self.shared.activity.record();
         }
-        // Proposals that followers sent during the transfer are now queued for the new leader, and
-        // more may be in transit. Stopping the transport would drop them, and their clients would
-        // wait for the request timeout. A tenth of the election timeout is one heartbeat interval
-        // by default, which etcd requires to cover a round trip.
-        let until = self.clock.now_ms() + self.transfer_timeout_ms / 10;
-        while self.clock.now_ms() < until {
-            self.step(outputs)?;
+        let now = self.clock.now_ms();
+        if self.member.has_peers() && self.member.next_tick_ms() <= now {
+            self.member.handle(now, Input::ActivePeers(self.peers.active_since_ms(now)))?;
         }
-        Ok(())
-    }
-
-    /// Steps the member and dispatches its outputs without waiting for input.
-    fn step_and_deliver(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
-        self.step_member()?;
-        self.member.take_outputs(outputs);
-        self.deliver(outputs);
-        Ok(())
-    }
-
-    /// Waits for the running flush job at shutdown. Requests that arrive meanwhile fail with
-    /// "server stopped".
-    fn wait_for_flush(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<(), Fatal> {
-        for (responder, ..) in self.backpressure.drain() {
-            responder.respond(Err(api::Error::Stopped));
-        }
-        // Finish any partially applied entry here, because the event loop has ended.
-        self.member.finish_partial_apply()?;
-        while self.member.is_flushing() {
-            self.send_and_persist()?;
-            self.member.take_outputs(outputs);
-            let jobs: Vec<_> =
-                outputs.extract_if(.., |output| matches!(output, Output::Flush(_))).collect();
-            self.deliver(&mut { jobs });
-            match self.inbox.recv() {
-                Ok(Message::FlushDone(done)) => {
-                    self.member.on_flush_done(self.clock.now_ms(), *done)?
+        let events: Vec<PeerEvent> = self.peers.drain().take(BATCH_MAX).collect();
+        events.into_iter().try_for_each(|event| self.handle_peer_event(now, event))?;
+        for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
+            match message {
+                Message::Input(Input::Shutdown) => {
+                    // The choice of the next leader needs the current connections.
+                    self.member.handle(now, Input::ActivePeers(self.peers.active_since_ms(now)))?;
+                    self.member.handle(now, Input::Shutdown)?;
                 }
-                Ok(Message::WalSynced(done)) => self.member.on_wal_synced(*done),
-                Ok(Message::Call { responder, .. }) => {
-                    responder.respond(Err(api::Error::Stopped));
+                Message::Input(input) => self.member.handle(now, input)?,
+                Message::Applied(done, took) => {
+                    self.member.handle(now, Input::ApplyDone(done))?;
+                    self.recorder.record_apply(&self.member, took, self.shared.slow_apply);
                 }
-                Ok(
-                    Message::CapturePrev(_)
-                    | Message::Versions(_)
-                    | Message::Corrupt(_)
-                    | Message::Peers
-                    | Message::Stop,
-                ) => {}
-                Err(_) => return Ok(()),
+                Message::Peers => {}
             }
         }
-        self.send_and_persist()
+        Ok(now)
     }
 
-    /// Sends peer messages, then submits WAL tasks. This order lets a leader replicate in parallel
-    /// with its own WAL sync.
-    fn send_and_persist(&mut self) -> Result<(), Fatal> {
-        self.peers.send(self.member.take_messages());
-        if let Some(done) = self.wal.submit(self.member.take_wal_tasks())? {
-            self.member.on_wal_synced(done);
-        }
-        Ok(())
-    }
-
-    /// Steps the member until its remaining work is blocked on other threads or peers.
-    fn step_member(&mut self) -> Result<(), Fatal> {
-        let started = Instant::now();
-        self.recorder.begin_step();
-        if let Some(wal) = self.wal.inline() {
-            self.member.step_with(wal)?;
-            self.recorder.end_step(&self.member, started.elapsed(), true, self.shared.slow_apply);
-            // A joining member must respond to the leader even before it has applied the entries
-            // that add its peers.
-            self.peers.send(self.member.take_messages());
-            return Ok(());
-        }
-        self.member.step()?;
-        self.recorder.end_step(&self.member, started.elapsed(), false, self.shared.slow_apply);
-        self.send_and_persist()
-    }
-
-    fn handle_peer_input(&mut self, input: Input) {
-        match input {
-            Input::Message(message) => self.receive(message),
-            Input::Process { message, ack } => {
-                self.receive(message);
+    fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {
+        match event {
+            PeerEvent::Message(message) => self.member.handle(now, Input::Raft(message))?,
+            PeerEvent::Process { message, ack } => {
+                self.member.handle(now, Input::Raft(message))?;
                 // Ignore the error if the sender has stopped waiting.
                 drop(ack.send(Ok(())));
             }
-            Input::Unreachable(peer) => self.member.report_unreachable(peer),
-            Input::Snapshot { to, arrived } => self.member.report_snapshot(to, arrived),
-            Input::Removed => self.on_removed(),
+            PeerEvent::Unreachable(peer) => self.member.handle(now, Input::Unreachable(peer))?,
+            PeerEvent::Snapshot { to, arrived } => {
+                self.member.handle(now, Input::SnapshotStatus { to, arrived })?
+            }
+            PeerEvent::Removed => self.on_removed(),
         }
-    }
-
-    fn receive(&mut self, message: PeerMessage) {
-        if self.backpressure.accepts(&message) {
-            self.member.receive(message);
-        }
+        Ok(())
     }
 
     /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short
@@ -297,116 +193,56 @@ impl Core {
         }
     }
 
-    fn step(&mut self, outputs: &mut Vec<Output<Responder>>) -> Result<bool, Fatal> {
-        let sleep = std::mem::take(&mut self.compaction_sleep);
-        self.update_flush_backlog();
-        self.backpressure.update_apply_backlog(self.member.apply_gap());
-        let before = self.clock.now_ms();
-        let wait = match self.peers.has_input()
-            || self.member.has_backlog()
-            || self.backpressure.has_ready(before)
-        {
-            true => Duration::ZERO,
-            false => {
-                Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(sleep)
-            }
-        };
-        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must
-        // not appear to be serving.
-        self.shared.can_read_locally.store(self.member.can_skip_read_index(), Ordering::SeqCst);
-        let first = self.inbox.recv_timeout(wait);
-        self.shared.can_read_locally.store(false, Ordering::SeqCst);
-        let first = match first {
-            Ok(message) => Some(message),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return Ok(false),
-        };
-        if first.is_some() {
-            self.shared.activity.record();
+    /// Steps the member and dispatches its effects. Returns whether the WAL was synced on this
+    /// thread, in which case the next step can follow at once.
+    fn step(&mut self, now: u64) -> Result<bool, Fatal> {
+        let (started, compacts) = (Instant::now(), self.member.compacts_at(now));
+        let applies_inline = !self.member.has_peers();
+        let effects = self.member.step(now)?;
+        let took = started.elapsed();
+        if applies_inline {
+            self.recorder.record_apply(&self.member, took, self.shared.slow_apply);
         }
-        let now = self.clock.now_ms();
-        let inputs: Vec<Input> = self.peers.drain().take(BATCH_MAX).collect();
-        inputs.into_iter().for_each(|input| self.handle_peer_input(input));
-        // Refresh the apply backlog, because a peer message or a WAL sync can commit many entries
-        // at once.
-        self.backpressure.update_apply_backlog(self.member.apply_gap());
-        for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
-            match message {
-                Message::Call { responder, principal, request } => {
-                    let weight = backpressure::weight(&request);
-                    if let Some((responder, principal, request)) =
-                        self.backpressure.admit(now, weight, (responder, principal, request))
-                    {
-                        self.member.call_as(now, responder, &principal, request);
-                    }
-                }
-                Message::FlushDone(done) => self.member.on_flush_done(now, *done)?,
-                Message::CapturePrev(on) => self.member.set_capture_prev(on),
-                Message::WalSynced(done) => {
-                    self.member.on_wal_synced(*done);
-                    self.backpressure.update_apply_backlog(self.member.apply_gap());
-                }
-                Message::Versions(versions) => self.member.peer_versions(&versions),
-                Message::Corrupt(member) => self.member.raise_corrupt(member),
-                Message::Peers => {}
-                Message::Stop => return Ok(false),
-            }
-        }
-        self.release_delayed_writes(now);
-        if self.member.has_peers() && self.member.next_tick_ms() <= now {
-            self.member.set_active(self.peers.active_since_ms(now));
-            self.member.drop_canceled(Responder::is_abandoned);
-        }
-        if self.first_election.is_due(now, &self.peers) {
-            self.member.advance_election_ticks();
-        }
-        let compaction_start = self.member.compacts_at(now).then(Instant::now);
-        self.member.tick(now);
-        if let Some(started) = compaction_start {
-            let took = started.elapsed();
+        if compacts {
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
             self.compaction_sleep =
                 self.activity.core_sleep_time(took, started + took, &self.shared.activity);
         }
+        self.dispatch(now, effects)
+    }
+
+    /// Carries out a step's effects. Returns whether the WAL was synced on this thread.
+    fn dispatch(&mut self, now: u64, effects: Effects<Responder>) -> Result<bool, Fatal> {
+        self.peers.send(effects.messages);
         // Update the health status before a client learns that its defragmentation has finished.
         self.update_health();
-        // Send the responses that do not depend on the upcoming WAL sync, such as keepalives and
-        // rejections.
-        self.member.take_outputs(outputs);
-        self.deliver(outputs);
-        self.step_and_deliver(outputs)?;
+        self.deliver(effects.outputs);
+        let Some(done) = self.wal.submit(effects.wal_tasks)? else { return Ok(false) };
+        self.member.handle(now, Input::WalSynced(Box::new(done)))?;
+        Ok(true)
+    }
+
+    /// Makes the member's current status visible to the other threads.
+    fn publish_status(&mut self) {
         self.hub.resync_if_needed(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared);
-        let leader = self.member.leader();
-        self.shared.leader_id.store(leader, Ordering::Relaxed);
-        let known = leader != 0;
+        let known = self.member.leader() != 0;
+        self.shared.leader_id.store(self.member.leader(), Ordering::Relaxed);
         self.shared.leader.send_if_modified(|leader| std::mem::replace(leader, known) != known);
-        self.update_health();
-        Ok(true)
+        self.update_flush_backlog();
     }
 
     fn update_flush_backlog(&mut self) {
         let stats = self.member.stats();
         let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
         let defragmenting = self.member.is_defragmenting();
-        self.backpressure.update_flush_backlog(new, frozen, defragmenting);
+
         let is_behind = if defragmenting {
             new > DEFRAG_LAG_BYTES
         } else {
             frozen > 0 && new > FLUSH_LAG_BYTES
         };
         self.shared.flush_lagging.store(is_behind, Ordering::Relaxed);
-    }
-
-    /// Submits the delayed writes that backpressure now allows.
-    fn release_delayed_writes(&mut self, now: u64) {
-        if self.backpressure.is_empty() {
-            return;
-        }
-        self.update_flush_backlog();
-        while let Some((responder, principal, request)) = self.backpressure.pop_ready(now) {
-            self.member.call_as(now, responder, &principal, request);
-        }
     }
 
     /// Updates the overall gRPC health status.
@@ -420,16 +256,9 @@ impl Core {
 
     /// Dispatches the member's outputs. Responses go before watch events, because fanning events
     /// out to many watchers occupies the CPU and the network.
-    fn deliver(&mut self, outputs: &mut Vec<Output<Responder>>) {
+    fn deliver(&mut self, outputs: Vec<Output<Responder>>) {
         let (mut published, mut changed) = (Vec::new(), false);
-        // Apply token changes first, in their original order, so that a token is known before the
-        // published state shows its entry as applied.
-        for output in outputs.extract_if(.., |output| matches!(output, Output::Tokens(_))) {
-            if let Output::Tokens(change) = output {
-                self.shared.auth.apply_token_change(change);
-            }
-        }
-        for output in outputs.drain(..) {
+        for output in outputs {
             match output {
                 Output::Reply { responder, result } => self.replies.respond(responder, result),
                 Output::Read { responder, principal, request } => {
@@ -441,8 +270,12 @@ impl Core {
                         self.readers.run(Job::Read { responder, principal, request });
                     }
                 }
-                // Token changes were handled above.
-                Output::Tokens(_) => {}
+                Output::Tokens(change) => self.shared.auth.apply_token_change(change),
+                Output::Apply(job) => {
+                    if self.apply_jobs.send(job).is_err() {
+                        die(&Fatal::new("the apply thread exited unexpectedly"));
+                    }
+                }
                 Output::Snapshot { responder: Responder::Snapshot(out) } => {
                     let applied = self.member.applied();
                     let version = applied.storage_version().unwrap_or_default().to_owned();
@@ -478,15 +311,9 @@ impl Core {
                     self.shared.publish(applied);
                     self.hub.mark_gap();
                 }
-                Output::FetchVersions => self.forwarder.fetch_versions(self.inbox_sender.clone()),
+                Output::FetchVersions => self.forwarder.fetch_versions(),
                 Output::Removed => self.on_removed(),
-                // Never forward a forwarded request.
-                Output::Forward { responder: responder @ Responder::Callback(_), .. } => {
-                    responder.respond(Err(api::Error::NotLeader));
-                }
-                Output::Forward { responder, principal, request } => {
-                    self.forwarder.forward(responder, principal, request)
-                }
+                Output::Forward(attempt) => self.forwarder.forward(attempt),
             }
         }
         self.replies.flush();
@@ -495,52 +322,6 @@ impl Core {
         }
         if changed {
             self.on_members_changed();
-        }
-    }
-}
-
-/// Runs the flush thread, which executes flush jobs one at a time.
-pub fn run_flusher(
-    jobs: &crossbeam_channel::Receiver<Box<member::member::FlushJob>>,
-    inbox: &Inbox,
-    shared: Arc<Shared>,
-) {
-    super::memory::use_background_arena();
-    let throttle = Throttle::new(shared.clone());
-    for job in jobs {
-        throttle.begin();
-        if job.is_low_priority() {
-            throttle.set_weight(LOW_PRIORITY_WEIGHT);
-        }
-        let (started, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
-        let syncs = metrics::COMMIT_WRITE.sum();
-        metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
-        metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
-        let yield_hook = |bytes| {
-            if !shared.flush_lagging.load(Ordering::Relaxed) {
-                throttle.step(bytes);
-            }
-        };
-        match job.run(&yield_hook) {
-            Ok(done) => {
-                let took = started.elapsed().as_secs_f64();
-                shared.db_snapshots.committed();
-                metrics::DEFRAG_INFLIGHT.set(0);
-                metrics::SNAPSHOT_APPLY.set(0);
-                match kind {
-                    JobKind::Defragment => metrics::DEFRAG.observe(took),
-                    JobKind::Flush if commit => {
-                        metrics::BACKEND_COMMIT.observe(took);
-                        metrics::COMMIT_SPILL
-                            .observe((took - (metrics::COMMIT_WRITE.sum() - syncs)).max(0.0));
-                    }
-                    JobKind::Flush | JobKind::Install => {}
-                }
-                if inbox.send(Message::FlushDone(Box::new(done))).is_err() {
-                    return;
-                }
-            }
-            Err(e) => die(&e),
         }
     }
 }

@@ -6,7 +6,6 @@
 //! check reports success only for the peers that it compared, and names the others. Periodic checks
 //! run on their own thread because hashing reads the whole database.
 
-use super::core::Message;
 use super::throttle::Throttle;
 use super::{Inbox, Responder, Shared, background};
 use crate::config::{Config, gates::Gate};
@@ -14,6 +13,7 @@ use api::pb::etcdserverpb as pb;
 use member::corruption::{
     HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
 };
+use member::{Call, Input};
 use member::{Fatal, Principal, Request};
 use rafthttp::{Connector, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
@@ -333,7 +333,15 @@ impl Monitor {
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
         let failed = |e: String| Fatal::new(format!("linearizable read failed: {e}"));
         self.core
-            .send(Message::Call { responder, principal: Principal::Member, request })
+            .send(
+                Input::Call(Call::new(
+                    responder,
+                    Principal::Member,
+                    request,
+                    self.shared.max_txn_ops,
+                ))
+                .into(),
+            )
             .map_err(|e| failed(e.to_string()))?;
         let outcome = self.checker.runtime.block_on(done).map_err(|e| failed(e.to_string()))?;
         outcome.map_err(|e| failed(e.to_string()))
@@ -407,6 +415,6 @@ impl Monitor {
     /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are
     /// ignored.
     fn alarm(&self, member: u64) {
-        drop(self.core.send(Message::Corrupt(member)));
+        drop(self.core.send(Input::Corrupt(member).into()));
     }
 }

@@ -135,26 +135,6 @@ fn shutdown(config: &Config, message: &str) {
     );
 }
 
-/// Logs why a member that is shutting down does not transfer leadership.
-pub fn skipped_leadership_transfer<T>(member: &Member<T>) {
-    let (own, leader) = (member.identity().0, member.leader());
-    let (local_member_id, current_leader_member_id) = (hex(own), hex(leader));
-    if leader != own {
-        info!(
-            local_member_id,
-            current_leader_member_id, "skipped leadership transfer; local server is not leader"
-        );
-    } else if member.applied().conf_state().voters.len() <= 1 {
-        info!(
-            local_member_id,
-            current_leader_member_id,
-            "skipped leadership transfer for single voting member cluster"
-        );
-    } else {
-        warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
-    }
-}
-
 /// Logs the status of the gRPC health service. `reason` says why the member is not serving, if it
 /// is not.
 pub fn grpc_status_changed(reason: Option<&str>) {

@@ -1,4 +1,4 @@
-//! Implements `grpc::Member`, the interface through which the gRPC and HTTP services reach the
+//! Implements `grpc::MemberApi`, the interface through which the gRPC and HTTP services reach the
 //! member.
 
 use super::auth::{self, AuthOutcome};
@@ -10,6 +10,8 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
+use member::call::{can_read_directly, reads_local_state};
+use member::{Call, Input};
 use member::{Principal, Request, Response};
 use metrics::MemberStats;
 use rafthttp::Transport;
@@ -51,12 +53,14 @@ impl Handler {
         }
     }
 
-    fn send(&self, message: core::Message) {
-        match self.inbox.try_send_without_wake(message) {
+    /// Validates a request on this thread and queues it for the core thread.
+    fn send(&self, responder: Responder, principal: Principal, request: Request) {
+        let call = Call::new(responder, principal, request, self.shared.max_txn_ops);
+        match self.inbox.try_send_without_wake(Input::Call(call).into()) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
-            Err(TrySendError::Full(message)) => reject(message, api::Error::RequestTooManyRequests),
-            Err(TrySendError::Disconnected(message)) => reject(message, api::Error::Stopped),
+            Err(TrySendError::Full(message)) => message.reject(api::Error::RequestTooManyRequests),
+            Err(TrySendError::Disconnected(message)) => message.reject(api::Error::Stopped),
         }
     }
 
@@ -102,44 +106,25 @@ impl Handler {
     }
 
     fn dispatch(&self, responder: Responder, principal: Principal, request: Request) {
+        let can_skip_read_index = self.shared.can_read_locally.load(Ordering::SeqCst);
+        if can_read_directly(&principal, &request, can_skip_read_index) {
+            return reply_batcher::run_read(
+                &self.shared,
+                &self.readers,
+                responder,
+                principal,
+                request,
+            );
+        }
         match request {
-            Request::Range(range)
-                if self.can_bypass_core(&range, &principal)
-                    && !matches!(responder, Responder::Callback(_)) =>
-            {
-                match store::validate::check_range(&range) {
-                    Ok(()) => reply_batcher::run_read(
-                        &self.shared,
-                        &self.readers,
-                        responder,
-                        principal,
-                        Request::Range(range),
-                    ),
-                    Err(e) => responder.respond(Err(e)),
-                }
-            }
-            // Reject oversized transactions before they occupy the core thread, because a small
-            // compressed request can hold a million operations.
-            Request::Txn(txn) if store::validate::is_oversized(&txn, self.shared.max_txn_ops) => {
-                responder.respond(Err(api::Error::TooManyOps));
-            }
             Request::UserAdd(_) | Request::UserChangePassword(_) => {
                 self.hash_password_and_send(responder, principal, request)
             }
             request => match normalize_peer_urls(request) {
-                Ok(request) => self.send(core::Message::Call { responder, principal, request }),
+                Ok(request) => self.send(responder, principal, request),
                 Err(e) => responder.respond(Err(e)),
             },
         }
-    }
-
-    /// Returns whether the published state can serve this range without waiting for the core
-    /// thread, and thus the WAL. Linearizable health probes always go through the core, because
-    /// they are meant to test it.
-    fn can_bypass_core(&self, range: &pb::RangeRequest, principal: &Principal) -> bool {
-        range.serializable
-            || !matches!(principal, Principal::Member)
-                && self.shared.can_read_locally.load(Ordering::SeqCst)
     }
 
     /// Hashes the request's password, if it has one, then sends the request to the core thread.
@@ -150,11 +135,7 @@ impl Handler {
         request: Request,
     ) {
         let Some(password) = auth::new_password(&request).map(str::to_owned) else {
-            return self.send(core::Message::Call {
-                responder,
-                principal,
-                request: auth::with_hash(request, None),
-            });
+            return self.send(responder, principal, auth::with_hash(request, None));
         };
         let handler = self.clone();
         tokio::spawn(async move {
@@ -167,7 +148,7 @@ impl Handler {
             match hashed {
                 Ok(hashed) => {
                     let request = auth::with_hash(request, Some(hashed));
-                    handler.send(core::Message::Call { responder, principal, request });
+                    handler.send(responder, principal, request);
                 }
                 Err(e) => responder.respond(Err(e)),
             }
@@ -182,7 +163,7 @@ impl Handler {
     ) -> Result<Response, api::Error> {
         let (out, response) = oneshot::channel();
         let responder = Responder::unary(out, self.worker);
-        self.send(core::Message::Call { responder, principal, request });
+        self.send(responder, principal, request);
         response.await.unwrap_or(Err(api::Error::Stopped))
     }
 
@@ -229,12 +210,6 @@ impl Handler {
             }
         });
         response
-    }
-}
-
-pub fn reject(message: core::Message, e: api::Error) {
-    if let core::Message::Call { responder, .. } = message {
-        responder.respond(Err(e));
     }
 }
 
@@ -397,23 +372,6 @@ impl grpc::MemberApi for Handler {
 
     fn identity(&self) -> (u64, u64) {
         self.identity
-    }
-}
-
-/// Returns whether the response comes from local state alone. Such a request must wait until a
-/// member that has just started has caught up, or a client could see the revision or the membership
-/// at one address go backwards.
-fn reads_local_state(request: &Request) -> bool {
-    match request {
-        Request::Range(range) => range.serializable,
-        Request::Txn(txn) => store::validate::is_read_only(txn),
-        Request::MemberList(list) => !list.linearizable,
-        Request::Snapshot(_)
-        | Request::Hash(_)
-        | Request::HashKv(_)
-        | Request::Status(_)
-        | Request::LeaseLeases(_) => true,
-        _ => false,
     }
 }
 

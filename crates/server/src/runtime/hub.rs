@@ -543,7 +543,7 @@ impl Runner {
                 Effect::ReadHistory { job } => {
                     self.readers.run(Job::History { job, reply: self.feed.clone() })
                 }
-                Effect::WantPrev(on) => drop(self.core.send(core::Message::CapturePrev(on))),
+                Effect::WantPrev(on) => drop(self.core.send(member::Input::CapturePrev(on).into())),
             }
         }
     }

@@ -8,19 +8,20 @@
 //!       └──────────────────────────────────────┴───────────────────┘
 //! ```
 
+mod apply_thread;
 mod auth;
-mod backpressure;
 mod coalesce;
 pub mod core;
 mod corruption;
 pub mod db_snapshot;
 mod disk;
 mod events;
-mod first_election;
+mod flusher;
 mod forward;
 pub mod handler;
 mod heartbeats;
 pub mod hub;
+mod inbox;
 mod incoming;
 pub(crate) mod join;
 mod memory;
@@ -49,6 +50,7 @@ pub mod decoders {
 }
 pub use start::{ExitReason, run};
 
+use inbox::Inbox;
 use member::member::Outcome;
 use member::{Fatal, Principal};
 use parking_lot::Mutex;
@@ -58,9 +60,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use store::Published;
 use tokio::sync::{oneshot, watch};
-
-/// The sending end of the core thread's message queue.
-pub type Inbox = queue::Sender<core::Message>;
 
 /// Delivers the result of a request to its caller.
 #[derive(Debug)]
@@ -129,6 +128,16 @@ impl Responder {
     /// Creates a responder that passes the result to `callback`.
     pub fn callback(callback: impl FnOnce(Outcome) + Send + 'static) -> Responder {
         Responder::Callback(Callback(Box::new(callback)))
+    }
+}
+
+impl member::Responder for Responder {
+    fn is_canceled(&self) -> bool {
+        self.is_abandoned()
+    }
+
+    fn is_forwarded(&self) -> bool {
+        matches!(self, Responder::Callback(_))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this
 //! member.
 
-use super::core::Message as CoreMessage;
 use super::heartbeats::HeartbeatMonitor;
+use super::inbox::Message as CoreMessage;
 use super::incoming::IncomingSnapshot;
 use super::readers::{Job, Readers};
 use super::{Inbox, Responder, Shared};
@@ -17,6 +17,7 @@ use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
     ReplyReceiver, Transport,
 };
+use member::{Call, Input};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -33,7 +34,7 @@ const MESSAGES_MAX: usize = 8192;
 
 /// A message or report from the peer transport to the core thread.
 #[derive(Debug)]
-pub enum Input {
+pub enum PeerEvent {
     Message(Message),
     /// A raft message whose sender waits until the core has processed it.
     Process {
@@ -53,7 +54,7 @@ pub enum Input {
 /// load cannot delay heartbeats.
 #[derive(Clone)]
 pub struct PeerHandler {
-    inputs: Sender<Input>,
+    inputs: Sender<PeerEvent>,
     /// Number of queued raft messages. Transport reports are rare and do not count against the
     /// limit.
     waiting: Arc<AtomicUsize>,
@@ -70,7 +71,7 @@ pub struct PeerHandler {
 
 /// The core thread's interface to the peer transport.
 pub struct Peers {
-    inputs: Receiver<Input>,
+    inputs: Receiver<PeerEvent>,
     waiting: Arc<AtomicUsize>,
     notified: Arc<AtomicBool>,
     transport: Option<Transport>,
@@ -133,10 +134,10 @@ impl Peers {
     }
 
     /// Drains the queued peer input without blocking.
-    pub fn drain(&self) -> impl Iterator<Item = Input> {
+    pub fn drain(&self) -> impl Iterator<Item = PeerEvent> {
         self.notified.store(false, Ordering::SeqCst);
         self.inputs.try_iter().inspect(|input| {
-            if let Input::Message(_) | Input::Process { .. } = input {
+            if let PeerEvent::Message(_) | PeerEvent::Process { .. } = input {
                 self.waiting.fetch_sub(1, Ordering::Relaxed);
             }
         })
@@ -209,7 +210,7 @@ impl Peers {
 }
 
 impl PeerHandler {
-    fn send_to_core(&self, input: Input) -> bool {
+    fn send_to_core(&self, input: PeerEvent) -> bool {
         let sent = self.inputs.send(input).is_ok();
         // No wakeup is needed if the inbox is full: the core is about to run, and it drains the
         // peer queue first.
@@ -262,10 +263,11 @@ impl PeerHandler {
         let (out, receiver) = oneshot::channel();
         // Ignore the send error if the peer has disconnected.
         let responder = Responder::callback(move |outcome| drop(out.send(convert(outcome))));
-        match self.inbox.try_send(CoreMessage::Call { responder, principal, request }) {
+        let call = Call::new(responder, principal, request, self.shared.max_txn_ops);
+        match self.inbox.try_send(Input::Call(call).into()) {
             Ok(()) => {}
             Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
-                super::handler::reject(call, api::Error::RequestTooManyRequests);
+                call.reject(api::Error::RequestTooManyRequests);
             }
         }
         receiver
@@ -303,7 +305,7 @@ impl LocalMember for PeerHandler {
     fn receive(&self, message: Message) -> bool {
         !self.is_missing_db_snapshot(&message)
             && self.try_reserve()
-            && self.send_to_core(Input::Message(message))
+            && self.send_to_core(PeerEvent::Message(message))
     }
 
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
@@ -315,7 +317,7 @@ impl LocalMember for PeerHandler {
                     .into())),
             );
         } else if self.try_reserve() {
-            self.send_to_core(Input::Process { message, ack });
+            self.send_to_core(PeerEvent::Process { message, ack });
         } else {
             drop(ack.send(Err("raft message queue is full".into())));
         }
@@ -323,11 +325,11 @@ impl LocalMember for PeerHandler {
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.send_to_core(Input::Unreachable(id));
+        self.send_to_core(PeerEvent::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: u64, arrived: bool) {
-        self.send_to_core(Input::Snapshot { to: id, arrived });
+        self.send_to_core(PeerEvent::Snapshot { to: id, arrived });
     }
 
     fn is_removed(&self, id: u64) -> bool {
@@ -335,7 +337,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn on_removed(&self) {
-        self.send_to_core(Input::Removed);
+        self.send_to_core(PeerEvent::Removed);
     }
 
     /// Returns the member list. Right after joining, falls back to the list fetched at startup,

@@ -1,10 +1,8 @@
 //! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
 use super::auth::Auth;
-use super::backpressure::Backpressure;
 use super::corruption::{self, Checker};
 use super::disk::measured;
-use super::first_election::FirstElection;
 use super::heartbeats::HeartbeatMonitor;
 use super::queue::queue;
 use super::stats::MetricsRecorder;
@@ -32,7 +30,7 @@ use tracing::{info, warn};
 
 /// Maximum number of requests queued for the core thread. Further requests fail with
 /// `too many requests`.
-pub(super) const INBOX_MAX: usize = 65_536;
+const INBOX_MAX: usize = 65_536;
 /// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much
 /// memory.
 const FLUSH_BYTES: usize = 2 << 20;
@@ -44,7 +42,7 @@ const FLUSH_INTERVAL_MS: u64 = 5_000;
 const IDLE_FLUSHES: u64 = 16;
 /// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it,
 /// writes fail with `too many requests`.
-pub(super) const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
+const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
 /// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the
 /// kernel's page cache and costs a few microseconds.
 const PAGE_CACHE_BYTES: usize = 96 << 20;
@@ -90,8 +88,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let booting = Instant::now();
     // Replaying the WAL can need more stack than the main thread has.
     let booted = spawn("boot", move || Member::boot(boot))?.join();
-    let (mut member, wal, warnings) =
-        booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
+    let (member, wal, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
     for warning in warnings {
         warn!("{warning}");
     }
@@ -106,8 +103,6 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     if config.enabled(Gate::InitialCorruptCheck) && had_wal {
         checker.check_before_start(member.applied())?;
     }
-    let mut boot_outputs = Vec::new();
-    member.take_outputs(&mut boot_outputs);
 
     let max_request_bytes = usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX);
     let snap_dir = config.data_path().join("member/snap");
@@ -167,7 +162,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     spawn("watch-hub", move || runner.run())?;
     let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
     background("backend-writer".into(), move || {
-        core::run_flusher(&job_queue, &flusher_inbox, flusher_shared)
+        super::flusher::run(&job_queue, &flusher_inbox, flusher_shared)
     })
     .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
@@ -200,7 +195,8 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         member,
         wal,
         peers,
-        forwarder: Forwarder::start(shared.clone(), connector.clone(), timeout)?,
+        forwarder: Forwarder::start(shared.clone(), connector.clone(), inbox.clone())?,
+        apply_jobs: super::apply_thread::start(inbox.clone())?,
         inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
@@ -212,14 +208,11 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         recorder: MetricsRecorder::default(),
         activity: ActivityObserver::default(),
         compaction_sleep: Duration::ZERO,
-        backpressure: Backpressure::new(),
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
-        first_election: FirstElection::new(config.initial_election_tick_advance, clock.now_ms()),
-        transfer_timeout_ms: config.election_timeout,
         verify,
     };
     events::serving(config, identity.0);
-    let core = spawn("core", move || core.run(boot_outputs))?;
+    let core = spawn("core", move || core.run().unwrap_or_else(|e| core::die(&e)))?;
 
     let handler = |worker| Handler {
         inbox: inbox.clone(),
@@ -235,7 +228,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let signal = net::serve(config, listeners, connections, handler, (deliveries, spans))?;
     drop(collector);
     // The core may be gone already; then there is nothing left to stop.
-    drop(inbox.send(core::Message::Stop));
+    drop(inbox.send(member::Input::Shutdown.into()));
     core.join().map_err(|_| Fatal::new("the core thread panicked"))?;
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
@@ -343,6 +336,7 @@ fn tuning(config: &Config) -> Tuning {
             .filter(|entries| *entries > 0),
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
+        initial_election_tick_advance: config.initial_election_tick_advance,
         ..Tuning::default()
     }
 }

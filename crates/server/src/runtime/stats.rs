@@ -27,8 +27,6 @@ pub struct MetricsRecorder {
     /// The store's counters at the last metrics update.
     before: Counts,
     leader: u64,
-    /// Total seconds spent in WAL writes and syncs when the current step began.
-    wal_seconds: f64,
     /// Number of finished compactions at the last metrics update.
     compactions: u64,
     /// When the running compaction was requested.
@@ -39,32 +37,14 @@ pub struct MetricsRecorder {
     partial_apply_seconds: f64,
 }
 
-/// Returns the total seconds spent in WAL writes and syncs.
-fn total_wal_seconds() -> f64 {
-    metrics::WAL_FSYNC.sum() + metrics::WAL_WRITE.sum()
-}
-
 impl MetricsRecorder {
-    /// Marks the start of a member step.
-    pub fn begin_step(&mut self) {
-        self.wal_seconds = total_wal_seconds();
-    }
-
-    /// Records apply metrics for a member step that lasted `took`. WAL time is subtracted if the
-    /// writer ran `inline`, and the rest is divided equally among the applied entries. More than
-    /// `limit` per entry is logged as slow.
-    pub fn end_step<T>(
-        &mut self,
-        member: &Member<T>,
-        took: Duration,
-        inline: bool,
-        limit: Duration,
-    ) {
+    /// Records the metrics of the entries that were applied since the last call, dividing `took`
+    /// equally among them. More than `limit` per entry is logged as slow.
+    pub fn record_apply<T>(&mut self, member: &Member<T>, took: Duration, limit: Duration) {
         let counts = member.stats().counts;
-        let wal_seconds = if inline { total_wal_seconds() - self.wal_seconds } else { 0.0 };
         let both = counts.applied.iter().flatten().zip(self.before.applied.iter().flatten());
         let entries: u64 = both.map(|(now, before)| now - before).sum();
-        let took = (took.as_secs_f64() - wal_seconds).max(0.0);
+        let took = took.as_secs_f64();
         if entries == 0 {
             self.partial_apply_seconds += if member.is_mid_apply() { took } else { 0.0 };
             return;

@@ -2,9 +2,10 @@
 //! there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them,
 //! a thread hop would only add latency.
 
-use super::core::{Message, die};
+use super::core::die;
 use super::queue::{Receiver, Sender, queue};
 use super::{Inbox, spawn};
+use member::Input;
 use member::{Fatal, WalSynced, WalTask, WalWriter};
 use std::thread::JoinHandle;
 
@@ -28,11 +29,6 @@ impl WalHandle {
         WalHandle { inline: Some(Box::new(writer)), thread: None }
     }
 
-    /// Returns the WAL writer, unless it has moved to its own thread.
-    pub fn inline(&mut self) -> Option<&mut WalWriter> {
-        self.inline.as_deref_mut()
-    }
-
     /// Moves the WAL writer to its own thread, if it does not have one yet.
     ///
     /// # Errors
@@ -47,16 +43,20 @@ impl WalHandle {
     }
 
     /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends
-    /// it later as [`Message::WalSynced`].
+    /// it later as [`Input::WalSynced`].
     ///
     /// # Errors
     /// The disk failed.
     pub fn submit(&mut self, tasks: Vec<WalTask>) -> Result<Option<WalSynced>, Fatal> {
+        if tasks.is_empty() {
+            return Ok(None);
+        }
         if let Some(thread) = &self.thread {
             thread.submit(tasks);
             return Ok(None);
         }
-        let writer = self.inline().ok_or_else(|| Fatal::new("the WAL writer is not running"))?;
+        let writer =
+            self.inline.as_mut().ok_or_else(|| Fatal::new("the WAL writer is not running"))?;
         tasks.into_iter().try_for_each(|task| writer.execute(task))?;
         writer.sync().map(Some)
     }
@@ -79,7 +79,7 @@ impl WalHandle {
 
 impl WalThread {
     fn submit(&self, tasks: Vec<WalTask>) {
-        if !tasks.is_empty() && self.tasks.send(tasks).is_err() {
+        if self.tasks.send(tasks).is_err() {
             die(&Fatal::new("the WAL thread exited unexpectedly"));
         }
     }
@@ -92,7 +92,7 @@ fn run(mut writer: WalWriter, tasks: &Receiver<Vec<WalTask>>, inbox: &Inbox) -> 
         let done = batch.try_for_each(|task| writer.execute(task)).and_then(|()| writer.sync());
         match done {
             // If the core has stopped, discard the result but keep writing the queued tasks.
-            Ok(done) => drop(inbox.send(Message::WalSynced(Box::new(done)))),
+            Ok(done) => drop(inbox.send(Input::WalSynced(Box::new(done)).into())),
             Err(e) => die(&e),
         }
     }

@@ -23,7 +23,7 @@ type RunningMember = (Member<u32>, WalWriter);
 /// of completed calls.
 fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String> {
     member.tick(now_ms);
-    member.step_with(log).map_err(|e| e.to_string())?;
+    member.advance_with(log).map_err(|e| e.to_string())?;
     let mut outputs = Vec::new();
     member.take_outputs(&mut outputs);
     let mut completed = 0;

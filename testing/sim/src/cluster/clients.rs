@@ -13,7 +13,9 @@ use crate::model::normalize;
 use crate::ops::{self, Generator, Op};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
-use member::{Principal, Request, access};
+use member::call::can_read_directly;
+use member::{Call, Input};
+use member::{Principal, Request};
 
 /// The kind of a client request, with the data needed to check its response.
 #[derive(Clone, Debug)]
@@ -50,10 +52,6 @@ pub struct PendingCall {
     pub node: u64,
     pub principal: Principal,
     pub request: Request,
-    /// The member's auth revision when it forwarded the request to the leader.
-    pub auth_revision: u64,
-    /// Number of attempts to forward the request to the leader.
-    pub attempt: u64,
     pub sent_us: u64,
     /// The receiving member's published applied index when the request was sent.
     pub applied_index: u64,
@@ -298,8 +296,7 @@ impl World {
             node,
             principal: principal.clone(),
             request: request.clone(),
-            auth_revision: 0,
-            attempt: 0,
+
             sent_us: self.queue.now_us(),
             applied_index: self.visible(node)?.index(),
             history_index: self.history.last_index(),
@@ -307,20 +304,18 @@ impl World {
         };
         self.calls.insert(id, pending);
         self.report.requests += 1;
-        // As in the production request handler, an idle single member serves range requests without
-        // going through the core.
+
         let is_idle = self.nodes[&node]
             .process
             .as_ref()
             .is_some_and(|p| !p.busy && p.member.can_skip_read_index());
-        if let Request::Range(range) = &request
-            && is_idle
-            && store::validate::check_range(range).is_ok()
-        {
-            self.report.idle_reads += u64::from(!range.serializable);
+        if can_read_directly(&principal, &request, is_idle) {
+            self.report.idle_reads +=
+                u64::from(matches!(&request, Request::Range(r) if !r.serializable));
             return self.begin_read(node, id, &principal, &request);
         }
-        self.enqueue(node, super::node::Input::Call(Responder::Client(id), principal, request));
+        let call = Call::new(Responder::Client(id), principal, request, ops::TXN_OPS_MAX);
+        self.enqueue(node, Input::Call(call));
         Ok(())
     }
 
@@ -379,27 +374,6 @@ impl World {
             }
             _ => Ok(refused),
         }
-    }
-
-    /// Rechecks the client's permissions before relaying the leader's response to a forwarded
-    /// request, as the production driver does.
-    pub(super) fn recheck_forwarded(
-        &self,
-        node: u64,
-        id: u64,
-        result: Outcome,
-    ) -> Result<Outcome, String> {
-        let (pending, visible) = (&self.calls[&id], self.visible(node)?);
-        Ok(result.and_then(|response| {
-            let checked = access::check_forwarded(
-                &pending.principal,
-                &pending.request,
-                &response,
-                pending.auth_revision,
-                &visible,
-            );
-            checked.map(|()| response)
-        }))
     }
 
     /// Checks that the caller of an admitted request was allowed to make it. For example, database

@@ -2,28 +2,29 @@
 //! writer.
 //!
 //! ```text
-//! inbox ─► core: Member ──Effects──► (visible when the step ends) ─► network, WAL, clients, watch hub
-//!            ▲      ▲                        │ WAL tasks
-//!            │      └── Logged ◄── WAL writer ◄┘   (writes immediately, syncs after a delay)
-//!            └── Flushed ◄── flush thread
+//! inbox ─► Member::step ──Effects──► (visible when the step ends) ─► network, clients, watch hub
+//!   ▲                                        │
+//!   └──── WAL writer, apply thread, flush thread (each finishes after a random delay)
 //! ```
 //! A crash discards the effects of steps and syncs in progress. It can leave a backend job not
 //! started, interrupted at any disk operation, or durable but not yet reported to the member.
 
+use super::checks::tokens::TokenChecker;
 use super::db_snapshots::DbSnapshotTransfer;
 use super::plan::Plan;
 use super::readers::PendingRead;
 use super::shadow_wal::ShadowWal;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::REQUEST_BYTES_MAX;
+use crate::ops::TXN_OPS_MAX;
 use crate::rng::Rng;
 use crate::streams::Streams;
-use api::raft::Message;
 use disk::{SimDisk, SimOptions};
+use member::member::ApplyJob;
 use member::member::{
-    BootConfig, Config, FlushDone, FlushJob, InitialCluster, InitialMember, JobKind, Tuning,
+    BootConfig, Config, FlushJob, InitialCluster, InitialMember, JobKind, Tuning,
 };
-use member::{Fatal, Member, Output, Policy, Principal, Request, WalSynced, WalTask, WalWriter};
+use member::{Fatal, Member, Output, Policy, WalTask, WalWriter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use store::Applied;
@@ -45,24 +46,21 @@ pub enum Responder {
     },
 }
 
-/// An input to a member's core.
-#[derive(Debug)]
-pub enum Input {
-    Call(Responder, Principal, Request),
-    Raft(Message),
-    Unreachable(u64),
-    Snapshot { to: u64, arrived: bool },
-    Flushed(Box<FlushDone>),
-    Logged(WalSynced),
-    Versions(BTreeMap<u64, Option<String>>),
-}
+/// An input to a simulated member.
+pub type Input = member::Input<Responder>;
 
-/// The outputs of one step of a member. They become visible only when the step ends.
-#[derive(Debug)]
-pub struct Effects {
-    pub messages: Vec<Message>,
-    pub tasks: Vec<WalTask>,
-    pub outputs: Vec<Output<Responder>>,
+/// The effects of one step of a member. They become visible only when the step ends.
+pub type Effects = member::Effects<Responder>;
+
+impl member::Responder for Responder {
+    /// Every 16th client gives up when it has to wait for a leader.
+    fn is_canceled(&self) -> bool {
+        matches!(self, Responder::Client(call) if call.is_multiple_of(16))
+    }
+
+    fn is_forwarded(&self) -> bool {
+        matches!(self, Responder::Forwarded { .. })
+    }
 }
 
 /// A running member.
@@ -75,6 +73,9 @@ pub struct Process {
     /// Tasks waiting for the WAL writer to become idle.
     pub queued: Vec<WalTask>,
     pub writing: bool,
+    /// The job that the apply thread is working on.
+    pub apply_job: Option<Box<ApplyJob>>,
+    pub tokens: TokenChecker,
     pub job: Option<Box<FlushJob>>,
     /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
@@ -193,7 +194,7 @@ impl Node {
             config.wall_ms += 1;
         }
         let (mut member, wal, _warnings) = Member::boot(config)?;
-        let mut effects = effects(&mut member);
+        let mut effects = member.take_effects();
         // Drop the intermediate states of WAL replay, because clients only see the state after
         // startup.
         effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
@@ -206,6 +207,8 @@ impl Node {
             busy: false,
             queued: Vec::new(),
             writing: false,
+            apply_job: None,
+            tokens: TokenChecker::new(),
             job: None,
             job_kind: None,
             db_snapshots: Vec::new(),
@@ -275,7 +278,7 @@ impl Node {
             max_snapshots: 2,
             max_wals: 2,
             max_request_bytes: REQUEST_BYTES_MAX,
-            max_txn_ops: 128,
+            max_txn_ops: TXN_OPS_MAX,
             quota_bytes: plan.quota,
             auto_compaction: (plan.auto_compaction_ms > 0)
                 .then_some(Policy::Periodic { period_ms: plan.auto_compaction_ms }),
@@ -283,7 +286,12 @@ impl Node {
             compaction_sleep_ms: COMPACTION_PAUSE_MS,
             strict_reconfig_check: true,
             lease_checkpoint_ms: plan.lease_checkpoint_ms,
-            tuning: Tuning { deletes_per_step: plan.keys_per_step, ..Tuning::default() },
+            tuning: Tuning {
+                deletes_per_step: plan.keys_per_step,
+                stall_bytes: plan.stall.0,
+                stall_entries: plan.stall.1,
+                ..Tuning::default()
+            },
             flush_bytes: plan.flush_bytes,
             flush_interval_ms: plan.flush_ms,
             max_unwritten_bytes: plan.unflushed_bytes,
@@ -302,12 +310,6 @@ pub fn store_options(plan: &Plan) -> store::Options {
     }
 }
 
-fn effects(member: &mut Member<Responder>) -> Effects {
-    let mut outputs = Vec::new();
-    member.take_outputs(&mut outputs);
-    Effects { messages: member.take_messages(), tasks: member.take_wal_tasks(), outputs }
-}
-
 impl Process {
     /// Returns whether some committed entries are not yet in the published state.
     pub fn has_unapplied(&self) -> bool {
@@ -319,28 +321,10 @@ impl Process {
     /// # Errors
     /// Fails if the disk failed or the state is corrupt.
     pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
-        self.member.set_active(active);
-        for input in std::mem::take(&mut self.inbox) {
-            self.handle_input(now_ms, input)?;
+        self.member.handle(now_ms, Input::ActivePeers(active))?;
+        for input in self.inbox.drain(..) {
+            self.member.handle(now_ms, input)?;
         }
-        self.member.tick(now_ms);
-        self.member.step()?;
-        Ok(effects(&mut self.member))
-    }
-
-    fn handle_input(&mut self, now_ms: u64, input: Input) -> Result<(), Fatal> {
-        let member = &mut self.member;
-        match input {
-            Input::Call(responder, principal, request) => {
-                member.call_as(now_ms, responder, &principal, request)
-            }
-            Input::Raft(message) => member.receive(message),
-            Input::Unreachable(peer) => member.report_unreachable(peer),
-            Input::Snapshot { to, arrived } => member.report_snapshot(to, arrived),
-            Input::Flushed(done) => return member.on_flush_done(now_ms, *done),
-            Input::Logged(done) => member.on_wal_synced(done),
-            Input::Versions(versions) => member.peer_versions(&versions),
-        }
-        Ok(())
+        self.member.step(now_ms)
     }
 }

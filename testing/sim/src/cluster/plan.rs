@@ -134,6 +134,10 @@ pub struct Plan {
     pub misdelivered: u64,
     /// WAL segment size, in bytes.
     pub segment_bytes: u64,
+    /// Unflushed bytes and unapplied entries at which backpressure delays writes.
+    pub stall: (usize, u64),
+    /// Maximum duration of an occasional slow apply job, in microseconds.
+    pub slow_apply_us: u64,
 }
 
 impl Plan {
@@ -194,6 +198,8 @@ impl Plan {
             late: 0,
             misdelivered: 0,
             segment_bytes: 0,
+            stall: (usize::MAX, u64::MAX),
+            slow_apply_us: 0,
         };
         // A corrupted member gets replaced, which could lose the quorum if other membership changes
         // ran concurrently.
@@ -226,6 +232,10 @@ impl Plan {
         if extra_rng.one_in(25) {
             plan.allow_shrinking_to_one();
         }
+        if extra_rng.one_in(4) {
+            plan.stall = (plan.flush_bytes, 1 + extra_rng.below(8));
+        }
+        plan.slow_apply_us = [1_000, 30_000, 30_000, 2_500_000][extra_rng.below(4) as usize];
         plan
     }
 

@@ -8,16 +8,19 @@ use super::clients::PendingCall;
 use super::history::History;
 use super::liveness::Probes;
 use super::net::Net;
+use super::node::Process;
 use super::node::{Effects, Input, Node, Responder, initial_member, peer_url};
 use super::plan::Plan;
 use super::queue::Queue;
 use super::{Report, Trace};
+use crate::ops::TXN_OPS_MAX;
 use crate::rng::Rng;
 use crate::streams::{Authorization, Client, Streams};
-use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{Crash, OpenOptions};
+use member::Call;
+use member::member::{ApplyJob, ForwardAttempt};
 use member::member::{FlushDone, JobKind, db_snapshot_name};
 use member::{Fatal, Output, Principal, Request, WalTask, access};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,10 +51,8 @@ pub enum Event {
     Restart(u64, Crash),
     /// The watch hub or one of its clients performs a random action.
     Watch(u64, u64),
-    /// A member retries forwarding a request to the leader. The fields are the call ID and the
-    /// attempt number.
-    RetryForward(u64, u64),
-    ForwardTimeout(u64),
+    /// The apply thread finishes its job.
+    Apply(u64, u64),
     /// A client sends a random request.
     ClientRequest,
     /// The operator takes the next step in replacing a corrupted member.
@@ -76,20 +77,9 @@ pub enum Packet {
     DbSnapshot(Message, Vec<u8>),
     /// A forwarded request that only the leader can serve.
     Request(Responder, Request),
-    Response {
-        incarnation: u64,
-        id: u64,
-        result: Outcome,
-    },
     /// A notification from the member's own transport, for the given incarnation (0 for any).
     Local(u64, Input),
 }
-
-/// Total timeout for forwarding a request to the leader. This and the next two constants mirror
-/// `crates/server/src/runtime/forward.rs`.
-const FORWARD_TIMEOUT_US: u64 = 7_000_000;
-const ATTEMPT_TIMEOUT_US: u64 = 2_000_000;
-const RETRY_BACKOFF_US: u64 = 50_000;
 
 /// Upper bound on the duration of a member's step, including the wait before it starts.
 pub(super) const MAX_STEP_US: u64 = 50_000;
@@ -229,7 +219,7 @@ impl World {
                     true => self.job_refused(id),
                     false => self.job_done(id),
                 }
-                self.enqueue(id, Input::Flushed(done));
+                self.enqueue(id, Input::FlushDone(done));
                 Ok(())
             }
             Event::DbSnapshotChunk(id, incarnation) if self.is_running(id, incarnation) => {
@@ -239,7 +229,9 @@ impl World {
                 self.finish_read(id, call)
             }
             Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
+            Event::Apply(id, incarnation) if self.is_running(id, incarnation) => self.run_apply(id),
             Event::Wake(..)
+            | Event::Apply(..)
             | Event::StepDone(..)
             | Event::Synced(..)
             | Event::Flush(..)
@@ -255,11 +247,7 @@ impl World {
                 self.queue.schedule(pause, Event::ClientRequest);
                 self.send_request()
             }
-            Event::RetryForward(call, attempt) => {
-                self.try_forward(call, attempt);
-                Ok(())
-            }
-            Event::ForwardTimeout(call) => self.on_forward_timeout(call),
+
             Event::Exit(id) => {
                 self.retire(id);
                 Ok(())
@@ -370,7 +358,7 @@ impl World {
             .and_then(|node| node.process.as_mut())
             .expect("the member is running");
         process.busy = false;
-        process.queued.extend(effects.tasks);
+        process.queued.extend(effects.wal_tasks);
         let term = process.member.raft().basic_status().hard_state.term;
         self.raft_checker.check_state(
             id,
@@ -498,28 +486,16 @@ impl World {
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.enqueue(id, Input::Raft(message)),
             // The forwarding member has already authorized the client.
-            Packet::Request(responder, request) => {
-                self.enqueue(id, Input::Call(responder, Principal::Member, request))
-            }
+            Packet::Request(responder, request) => self.enqueue(
+                id,
+                Input::Call(Call::new(responder, Principal::Member, request, TXN_OPS_MAX)),
+            ),
             Packet::Local(incarnation, input)
                 if incarnation == 0 || incarnation == node.incarnation =>
             {
                 self.enqueue(id, input)
             }
-            // The recipient is no longer the leader or gave no definite result, so retry.
-            Packet::Response { incarnation, id: call, result: Err(e) }
-                if incarnation == node.incarnation && is_ambiguous(&e) =>
-            {
-                let attempt = self.calls.get(&call).map_or(0, |pending| pending.attempt);
-                self.queue.schedule(RETRY_BACKOFF_US, Event::RetryForward(call, attempt));
-            }
-            Packet::Response { incarnation, id: call, result }
-                if incarnation == node.incarnation && self.calls.contains_key(&call) =>
-            {
-                let result = self.recheck_forwarded(id, call, result)?;
-                return self.on_response(id, call, result);
-            }
-            Packet::Local(..) | Packet::Response { .. } => {}
+            Packet::Local(..) => {}
             Packet::DbSnapshot(message, db_snapshot) => {
                 return self.receive_db_snapshot(id, message, &db_snapshot);
             }
@@ -580,7 +556,7 @@ impl World {
     fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
         let (from, to) = (message.from, message.to);
         let delay = 1 + self.rng.below(5000);
-        self.schedule_arrival(delay, from, Packet::Local(0, Input::Snapshot { to, arrived }));
+        self.schedule_arrival(delay, from, Packet::Local(0, Input::SnapshotStatus { to, arrived }));
     }
 
     // ---- WAL writer and flush thread ----
@@ -635,7 +611,7 @@ impl World {
                     node.snapshot_index.max(done.recorded_snapshot.max(received).unwrap_or(0));
                 let last = node.shadow.last();
                 self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
-                self.enqueue(id, Input::Logged(done));
+                self.enqueue(id, Input::WalSynced(Box::new(done)));
                 self.write_wal(id)
             }
             Err(e) => self.on_fatal_error(id, &e),
@@ -675,7 +651,14 @@ impl World {
                 responder: Responder::Forwarded { from, incarnation, id: call },
                 result,
             } => {
-                self.send_once(id, from, Packet::Response { incarnation, id: call, result });
+                // The peer protocol reports these errors as a failure to reach a leader.
+                let result =
+                    Some(result).filter(|result| !result.as_ref().is_err_and(is_ambiguous));
+                self.send_once(
+                    id,
+                    from,
+                    Packet::Local(incarnation, Input::Forwarded { id: call, result }),
+                );
                 Ok(())
             }
             Output::Read { responder: Responder::Client(call), principal, request } => {
@@ -683,7 +666,16 @@ impl World {
             }
             Output::Read { .. } => Err("a read was forwarded".into()),
             Output::Published { applied, changes } => {
+                let first = self.visible(id)?.index() + 1;
                 self.publish(id, &applied)?;
+                if let Some(process) =
+                    self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
+                {
+                    process
+                        .tokens
+                        .check(&self.history, first, &applied)
+                        .map_err(|e| format!("{id:x}: {e}"))?;
+                }
                 if let Some(streams) =
                     &mut self.nodes.get_mut(&id).expect("the member is running").streams
                 {
@@ -692,6 +684,7 @@ impl World {
                 Ok(())
             }
             Output::Replaced { applied } => {
+                self.process(id).tokens.on_state_replaced();
                 let node = &self.nodes[&id];
                 let before =
                     node.process.as_ref().expect("the member is running").visible.auth().revision();
@@ -713,16 +706,13 @@ impl World {
                 self.fetch_peer_versions(id);
                 Ok(())
             }
-            Output::Forward { responder: Responder::Client(call), .. } => self.forward(id, call),
-            Output::Forward {
-                responder: Responder::Forwarded { from, incarnation, id: call },
-                ..
-            } => {
-                self.send_once(
-                    id,
-                    from,
-                    Packet::Response { incarnation, id: call, result: Err(api::Error::NotLeader) },
-                );
+            Output::Forward(attempt) => {
+                self.forward(id, attempt);
+                Ok(())
+            }
+            Output::Apply(job) => self.begin_apply(id, job),
+            Output::Tokens(change) => {
+                self.process(id).tokens.apply(change);
                 Ok(())
             }
             Output::Removed => {
@@ -738,7 +728,7 @@ impl World {
                 self.begin_db_snapshot(id, call)
             }
             Output::Snapshot { .. } => Err("a snapshot was forwarded".into()),
-            Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
+            Output::Serving | Output::MembersChanged => Ok(()),
         }
     }
 
@@ -853,48 +843,40 @@ impl World {
         }
     }
 
-    fn forward(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let revision = self.visible(id)?.auth().revision();
-        if let Some(pending) = self.calls.get_mut(&call) {
-            pending.auth_revision = revision;
+    /// Sends a request to the leader's peer port. The attempt fails if no response arrives in time.
+    fn forward(&mut self, from: u64, attempt: ForwardAttempt) {
+        let ForwardAttempt { id, leader, request, timeout_ms, .. } = attempt;
+        let incarnation = self.nodes[&from].incarnation;
+        let request = Packet::Request(Responder::Forwarded { from, incarnation, id }, request);
+        self.send_once(from, leader, request);
+        let timed_out = Packet::Local(incarnation, Input::Forwarded { id, result: None });
+        self.schedule_arrival(timeout_ms * 1000, from, timed_out);
+    }
+
+    fn process(&mut self, id: u64) -> &mut Process {
+        self.nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut())
+            .expect("the member is running")
+    }
+
+    /// Passes a job to the simulated apply thread, which occasionally takes a long time.
+    fn begin_apply(&mut self, id: u64, job: Box<ApplyJob>) -> Result<(), String> {
+        if self.process(id).apply_job.replace(job).is_some() {
+            return Err(format!("{id:x}: an apply job started while another was running"));
         }
-        self.queue.schedule(FORWARD_TIMEOUT_US, Event::ForwardTimeout(call));
-        self.try_forward(call, 0);
+        let is_slow = !self.liveness_phase && self.rng.one_in(200);
+        let duration = self.rng.below(if is_slow { self.plan.slow_apply_us } else { 200 });
+        self.queue.schedule(duration, Event::Apply(id, self.nodes[&id].incarnation));
         Ok(())
     }
 
-    /// Makes one attempt to forward a request to the leader. Schedules a retry, because the leader
-    /// may be unknown, unreachable or deposed.
-    fn try_forward(&mut self, call: u64, attempt: u64) {
-        let Some(pending) = self.calls.get_mut(&call).filter(|pending| pending.attempt == attempt)
-        else {
-            return;
-        };
-        let next = attempt + 1;
-        pending.attempt = next;
-        let (id, request) = (pending.node, pending.request.clone());
-        let node = &self.nodes[&id];
-        let leader = node.leader();
-        let responder = Responder::Forwarded { from: id, incarnation: node.incarnation, id: call };
-        // Do not retry a promotion in flight: the retry would fail because the member is no longer
-        // a learner.
-        let once = matches!(request, Request::MemberPromote(_));
-        if leader != id && self.nodes.contains_key(&leader) {
-            self.send_once(id, leader, Packet::Request(responder, request));
-            if !once {
-                self.queue.schedule(ATTEMPT_TIMEOUT_US, Event::RetryForward(call, next));
-            }
-        } else {
-            self.queue.schedule(RETRY_BACKOFF_US, Event::RetryForward(call, next));
+    fn run_apply(&mut self, id: u64) -> Result<(), String> {
+        match self.process(id).apply_job.take().expect("each job has one event").run() {
+            Ok(done) => self.enqueue(id, Input::ApplyDone(Box::new(done))),
+            Err(e) => return self.on_fatal_error(id, &e),
         }
-    }
-
-    fn on_forward_timeout(&mut self, call: u64) -> Result<(), String> {
-        let Some(pending) = self.calls.get(&call) else { return Ok(()) };
-        let id = pending.node;
-        let late =
-            if self.nodes[&id].leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
-        self.on_response(id, call, Err(late))
+        Ok(())
     }
 
     fn fetch_peer_versions(&mut self, id: u64) {
@@ -988,7 +970,7 @@ impl World {
         if let (Some(streams), Some(process)) = (&mut node.streams, &mut node.process)
             && let Some(on) = streams.want_prev.take()
         {
-            process.member.set_capture_prev(on);
+            process.inbox.push_back(Input::CapturePrev(on));
         }
     }
 

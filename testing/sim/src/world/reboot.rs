@@ -7,6 +7,7 @@ use super::{
 use crate::files;
 use crate::model::MIN_LEASE_TTL;
 use crate::ops::REQUEST_BYTES_MAX;
+use crate::ops::TXN_OPS_MAX;
 use crate::streams::OUTBOX_MAX;
 use crate::streams::Streams;
 use crate::verify::{self, Observation};
@@ -197,7 +198,7 @@ impl World {
             max_snapshots: 2,
             max_wals: 2,
             max_request_bytes: REQUEST_BYTES_MAX,
-            max_txn_ops: 128,
+            max_txn_ops: TXN_OPS_MAX,
             quota_bytes: self.plan.quota,
             auto_compaction: None,
             compaction_batch: self.plan.compaction_batch,

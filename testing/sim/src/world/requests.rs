@@ -4,9 +4,11 @@
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::model::normalize;
 use crate::ops::Op;
+use crate::ops::TXN_OPS_MAX;
 use crate::verify::{Outcome, PendingOp};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use member::{Input, Principal};
 use member::{Request, Response, read};
 
 /// A request that awaits its response, with the model data captured when it was sent.
@@ -52,9 +54,9 @@ impl World {
     }
 
     fn call(&mut self, call_id: u64, request: Request) -> Result<(), String> {
-        let now = self.now_ms;
-        self.member.as_mut().ok_or("the member is not running")?.call(now, call_id, request);
-        Ok(())
+        let call = member::Call::new(call_id, Principal::Member, request, TXN_OPS_MAX);
+        let member = self.member.as_mut().ok_or("the member is not running")?;
+        member.handle(self.now_ms, Input::Call(call)).map_err(|e| e.to_string())
     }
 
     /// Sends a random operation, usually a write.

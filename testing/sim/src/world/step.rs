@@ -5,6 +5,7 @@ use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::ops::Op;
 use crate::verify::{self, Observation, Outcome};
 use member::{Fatal, Output, Response};
+use member::{Input, Member, WalWriter};
 use std::collections::BTreeMap;
 use store::Change;
 
@@ -21,18 +22,15 @@ impl World {
         let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
             return Err("the member is not running".into());
         };
-        member.tick(now);
-        match member.step_with(wal) {
-            Ok(()) => self.take_outputs(),
+        match step_with_inline_wal(member, wal, now) {
+            Ok(outputs) => self.check_outputs(outputs),
             Err(e) => self.on_fatal_error(&e),
         }
     }
 
-    fn take_outputs(&mut self) -> Result<(), String> {
+    fn check_outputs(&mut self, mut outputs: Vec<Output<u64>>) -> Result<(), String> {
         let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
-        let mut outputs = Vec::new();
         let newest = member.applied().clone();
-        member.take_outputs(&mut outputs);
         let changes = self.match_responses(&mut outputs)?;
         let observed = Observation {
             applied: &newest,
@@ -157,7 +155,8 @@ impl World {
             }
             Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
             Output::Removed
-            | Output::Forward { .. }
+            | Output::Forward(_)
+            | Output::Apply(_)
             | Output::FetchVersions
             | Output::SendSnapshot { .. }
             | Output::Replaced { .. } => {
@@ -187,4 +186,23 @@ fn header_revision(response: &Response) -> Option<i64> {
         _ => return None,
     };
     header.as_ref().map(|h| h.revision)
+}
+
+/// Steps the member and syncs its WAL in turn until no WAL tasks remain, as the runtime does for a
+/// single member.
+fn step_with_inline_wal(
+    member: &mut Member<u64>,
+    wal: &mut WalWriter,
+    now_ms: u64,
+) -> Result<Vec<Output<u64>>, Fatal> {
+    let mut outputs = Vec::new();
+    loop {
+        let effects = member.step(now_ms)?;
+        outputs.extend(effects.outputs);
+        if effects.wal_tasks.is_empty() {
+            return Ok(outputs);
+        }
+        effects.wal_tasks.into_iter().try_for_each(|task| wal.execute(task))?;
+        member.handle(now_ms, Input::WalSynced(Box::new(wal.sync()?)))?;
+    }
 }

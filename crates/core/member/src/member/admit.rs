@@ -1,7 +1,11 @@
 //! Admission control: the checks that a request must pass before it is proposed or served as a
 //! read.
 
-use super::{Internal, Member, Output, PendingRead, Waiter, request_timeout_ms};
+use super::lifecycle::Phase;
+use super::proposals::Held;
+use super::read_index::PendingRead;
+use super::{Internal, Member, Output, Waiter, request_timeout_ms};
+use crate::call::{Body, Call};
 use crate::{Principal, Request, Response, access};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -27,10 +31,30 @@ impl<T> Member<T> {
     /// flushed.
     pub fn call_as(&mut self, now_ms: u64, responder: T, principal: &Principal, request: Request) {
         self.now_ms = self.now_ms.max(now_ms);
-        if self.stopping {
+        self.admit_call(Call::new(responder, principal.clone(), request, self.config.max_txn_ops));
+    }
+
+    /// Admits a call that backpressure has let through, or responds with an error.
+    pub(super) fn admit_call(&mut self, call: Call<T>) {
+        let Call { responder, principal, body, cost } = call;
+        if self.phase == Phase::Stopping {
             return self.reply(responder, Err(api::Error::Stopped));
         }
-        if let Err((responder, e)) = self.admit(responder, principal, request) {
+        // As in Go etcd, the quota check of a write precedes its validation.
+        let Some(responder) = self.check_space(responder, cost) else { return };
+        let admitted = match body {
+            Body::Invalid(e) => Err((responder, e)),
+            Body::WriteTxn(txn) => self.propose_within(
+                APPLY_GAP_MAX,
+                responder,
+                &principal,
+                Waiter::Client,
+                &txn,
+                |_| (),
+            ),
+            Body::Request(request) => self.admit(responder, &principal, request),
+        };
+        if let Err((responder, e)) = admitted {
             self.reply(responder, Err(e));
         }
     }
@@ -42,31 +66,23 @@ impl<T> Member<T> {
         request: Request,
     ) -> Result<(), (T, api::Error)> {
         if let Err(e) =
-            access::check_admission(principal, &request, &self.applied, &mut self.lease_access)
+            access::check_admission(principal, &request, &self.applied, &mut self.leases.access)
         {
             return Err((responder, e));
         }
         match request {
-            Request::Range(r) => match validate::check_range(&r) {
-                Err(e) => Err((responder, e)),
-                Ok(()) if r.serializable => self.read_now(responder, principal, Request::Range(r)),
-                Ok(()) if self.is_learner() => Err((responder, api::Error::NotSupportedForLearner)),
-                Ok(()) => self.read(responder, principal, Request::Range(r)),
-            },
-            Request::Put(r) => {
-                let Some(responder) = self.check_space(responder, validate::put_cost(&r)) else {
-                    return Ok(());
-                };
-                match validate::check_put(&r) {
-                    Err(e) => Err((responder, e)),
-                    Ok(()) => self.propose(responder, principal, |q| q.put = Some(r)),
-                }
+            Request::Range(ref r) if r.serializable => self.read_now(responder, principal, request),
+            Request::Range(_) if self.is_learner() => {
+                Err((responder, api::Error::NotSupportedForLearner))
             }
-            Request::DeleteRange(r) => match validate::check_delete_range(&r) {
-                Err(e) => Err((responder, e)),
-                Ok(()) => self.propose(responder, principal, |q| q.delete_range = Some(r)),
-            },
-            Request::Txn(r) => self.admit_txn(responder, principal, r),
+            Request::Txn(ref r) if validate::is_serializable(r) => {
+                self.read_now(responder, principal, request)
+            }
+            Request::Range(_) | Request::Txn(_) => self.read(responder, principal, request),
+            Request::Put(r) => self.propose(responder, principal, |q| q.put = Some(r)),
+            Request::DeleteRange(r) => {
+                self.propose(responder, principal, |q| q.delete_range = Some(r))
+            }
             Request::Compact(r) => {
                 let wrap = if r.physical { Waiter::Physical } else { Waiter::Client };
                 self.propose_with(responder, principal, wrap, |q| q.compaction = Some(r))
@@ -78,7 +94,7 @@ impl<T> Member<T> {
                 } else {
                     APPLY_GAP_MAX
                 };
-                self.propose_within(gap, responder, principal, Waiter::Client, |q| {
+                self.propose_within(gap, responder, principal, Waiter::Client, &[], |q| {
                     q.lease_revoke = Some(r)
                 })
             }
@@ -188,30 +204,6 @@ impl<T> Member<T> {
         }
     }
 
-    fn admit_txn(
-        &mut self,
-        responder: T,
-        principal: &Principal,
-        r: pb::TxnRequest,
-    ) -> Result<(), (T, api::Error)> {
-        if validate::is_read_only(&r) {
-            if let Err(e) = validate::check_txn(&r, self.config.max_txn_ops) {
-                return Err((responder, e));
-            }
-            return match validate::is_serializable(&r) {
-                true => self.read_now(responder, principal, Request::Txn(r)),
-                false => self.read(responder, principal, Request::Txn(r)),
-            };
-        }
-        let Some(responder) = self.check_space(responder, validate::txn_cost(&r)) else {
-            return Ok(());
-        };
-        match validate::check_txn(&r, self.config.max_txn_ops) {
-            Err(e) => Err((responder, e)),
-            Ok(()) => self.propose(responder, principal, |q| q.txn = Some(r)),
-        }
-    }
-
     fn admit_grant(
         &mut self,
         responder: T,
@@ -234,7 +226,7 @@ impl<T> Member<T> {
     /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects
     /// the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
-        if cost > 0 && !self.has_space() {
+        if cost > 0 && !self.space.has_space() {
             self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
@@ -248,7 +240,7 @@ impl<T> Member<T> {
     fn check_quota(&self, cost: i64) -> bool {
         self.config.quota_bytes <= 0
             || cost == 0
-            || self.store.size() + cost < self.config.quota_bytes
+            || self.apply.status().size + cost < self.config.quota_bytes
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
@@ -290,23 +282,25 @@ impl<T> Member<T> {
         wrap: fn(T) -> Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        self.propose_within(APPLY_GAP_MAX, responder, principal, wrap, fill)
+        self.propose_within(APPLY_GAP_MAX, responder, principal, wrap, &[], fill)
     }
 
-    /// Proposes if no more than `gap` entries are committed and not applied.
+    /// Proposes if no more than `gap` entries are committed and not applied. The entry consists of
+    /// the fields that are already `encoded` and those that `fill` sets.
     fn propose_within(
         &mut self,
         gap: u64,
         responder: T,
         principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
+        encoded: &[u8],
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
         if self.apply_gap() > gap {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        if self.store.unflushed_bytes().max(self.uncommitted_bytes())
+        if self.apply.status().unflushed_bytes.max(self.uncommitted_bytes())
             > self.config.max_unwritten_bytes
         {
             return Err((responder, api::Error::RequestTooManyRequests));
@@ -316,13 +310,14 @@ impl<T> Member<T> {
             Err(e) => return Err((responder, e)),
         };
         let (id, data) = self.encode(claim, fill);
+        let data = if encoded.is_empty() { data } else { [encoded, &data].concat().into() };
         if data.len() > self.config.max_request_bytes {
             return Err((responder, api::Error::RequestTooLarge));
         }
         // Reject the request if the local WAL is full. The peers might commit it, but this member
         // could not apply it or respond.
-        if self.wal_dropped_entries && self.leader_term.is_none()
-            || !self.reserve_wal_space(data.len() as u64)
+        if self.space.has_dropped_entries() && self.leader_term.is_none()
+            || !self.space.reserve_wal_space(data.len() as u64)
         {
             return Err((responder, api::Error::NoSpace));
         }
@@ -341,7 +336,7 @@ impl<T> Member<T> {
     pub(super) fn uncommitted_bytes(&self) -> usize {
         usize::try_from(self.raft.uncommitted_bytes())
             .unwrap_or(usize::MAX)
-            .saturating_add(self.held.local_bytes())
+            .saturating_add(self.proposals.held_bytes())
     }
 
     /// Proposes a request that originates in the member and has no client.
@@ -400,11 +395,11 @@ impl<T> Member<T> {
     /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there
     /// is a leader, because raft would drop it.
     fn submit(&mut self, id: u64, data: Bytes, waiter: Waiter<T>, hold: bool) {
-        self.pending.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
+        self.proposals.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
         if !hold {
             return self.submit_to_raft(id, data);
         }
-        self.hold(id, data);
+        self.proposals.hold(Held::Local(id, data));
     }
 
     pub(super) fn submit_to_raft(&mut self, id: u64, data: Bytes) {
@@ -412,7 +407,7 @@ impl<T> Member<T> {
             let _again = self.raft.propose(data.clone());
         }
         if self.raft.propose(data).is_err()
-            && let Some(waiter) = self.pending.take(id)
+            && let Some(waiter) = self.proposals.take(id)
         {
             self.fail_proposal(waiter, api::Error::Other("raft proposal dropped".into()));
         }
@@ -440,7 +435,7 @@ impl<T> Member<T> {
             return self.read_now(responder, principal, request);
         }
         let deadline_ms = self.now_ms + request_timeout_ms(&self.config);
-        self.reads_waiting.push(PendingRead {
+        self.reads.push(PendingRead {
             responder,
             principal: principal.clone(),
             request,
@@ -467,13 +462,13 @@ impl<T> Member<T> {
         let response = pb::StatusResponse {
             header: Some(applied.header()),
             version: api::version::SERVER.into(),
-            db_size: self.store.size(),
+            db_size: self.apply.status().size,
             leader: self.raft.leader(),
             raft_index: status.hard_state.commit,
             raft_term: status.hard_state.term,
             raft_applied_index: applied.index(),
             errors,
-            db_size_in_use: self.store.size_in_use(),
+            db_size_in_use: self.apply.status().size_in_use,
             is_learner: self.is_learner(),
             storage_version: applied.storage_version().unwrap_or_default().to_owned(),
             db_size_quota: self.config.quota_bytes,

@@ -4,12 +4,16 @@
 //! Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent
 //! index are not applied to raft again, because the `members` bucket already reflects them.
 
+use super::apply::ApplyQueue;
+use super::backpressure::Backpressure;
+use super::disk_space::DiskSpace;
+use super::event_loop::Effects;
 use super::events::{self, BackendSize, hex, size_text};
 use super::flush::FlushState;
-use super::{
-    Config, Member, compaction, force, install, leases, member_set, membership, peers, versions,
-};
-use crate::autocompact::AutoCompactor;
+use super::forward::Forwarder;
+use super::lifecycle::Phase;
+use super::read_index::ReadIndexQueue;
+use super::{Config, Member, compaction, force, install, leases, member_set};
 use crate::{Fatal, IdGenerator, Layout, WalTask, WalWriter, v2};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{
@@ -20,10 +24,8 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
 use raft::{MemoryStorage, RawNode};
-use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use store::Store;
-use store::lessor::Lessor;
 use wal::snap::Snapshotter;
 use wal::{Recovery, Replay, Wal, WalOptions, WalSnapshot};
 
@@ -491,62 +493,45 @@ fn assemble<T>(
     };
     let raft = RawNode::new(raft_config, storage)
         .map_err(|e| Fatal::new(format!("failed to start raft: {e}")))?;
-    let mut lessor = Lessor::new(config.lease_checkpoint_ms);
-    for (id, lease) in applied.leases() {
-        lessor.restore(id, lease.ttl(), lease.remaining_ttl());
-    }
+
     let mut wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());
     let mut member = Member {
         member_id,
         cluster_id,
-        raft,
-        membership: membership::Membership::default(),
-        wall_offset_ms: boot.wall_ms.saturating_sub(boot.now_ms),
-        messages: Vec::new(),
-        leadership: peers::Leadership::default(),
-        stall: peers::DiskMonitor::default(),
-        wal_tasks: vec![WalTask::CheckSpace],
-        deferred_syncs: VecDeque::new(),
-        deferred_bytes: 0,
         files,
-        snapshots: install::OutgoingSnapshots::default(),
-        wal_has_space: true,
-        wal_has_next_segment: true,
-        wal_free_bytes: u64::MAX,
-        wal_free_at_reject: 0,
-        wal_dropped_entries: false,
-        wal_inflight_bytes: 0,
-        committed: VecDeque::new(),
-        apply_offset: 0,
-        finished_job: None,
-        wal_reserved_bytes: 0,
-        backend_has_space: true,
-        lease_access: Default::default(),
-        ids: IdGenerator::new(member_id, boot.wall_ms),
+        phase: Phase::Booted,
         now_ms: boot.now_ms,
         next_tick_ms: boot.now_ms + config.tick_ms,
-        pending: Default::default(),
-        held: super::held::HeldProposals::default(),
-        reads_waiting: Vec::new(),
-        reads_inflight: VecDeque::new(),
-        reads_confirmed: VecDeque::new(),
-        lessor,
-        leases: leases::LeaseExpiry::default(),
-        compactor: config.auto_compaction.map(|policy| AutoCompactor::new(policy, boot.now_ms)),
-        compaction: compaction::CompactionState::new(&config),
-        flush: FlushState::new(snapshotter, snapshot.index, boot.now_ms),
-        versions: versions::Versions::default(),
+        wall_offset_ms: boot.wall_ms.saturating_sub(boot.now_ms),
+        raft,
         leader_term: None,
-        stopping: false,
         lost_commit: None,
-        next_invalid_entry_warning_ms: 0,
+        leadership: Default::default(),
+        membership: Default::default(),
+        versions: Default::default(),
+        ids: IdGenerator::new(member_id, boot.wall_ms),
+        backpressure: Backpressure::new(&config.tuning, config.max_unwritten_bytes),
+        proposals: Default::default(),
+        reads: ReadIndexQueue::new(),
+        forwarder: Forwarder::new(),
+        leases: leases::Leases::new(&applied, config.lease_checkpoint_ms),
+        apply: ApplyQueue::new(store),
+        applied,
+        flush: FlushState::new(snapshotter, snapshot.index, boot.now_ms),
+        compaction: compaction::CompactionState::new(&config, boot.now_ms),
+        space: DiskSpace::new(),
+        stall: Default::default(),
+        install: Default::default(),
+        snapshots: Default::default(),
         counters: Default::default(),
         events: Default::default(),
-        out: Vec::new(),
+        out: Effects {
+            messages: Vec::new(),
+            wal_tasks: vec![WalTask::CheckSpace],
+            outputs: Vec::new(),
+        },
         config,
-        store,
-        applied,
     };
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.snapshot_v2_entries(cluster);
@@ -580,9 +565,9 @@ impl<T> Member<T> {
 
     /// Applies all committed entries. It does not need to yield, because no clients are served yet.
     fn replay(&mut self, wal_writer: &mut WalWriter) -> Result<(), Fatal> {
-        self.step_with(wal_writer)?;
-        while self.raft.has_ready() || !self.committed.is_empty() {
-            self.step_with(wal_writer)?;
+        self.advance_with(wal_writer)?;
+        while self.raft.has_ready() || self.apply.has_work() {
+            self.advance_with(wal_writer)?;
         }
         Ok(())
     }

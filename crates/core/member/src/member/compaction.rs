@@ -12,7 +12,7 @@
 //! history would grow from one compaction to the next.
 
 use super::Member;
-use crate::Response;
+use crate::{AutoCompactor, Response};
 use api::pb::etcdserverpb as pb;
 use store::{CompactionPhase, SweepLimit, SweepResult};
 
@@ -38,6 +38,8 @@ const SWEEP_BYTES_FACTOR: usize = 16;
 /// Scheduling state of the running compaction. The store tracks its progress.
 #[derive(Debug)]
 pub struct CompactionState<T> {
+    /// Decides when to propose a compaction, if auto-compaction is enabled.
+    pub auto: Option<AutoCompactor>,
     /// Time and applied index of the last key index compaction step; `None` before the first.
     last_step: Option<(u64, u64)>,
     limiter: SweepLimiter,
@@ -110,9 +112,20 @@ impl SweepLimiter {
 }
 
 impl<T> CompactionState<T> {
-    pub fn new(config: &super::Config) -> Self {
+    pub fn new(config: &super::Config, now_ms: u64) -> Self {
         let limiter = SweepLimiter::new(config.compaction_batch, config.compaction_sleep_ms);
-        CompactionState { last_step: None, limiter, waiting: Vec::new() }
+        let auto = config.auto_compaction.map(|policy| AutoCompactor::new(policy, now_ms));
+        CompactionState { auto, last_step: None, limiter, waiting: Vec::new() }
+    }
+
+    /// Defers a response until the compaction at `revision` has finished.
+    pub fn wait_for(
+        &mut self,
+        revision: i64,
+        responder: T,
+        result: Result<pb::CompactionResponse, api::Error>,
+    ) {
+        self.waiting.push(PhysicalWaiter { revision, responder, result });
     }
 
     pub fn drain(&mut self) -> Vec<T> {
@@ -133,20 +146,23 @@ impl<T> CompactionState<T> {
 impl<T> Member<T> {
     /// Returns whether a compaction is in progress.
     pub fn is_compacting(&self) -> bool {
-        self.store.compaction_phase().is_some()
+        self.apply.status().compaction_phase.is_some()
     }
 
     /// Returns whether a tick at `now_ms` would compact part of the key index, and therefore take
     /// longer than usual.
     pub fn compacts_at(&self, now_ms: u64) -> bool {
-        self.store.compaction_phase() == Some(CompactionPhase::Index)
+        self.apply.status().compaction_phase == Some(CompactionPhase::Index)
             && self.compaction_due_ms() <= now_ms
     }
 
     /// Returns the time at which the compaction next has work to do, or `u64::MAX` if none is
     /// scheduled.
     pub(super) fn compaction_due_ms(&self) -> u64 {
-        match self.store.compaction_phase() {
+        if !self.apply.is_idle() {
+            return u64::MAX;
+        }
+        match self.apply.status().compaction_phase {
             // Wait 1 ms between index batches on a busy member. Running them back to back would
             // double its number of event loop iterations.
             Some(CompactionPhase::Index) => {
@@ -162,28 +178,30 @@ impl<T> Member<T> {
     }
 
     pub(super) fn tick_compaction(&mut self) {
-        if !self.compacts_at(self.now_ms) || self.store.has_partial_apply() {
+        if !self.compacts_at(self.now_ms) {
             return;
         }
         let elapsed_ms = self.compaction.last_step.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
         let steps = (elapsed_ms / MS_PER_INDEX_STEP).clamp(1, INDEX_STEPS_MAX);
-        self.store.compact_index(self.compaction.limiter.batch.saturating_mul(steps as usize));
-        let in_progress = self.store.compaction_phase() == Some(CompactionPhase::Index);
+        self.apply
+            .store_mut()
+            .compact_index(self.compaction.limiter.batch.saturating_mul(steps as usize));
+        let in_progress = self.apply.status().compaction_phase == Some(CompactionPhase::Index);
         self.compaction.last_step = in_progress.then_some((self.now_ms, self.applied.index()));
         self.compaction.limiter.start(self.now_ms);
     }
 
     /// Returns whether a flush should start now to delete compacted records.
     pub(super) fn is_sweep_due(&self) -> bool {
-        self.store.compaction_phase() == Some(CompactionPhase::Records)
+        self.apply.status().compaction_phase == Some(CompactionPhase::Records)
             && self.compaction_due_ms() <= self.now_ms
     }
 
     /// Returns whether there are compacted records to delete, and few enough unflushed changes to
     /// do so at low priority.
     pub(super) fn is_sweep_low_priority(&self) -> bool {
-        self.store.compaction_phase() == Some(CompactionPhase::Records)
-            && self.store.overlay_bytes()
+        self.apply.status().compaction_phase == Some(CompactionPhase::Records)
+            && self.apply.status().overlay_bytes
                 < self.config.flush_bytes.saturating_mul(LOW_PRIORITY_FACTOR)
     }
 
@@ -202,19 +220,6 @@ impl<T> Member<T> {
     pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<i64> {
         self.compaction.limiter.end(swept.records());
         swept.finished()
-    }
-
-    /// Defers the response until the latest compaction has finished.
-    pub(super) fn await_compaction(
-        &mut self,
-        responder: T,
-        result: Result<pb::CompactionResponse, api::Error>,
-    ) {
-        self.compaction.waiting.push(PhysicalWaiter {
-            revision: self.store.compact_revision(),
-            responder,
-            result,
-        });
     }
 
     /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them

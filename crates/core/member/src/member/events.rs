@@ -6,6 +6,7 @@
 
 use super::{Member, Output, request_timeout_ms};
 use crate::Policy;
+use api::pb::etcdserverpb::AlarmType;
 use api::raft::SnapshotMetadata;
 use api::version::Version;
 use std::path::Path;
@@ -23,6 +24,8 @@ pub struct EventLog {
     /// When to warn next that this member's attributes are still unpublished.
     publish_warning_ms: Option<u64>,
     disk_full: bool,
+    /// The earliest time at which an invalid entry from a peer is logged again.
+    pub next_invalid_entry_warning_ms: u64,
 }
 
 /// Size of the backend file and of its pages in use, in bytes.
@@ -144,7 +147,7 @@ impl<T> Member<T> {
                 "failed to publish local member to cluster through raft"
             );
         }
-        let disk_full = !self.has_space();
+        let disk_full = !self.space.has_space();
         if std::mem::replace(&mut self.events.disk_full, disk_full) != disk_full {
             let (wal_dir, path) = (self.files.layout.wal.display(), self.files.layout.db.display());
             match disk_full {
@@ -167,6 +170,55 @@ impl<T> Member<T> {
         }
     }
 
+    /// Logs why a member that is shutting down does not transfer leadership.
+    pub(super) fn log_transfer_skipped(&self) {
+        let (own, leader) = (self.member_id, self.leader());
+        let (local_member_id, current_leader_member_id) = (hex(own), hex(leader));
+        if leader != own {
+            info!(
+                local_member_id,
+                current_leader_member_id, "skipped leadership transfer; local server is not leader"
+            );
+        } else if self.applied.conf_state().voters.len() <= 1 {
+            info!(
+                local_member_id,
+                current_leader_member_id,
+                "skipped leadership transfer for single voting member cluster"
+            );
+        } else {
+            warn!(local_member_id, error = %api::Error::Unhealthy, "leadership transfer failed");
+        }
+    }
+
+    pub(super) fn log_transfer_started(&self, target: u64) {
+        info!(
+            local_member_id = hex(self.member_id),
+            current_leader_member_id = hex(self.member_id),
+            transferee_member_id = hex(target),
+            "leadership transfer starting"
+        );
+    }
+
+    /// Logs whether `target` has become the leader.
+    pub(super) fn log_transfer_ended(&self, target: u64, started_ms: u64) {
+        let local_member_id = hex(self.member_id);
+        if self.raft.leader() == target {
+            info!(
+                local_member_id,
+                old_leader_member_id = local_member_id,
+                new_leader_member_id = hex(target),
+                took = duration_text(self.now_ms - started_ms),
+                "leadership transfer finished"
+            );
+        } else {
+            warn!(
+                local_member_id,
+                error = super::membership::TRANSFER_TIMED_OUT,
+                "leadership transfer failed"
+            );
+        }
+    }
+
     fn attributes_text(&self) -> String {
         format!("{{Name:{} ClientURLs:[{}]}}", self.config.name, self.config.client_urls.join(" "))
     }
@@ -184,12 +236,12 @@ impl<T> Member<T> {
     /// Logs that a request exceeded the quota, unless NOSPACE is already active: clients keep
     /// retrying under the alarm.
     pub(super) fn log_quota_exceeded(&self) {
-        if !self.store.has_alarm(api::pb::etcdserverpb::AlarmType::Nospace) {
+        if !self.applied.alarms().iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
             warn!(
                 quota_size_bytes = self.config.quota_bytes,
                 quota_size = size_text(self.config.quota_bytes),
-                current_db_size_bytes = self.store.size(),
-                current_db_size_in_use_bytes = self.store.size_in_use(),
+                current_db_size_bytes = self.apply.status().size,
+                current_db_size_in_use_bytes = self.apply.status().size_in_use,
                 error = "etcdserver: no space",
                 "message exceeded backend quota; raising alarm"
             );
@@ -197,7 +249,7 @@ impl<T> Member<T> {
     }
 
     pub(super) fn log_defragment_started(&mut self) {
-        let size = BackendSize::of(&self.store);
+        let size = BackendSize::of(self.apply.store());
         self.events.defragment = Some((self.now_ms, size));
         defragmenting(&self.files.layout.db, size);
     }
@@ -207,7 +259,7 @@ impl<T> Member<T> {
             defragmented(
                 &self.files.layout.db,
                 before,
-                BackendSize::of(&self.store),
+                BackendSize::of(self.apply.store()),
                 Some(self.now_ms - started_ms),
             );
         }
@@ -295,7 +347,7 @@ impl<T> Member<T> {
 
     pub(super) fn log_storage_version(&self, version: Version) {
         info!(new_storage_version = %version, "updated storage version");
-        let downgrade = self.store.downgrade();
+        let downgrade = self.applied.downgrade();
         if downgrade.enabled {
             info!(
                 target_version = downgrade.target_version,

@@ -35,6 +35,8 @@ pub struct FlushState<T> {
     /// A job that is held back until the WAL has synced the commit index that its `.snap` file
     /// requires.
     waiting: Option<Box<FlushJob>>,
+    /// The result of a job, until the store is idle and can take it.
+    finished: Option<Box<FlushDone>>,
     /// Forces a flush and a `.snap` file, regardless of how many changes are unflushed.
     pub(super) force_snapshot: bool,
     /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
@@ -66,6 +68,7 @@ impl<T> FlushState<T> {
         FlushState {
             running: false,
             waiting: None,
+            finished: None,
             force_snapshot: false,
             last_v2: 0,
             snapshots: Vec::new(),
@@ -256,7 +259,7 @@ impl<T> Member<T> {
     /// A single-member cluster first waits for queued WAL tasks, so that the flush includes the
     /// entries about to be applied. With peers the WAL may never be idle.
     pub(super) fn maybe_start_flush(&mut self) {
-        let apply_imminent = self.is_single_member() && !self.wal_tasks.is_empty();
+        let apply_imminent = self.is_single_member() && !self.out.wal_tasks.is_empty();
         if self.flush.running || apply_imminent || !(self.is_flush_due() || self.take_idle_flush())
         {
             return;
@@ -266,7 +269,7 @@ impl<T> Member<T> {
             c.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms),
             self.has_space_for_flush(),
         );
-        self.backend_has_space = c.retry_at_ms.is_none() && has_space;
+        self.space.set_backend_has_space(c.retry_at_ms.is_none() && has_space);
         // Run a due compaction pass even when space is short, because it may delete the records
         // that do not fit.
         if paused || !(has_space || self.is_sweep_due()) {
@@ -283,14 +286,23 @@ impl<T> Member<T> {
             return self.fail_flush_waiters(&api::Error::Other(text.into()));
         }
         let index = self.applied.index();
+        assert_eq!(
+            index,
+            self.apply.store().consistent_index(),
+            "a flush must write the published state"
+        );
+        assert!(
+            index <= self.raft.basic_status().hard_state.commit,
+            "a flush must write only committed entries"
+        );
         let snapshot_due =
             index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
         let low_priority = self.is_sweep_low_priority() && self.flush.defragments.is_empty();
         let sweep = self.begin_sweep(low_priority);
-        let flush = self.store.freeze_and_sweep(sweep);
+        let flush = self.apply.store_mut().freeze_and_sweep(sweep);
         let defragment = match self.flush.defragments.is_empty() {
             true => None,
-            false => Some(self.store.defragment()),
+            false => Some(self.apply.store().defragment()),
         };
         if defragment.is_some() {
             self.log_defragment_started();
@@ -337,7 +349,7 @@ impl<T> Member<T> {
         match job.snapshot {
             Some(_) => {
                 c.waiting = Some(job);
-                self.wal_tasks.push(WalTask::SyncAll);
+                self.out.wal_tasks.push(WalTask::SyncAll);
             }
             None => self.out.push(Output::Flush(job)),
         }
@@ -347,11 +359,11 @@ impl<T> Member<T> {
     /// snapshot record.
     pub(super) fn advance_flush_after_sync(&mut self, all_synced: bool, recorded: Option<u64>) {
         let job = self.flush.waiting.take_if(|_| all_synced);
-        self.out.extend(job.map(Output::Flush));
+        self.out.outputs.extend(job.map(Output::Flush));
         if let Some(index) = recorded {
             self.flush.durable_snapshot_index = index;
-            if !self.wal_has_space || !self.wal_has_next_segment {
-                self.wal_tasks.push(WalTask::Purge);
+            if self.space.is_wal_low() {
+                self.out.wal_tasks.push(WalTask::Purge);
             }
             tracing::info!(snapshot_index = index, "saved snapshot to disk");
         }
@@ -362,13 +374,13 @@ impl<T> Member<T> {
         let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
         let requested = c.force_snapshot || c.purge_due || clients || self.snapshots.has_requests();
         let max = self.config.flush_bytes;
-        let full = self.store.new_bytes() >= max
-            || self.store.overlay_bytes() >= max.saturating_mul(DELETION_FLUSH_FACTOR);
-        let interval_elapsed =
-            self.store.is_dirty() && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
+        let full = self.apply.status().new_bytes >= max
+            || self.apply.status().overlay_bytes >= max.saturating_mul(DELETION_FLUSH_FACTOR);
+        let interval_elapsed = self.apply.store().is_dirty()
+            && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
         let waiting = self.applied.index().saturating_sub(c.frozen_index);
-        let too_many_entries =
-            self.store.is_dirty() && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
+        let too_many_entries = self.apply.store().is_dirty()
+            && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
         requested
             || full
             || interval_elapsed
@@ -380,7 +392,7 @@ impl<T> Member<T> {
     /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes.
     /// Returns whether it did.
     fn take_idle_flush(&mut self) -> bool {
-        if !self.store.is_dirty() || self.applied.index() < self.raft.last_index() {
+        if !self.apply.store().is_dirty() || self.applied.index() < self.raft.last_index() {
             return false;
         }
         let interval_ms = self.config.flush_interval_ms;
@@ -405,14 +417,9 @@ impl<T> Member<T> {
     /// requests that add data are rejected.
     pub(super) fn has_space_for_flush(&self) -> bool {
         let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
-        let free_pages = self.store.size().abs_diff(self.store.size_in_use());
-        let bytes = self.store.new_bytes() as u64 + FLUSH_MARGIN_BYTES;
+        let free_pages = self.apply.status().size.abs_diff(self.apply.status().size_in_use);
+        let bytes = self.apply.status().new_bytes as u64 + FLUSH_MARGIN_BYTES;
         available.saturating_add(free_pages) >= bytes
-    }
-
-    /// Returns whether both the WAL and the backend have disk space for new data.
-    pub(super) fn has_space(&self) -> bool {
-        self.wal_has_space && self.backend_has_space
     }
 
     /// Builds the contents of a `.snap` file: the membership as of the last applied entry.
@@ -430,27 +437,27 @@ impl<T> Member<T> {
     /// Handles the result of a finished flush job.
     pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
-        self.finished_job = Some(Box::new(done));
-        // Defer the result while an entry is partially applied, because the store must not change
-        // underneath it.
-        if self.store.has_partial_apply() { Ok(()) } else { self.complete_job() }
+        self.flush.finished = Some(Box::new(done));
+        // The store must not change underneath an apply job or a partially applied entry.
+        if self.apply.is_idle() { self.complete_job() } else { Ok(()) }
     }
 
     pub(super) fn complete_job(&mut self) -> Result<(), Fatal> {
-        let Some(done) = self.finished_job.take() else { return Ok(()) };
+        let Some(done) = self.flush.finished.take() else { return Ok(()) };
         self.flush.force_snapshot |= done.force_snapshot;
         let compacted =
             done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
         match (done.flush, &done.disk_full) {
             (Some(flush), Some(e)) => self.abort_flush(flush, e),
             (Some(flush), None) => {
-                self.store.finish_flush(flush)?;
-                (self.flush.retry_at_ms, self.backend_has_space) = (None, true);
+                self.apply.store_mut().finish_flush(flush)?;
+                self.flush.retry_at_ms = None;
+                self.space.set_backend_has_space(true);
             }
             (None, _) => {}
         }
         if let Some(defragment) = done.defragment {
-            self.store.finish_defragment(defragment)?;
+            self.apply.store_mut().finish_defragment(defragment)?;
             if done.defragmented.is_ok() {
                 self.log_defragment_finished();
             }
@@ -466,7 +473,9 @@ impl<T> Member<T> {
         let defragments = std::mem::take(&mut c.serving_defragments);
         self.publish();
         self.send_snapshots();
-        self.out.extend(snapshots.into_iter().map(|responder| Output::Snapshot { responder }));
+        self.out
+            .outputs
+            .extend(snapshots.into_iter().map(|responder| Output::Snapshot { responder }));
         for responder in defragments {
             let outcome = done.defragmented.clone();
             match &outcome {
@@ -490,7 +499,7 @@ impl<T> Member<T> {
     /// waited for it.
     fn abort_flush(&mut self, flush: store::Flush, e: &api::Error) {
         tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
-        self.store.abort_flush(flush);
+        self.apply.store_mut().abort_flush(flush);
         self.snapshots.on_flush_aborted();
         self.snapshots.drop_stale_requests(self.leader_term);
         self.compaction.on_flush_aborted(self.now_ms + DISK_FULL_RETRY_MS);
@@ -498,7 +507,7 @@ impl<T> Member<T> {
         c.snapshots.append(&mut c.serving_snapshots);
         c.defragments.append(&mut c.serving_defragments);
         c.retry_at_ms = Some(self.now_ms + DISK_FULL_RETRY_MS);
-        self.backend_has_space = false;
+        self.space.set_backend_has_space(false);
         self.fail_flush_waiters(e);
     }
 
@@ -533,12 +542,12 @@ impl<T> Member<T> {
             );
             return Ok(());
         }
-        let Some(mut flush) = self.store.freeze() else { return Ok(()) };
+        let Some(mut flush) = self.apply.store_mut().freeze() else { return Ok(()) };
         match flush.run(&|_| ()) {
             Err(store::Error::Refused(e)) => self.abort_flush(flush, &e),
             written => {
                 written?;
-                self.store.finish_flush(flush)?;
+                self.apply.store_mut().finish_flush(flush)?;
             }
         }
         Ok(())
@@ -546,16 +555,20 @@ impl<T> Member<T> {
 
     fn record_snapshot(&mut self, snapshot: SnapshotMetadata) {
         let (index, term) = (snapshot.index, snapshot.term);
+        assert!(
+            index <= self.flush.frozen_index,
+            "a raft snapshot must not be ahead of the backend"
+        );
         self.flush.snapshot_index = index;
         let record = WalSnapshot { index, term, conf_state: Some(snapshot.conf_state) };
-        self.wal_tasks.push(WalTask::Snapshot(record));
+        self.out.wal_tasks.push(WalTask::Snapshot(record));
     }
 
     pub(super) fn tick_purge(&mut self) {
         if self.now_ms >= self.flush.next_purge_ms {
             self.flush.next_purge_ms = self.now_ms + PURGE_INTERVAL_MS;
             self.flush.purge_due = true;
-            self.wal_tasks.push(WalTask::Purge);
+            self.out.wal_tasks.push(WalTask::Purge);
         }
     }
 }

@@ -16,14 +16,15 @@
 
 use super::flush::FlushJob;
 use super::{Member, Output};
+use crate::WalSynced;
 use crate::{Fatal, Layout, TokenChange};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use store::Store;
-use store::lessor::Lessor;
 
 /// How long to retain the raft log for a follower that received a database snapshot but is
 /// unresponsive or has a new leader. Go etcd's `releaseDelayAfterSnapshot` applies to every
@@ -53,6 +54,63 @@ impl Files {
     /// Returns the path at which the transport saves the database snapshot with this index.
     fn db_snapshot_path(&self, index: u64) -> PathBuf {
         self.layout.snap.join(db_snapshot_name(index))
+    }
+}
+
+/// Holds back the results of WAL syncs while a database snapshot from the leader is installed, so
+/// that raft applies no later entry to the old backend.
+#[derive(Debug, Default)]
+pub struct SnapshotInstall {
+    /// Unprocessed WAL syncs, in order. Between steps, the first one carries a snapshot.
+    syncs: VecDeque<WalSynced>,
+    /// Bytes of entries accepted from the leader since the installation began.
+    accepted_bytes: usize,
+}
+
+impl SnapshotInstall {
+    /// Returns the snapshot that is being installed, or that waits for the running flush.
+    pub fn pending(&self) -> Option<&SnapshotMetadata> {
+        self.syncs.front()?.received_snapshot.as_ref()
+    }
+
+    /// Returns whether `bytes` of new entries fit in memory. They cannot be applied during an
+    /// installation, so they accumulate up to `limit`.
+    pub fn admit(&mut self, bytes: usize, limit: usize) -> bool {
+        let total = if self.syncs.is_empty() { 0 } else { self.accepted_bytes + bytes };
+        if total <= limit {
+            self.accepted_bytes = total;
+        }
+        total <= limit
+    }
+
+    /// Queues the result of a WAL sync. If it has to wait for an installation, returns its messages
+    /// to peers, which do not depend on the backend.
+    pub fn push(&mut self, mut sync: WalSynced, local_id: u64) -> Vec<Message> {
+        let mut to_peers = Vec::new();
+        if sync.received_snapshot.is_some() || !self.syncs.is_empty() {
+            if failpoint::mutant!("databaseNotWaitedFor") {
+                to_peers.append(&mut sync.msgs_after_append);
+            }
+            to_peers
+                .extend(sync.msgs_after_append.extract_if(.., |message| message.to != local_id));
+        }
+        self.syncs.push_back(sync);
+        to_peers
+    }
+
+    /// Returns the messages of the oldest sync, unless its snapshot must be installed first.
+    pub fn pop(&mut self) -> Option<Vec<Message>> {
+        let sync = self.syncs.pop_front_if(|sync| sync.received_snapshot.is_none());
+        if self.syncs.is_empty() {
+            self.accepted_bytes = 0;
+        }
+        Some(sync?.msgs_after_append)
+    }
+
+    /// Ends the pending installation and returns the messages that acknowledge it to raft.
+    fn finish(&mut self) -> Vec<Message> {
+        let sync = self.syncs.pop_front_if(|sync| sync.received_snapshot.is_some());
+        sync.expect("the WAL sync of the installed snapshot is still queued").msgs_after_append
     }
 }
 
@@ -230,8 +288,7 @@ impl<T> Member<T> {
 
     /// Stops tracking snapshots for members that have been removed.
     pub(super) fn drop_snapshots_for_removed(&mut self) {
-        let store = &self.store;
-        self.snapshots.retain(|peer| !store.is_removed(peer));
+        self.snapshots.retain(|peer| !self.applied.is_removed(peer));
     }
 
     /// Stops tracking snapshots whose followers have caught up. A follower that is active but still
@@ -298,29 +355,33 @@ impl<T> Member<T> {
     /// Switches to the store that was opened from the leader's database snapshot.
     pub(super) fn finish_install(&mut self, done: Installed) {
         let Installed { mut store, metadata } = done;
+        assert!(
+            metadata.index >= self.applied.index(),
+            "a database snapshot must not undo applied entries"
+        );
         store.set_identity(self.cluster_id, self.member_id);
-        store.set_capture_prev(self.store.captures_prev());
-        store.inherit_counts(self.store.counts());
+
+        store.inherit_counts(self.apply.counts());
         store.inherit_logins(self.applied.auth());
-        self.store = store;
-        // The next flush checks the free space again.
-        (self.backend_has_space, self.flush.retry_at_ms) = (true, None);
+        *self.apply.store_mut() = store;
+        self.space.on_snapshot_installed();
+        self.flush.retry_at_ms = None;
         self.restore_from_snapshot(&metadata);
-        self.resume_after_install();
+        failpoint::point!("raftBeforeApplySnap");
+        self.install.finish().into_iter().for_each(|message| self.send(message));
+        failpoint::point!("raftAfterApplySnap");
+        self.process_deferred_syncs();
     }
 
     fn restore_from_snapshot(&mut self, metadata: &SnapshotMetadata) {
         self.log_incoming_snapshot(metadata, "applied snapshot");
-        let (applied, _) = self.store.publish();
+        let (applied, _) = self.apply.store_mut().publish();
         if applied.auth().may_hide_revocation(self.applied.auth()) {
             self.out.push(Output::Tokens(TokenChange::AllInvalidated));
         }
         self.applied = applied.clone();
         self.out.push(Output::Replaced { applied });
-        self.lessor = Lessor::new(self.config.lease_checkpoint_ms);
-        for (id, lease) in self.applied.leases() {
-            self.lessor.restore(id, lease.ttl(), lease.remaining_ttl());
-        }
+        self.leases.restore(&self.applied, self.config.lease_checkpoint_ms);
         (self.flush.snapshot_index, self.flush.durable_snapshot_index) =
             (metadata.index, metadata.index);
         self.flush.last_flush_ms = self.now_ms;

@@ -1,12 +1,13 @@
 //! Lease timing: keepalives, expiry and lease checkpoints. The store holds the replicated lease
 //! state. The leader decides here, using its own clock, when a lease expires.
 
-use super::{Internal, Member, Output, Waiter};
+use super::{Internal, Member, Waiter};
 use crate::{Principal, Request, Response, access};
 use api::pb::etcdserverpb as pb;
 use api::raft::EntryKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::lessor::Renewal;
+use store::Applied;
+use store::lessor::{Lessor, Renewal};
 
 /// Interval between scans for expired leases, as in Go etcd.
 const EXPIRY_INTERVAL_MS: u64 = 500;
@@ -20,9 +21,10 @@ const LEASE_ENTRY_MAX: usize = 64 << 10;
 /// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
-/// Tracks the revocation of expired leases, and the keepalives that wait for a revocation.
-#[derive(Debug)]
-pub struct LeaseExpiry<T> {
+/// The lease timers, the revocations of expired leases, and the keepalives that wait for one.
+pub struct Leases<T> {
+    pub lessor: Lessor,
+    pub access: access::LeaseAccessCache,
     next_ms: u64,
     /// IDs of the leases to revoke, in order of expiry.
     expired: VecDeque<i64>,
@@ -30,13 +32,46 @@ pub struct LeaseExpiry<T> {
     waiting: BTreeMap<i64, Vec<(T, Principal)>>,
 }
 
-impl<T> Default for LeaseExpiry<T> {
-    fn default() -> Self {
-        LeaseExpiry { next_ms: 0, expired: VecDeque::new(), revoking: 0, waiting: BTreeMap::new() }
+fn load_lessor(applied: &Applied, checkpoint_ms: Option<u64>) -> Lessor {
+    let mut lessor = Lessor::new(checkpoint_ms);
+    for (id, lease) in applied.leases() {
+        lessor.restore(id, lease.ttl(), lease.remaining_ttl());
     }
+    lessor
 }
 
-impl<T> LeaseExpiry<T> {
+impl<T> Leases<T> {
+    /// Loads the leases of `applied`. Their timers start when this member becomes the leader.
+    pub fn new(applied: &Applied, checkpoint_ms: Option<u64>) -> Self {
+        Leases {
+            lessor: load_lessor(applied, checkpoint_ms),
+            access: access::LeaseAccessCache::default(),
+            next_ms: 0,
+            expired: VecDeque::new(),
+            revoking: 0,
+            waiting: BTreeMap::new(),
+        }
+    }
+
+    /// Replaces all leases with those of an installed database snapshot.
+    pub fn restore(&mut self, applied: &Applied, checkpoint_ms: Option<u64>) {
+        self.lessor = load_lessor(applied, checkpoint_ms);
+    }
+
+    /// Restarts the timer of a lease whose keepalive has to wait for apply, so that a slow entry
+    /// does not make the lease expire although its client renewed it in time.
+    pub fn extend_while_waiting(
+        &mut self,
+        now_ms: u64,
+        principal: &Principal,
+        id: i64,
+        applied: &Applied,
+    ) {
+        if access::check_renewal(principal, id, applied, &mut self.access).is_ok() {
+            self.lessor.renew(id, now_ms);
+        }
+    }
+
     /// Records that a lease revocation was applied or failed.
     pub fn revoke_done(&mut self) {
         self.revoking = self.revoking.saturating_sub(1);
@@ -71,15 +106,15 @@ impl<T> Member<T> {
         if self.leader_term.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
                 && let Err(e) =
-                    access::check_renewal(principal, r.id, &self.applied, &mut self.lease_access)
+                    access::check_renewal(principal, r.id, &self.applied, &mut self.leases.access)
             {
                 return Err((responder, e));
             }
-            self.out.push(Output::Forward { responder, principal: principal.clone(), request });
+            self.forward(responder, principal.clone(), request);
             return Ok(());
         }
-        if let (true, Request::LeaseKeepAlive(r)) =
-            (failpoint::mutant!("renewalUnconfirmed"), &request)
+        if failpoint::mutant!("renewalUnconfirmed")
+            && let Request::LeaseKeepAlive(r) = &request
         {
             self.keep_alive(responder, principal, r.id);
             return Ok(());
@@ -91,11 +126,11 @@ impl<T> Member<T> {
     /// index to be applied.
     pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: i64) {
         if let Err(e) =
-            access::check_renewal(principal, lease, &self.applied, &mut self.lease_access)
+            access::check_renewal(principal, lease, &self.applied, &mut self.leases.access)
         {
             return self.reply(responder, Err(e));
         }
-        match self.lessor.renew(lease, self.now_ms) {
+        match self.leases.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };
@@ -118,13 +153,13 @@ impl<T> Member<T> {
 
     fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: i64) {
         let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
-        self.out.push(Output::Forward { responder, principal, request });
+        self.forward(responder, principal, request);
     }
 
     /// Demotes the lessor after losing leadership. Keepalives that waited for a revocation are
     /// forwarded, because the new leader may keep their lease alive (etcd `demotec`).
     pub(super) fn demote_lessor(&mut self) {
-        self.lessor.demote();
+        self.leases.lessor.demote();
         self.leases.expired.clear();
         for (lease, waiting) in std::mem::take(&mut self.leases.waiting) {
             waiting.into_iter().for_each(|(responder, principal)| {
@@ -148,46 +183,44 @@ impl<T> Member<T> {
     ) {
         let ttl_request = Request::LeaseTimeToLive(*request);
         if self.leader_term.is_none() {
-            return self.out.push(Output::Forward {
-                responder,
-                principal: principal.clone(),
-                request: ttl_request,
-            });
+            return self.forward(responder, principal.clone(), ttl_request);
         }
         // Authorize again, because permissions may have changed since the request was admitted.
         if let Err(e) =
-            access::check_admission(principal, &ttl_request, &self.applied, &mut self.lease_access)
+            access::check_admission(principal, &ttl_request, &self.applied, &mut self.leases.access)
         {
             return self.reply(responder, Err(e));
         }
         failpoint::point!("beforeLookupWhenLeaseTimeToLive");
         let id = request.id;
         let header = Some(self.applied.header());
-        let response = match (self.applied.lease(id), self.lessor.time_to_live(id, self.now_ms)) {
-            (Some(lease), Some(ttl)) => {
-                let keys = if request.keys { lease.keys() } else { Vec::new() };
-                pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
-            }
-            _ => pb::LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: -1,
-                granted_ttl: 0,
-                keys: Vec::new(),
-            },
-        };
+        let response =
+            match (self.applied.lease(id), self.leases.lessor.time_to_live(id, self.now_ms)) {
+                (Some(lease), Some(ttl)) => {
+                    let keys = if request.keys { lease.keys() } else { Vec::new() };
+                    pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
+                }
+                _ => pb::LeaseTimeToLiveResponse {
+                    header,
+                    id,
+                    ttl: -1,
+                    granted_ttl: 0,
+                    keys: Vec::new(),
+                },
+            };
         self.reply(responder, Ok(Response::LeaseTimeToLive(response)));
     }
 
     pub(super) fn list_leases(&mut self, responder: T) -> Result<(), (T, api::Error)> {
-        let leases = self.lessor.leases().into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        let leases =
+            self.leases.lessor.leases().into_iter().map(|id| pb::LeaseStatus { id }).collect();
         let response = pb::LeaseLeasesResponse { header: Some(self.applied.header()), leases };
         self.reply(responder, Ok(Response::LeaseLeases(response)));
         Ok(())
     }
 
     pub(super) fn lease_revoked(&mut self, id: i64) {
-        self.lessor.revoke(id);
+        self.leases.lessor.revoke(id);
         for (responder, _) in self.leases.waiting.remove(&id).unwrap_or_default() {
             self.reply_keep_alive(responder, id, 0);
         }
@@ -202,7 +235,7 @@ impl<T> Member<T> {
         if self.now_ms >= self.leases.next_ms {
             self.leases.next_ms = self.now_ms + EXPIRY_INTERVAL_MS;
             let capacity = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
-            let expired = self.lessor.expired(self.now_ms, capacity);
+            let expired = self.leases.lessor.expired(self.now_ms, capacity);
             self.counters.leases_expired += expired.len() as u64;
             self.leases.expired.extend(expired);
             self.propose_checkpoints();
@@ -219,7 +252,7 @@ impl<T> Member<T> {
         {
             // While the lease was queued, a client may have revoked it and granted a new one with
             // the same ID.
-            if !self.lessor.is_expired(id, self.now_ms) {
+            if !self.leases.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
             // If unapplied entries revoke and regrant this ID, a later revocation would hit the new
@@ -253,7 +286,7 @@ impl<T> Member<T> {
     }
 
     fn propose_checkpoints(&mut self) {
-        let due = self.lessor.checkpoints_due(self.now_ms);
+        let due = self.leases.lessor.checkpoints_due(self.now_ms);
         for batch in due.chunks(CHECKPOINT_BATCH) {
             let checkpoints = batch
                 .iter()

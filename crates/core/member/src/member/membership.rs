@@ -4,8 +4,9 @@
 //! (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when
 //! it is applied.
 
-use super::events::{duration_text, hex};
-use super::{Member, Output, request_timeout_ms};
+use super::events::hex;
+use super::proposals::Held;
+use super::{Member, request_timeout_ms};
 use crate::{Principal, Request, Response};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
@@ -21,6 +22,10 @@ pub(super) const READY_PERCENT: u64 = 90;
 /// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would
 /// wait forever for a change that raft dropped.
 const CHANGE_TIMEOUT_MS: u64 = 60_000;
+
+/// The error for a leadership transfer that did not finish (etcd `ErrTimeoutLeaderTransfer`).
+pub(super) const TRANSFER_TIMED_OUT: &str =
+    "etcdserver: request timed out, leader transfer took too long";
 
 /// A client request that waits for its membership change to be applied.
 #[derive(Debug)]
@@ -83,6 +88,11 @@ impl<T> Default for Membership<T> {
 }
 
 impl<T> Membership<T> {
+    /// Returns the time at which each connected peer became active.
+    pub(super) fn active_since(&self) -> &BTreeMap<u64, u64> {
+        &self.active_since
+    }
+
     /// Returns whether a client waits for conf change `id`, and its deadline has passed.
     pub(super) fn is_overdue(&self, id: u64, now_ms: u64) -> bool {
         self.waiting.get(&id).is_some_and(|pending| pending.deadline_ms <= now_ms)
@@ -180,11 +190,7 @@ impl<T> Member<T> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
             let request = Request::MemberPromote(pb::MemberPromoteRequest { id });
-            self.out.push(Output::Forward {
-                responder: promotion.responder,
-                principal: promotion.principal,
-                request,
-            });
+            self.forward(promotion.responder, promotion.principal, request);
             return Ok(());
         }
         let has_started = self.raft.progress().any(|(peer, p)| peer == id && p.match_index > 0)
@@ -242,7 +248,7 @@ impl<T> Member<T> {
             true => self.raft.propose_conf_change(&change).is_ok(),
             // Hold at most one change. The leader would accept only the first, and each passed the
             // quorum checks without the others.
-            false => self.hold_change(&change),
+            false => self.proposals.hold(Held::Change(Box::new(change.clone()))),
         };
         if !accepted {
             self.reject_change(change.id, api::Error::Other("raft proposal dropped".into()));
@@ -396,7 +402,7 @@ impl<T> Member<T> {
     fn change_response(&self, kind: ChangeKind) -> Response {
         // As in Go etcd, membership responses have no revision in the header.
         let header = Some(pb::ResponseHeader { revision: 0, ..self.applied.header() });
-        let members = self.store.members();
+        let members = self.applied.members();
         match kind {
             ChangeKind::Add(id) => {
                 let member = members.iter().find(|m| m.id == id).cloned();
@@ -443,12 +449,7 @@ impl<T> Member<T> {
         if !self.voters().iter().any(|m| m.id == target) {
             return Err((responder, api::Error::BadLeaderTransferee));
         }
-        tracing::info!(
-            local_member_id = hex(self.member_id),
-            current_leader_member_id = hex(self.member_id),
-            transferee_member_id = hex(target),
-            "leadership transfer starting"
-        );
+        self.log_transfer_started(target);
         if target != self.member_id {
             self.raft.transfer_leader(target);
         }
@@ -468,21 +469,9 @@ impl<T> Member<T> {
         for PendingTransfer { responder, target, deadline_ms } in done {
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
-                false => Err(api::Error::Other(
-                    "etcdserver: request timed out, leader transfer took too long".into(),
-                )),
+                false => Err(api::Error::Other(TRANSFER_TIMED_OUT.into())),
             };
-            let local_member_id = hex(self.member_id);
-            match &result {
-                Ok(_) => tracing::info!(
-                    local_member_id,
-                    old_leader_member_id = local_member_id,
-                    new_leader_member_id = hex(target),
-                    took = duration_text(now_ms + request_timeout_ms(&self.config) - deadline_ms),
-                    "leadership transfer finished"
-                ),
-                Err(error) => tracing::warn!(local_member_id, %error, "leadership transfer failed"),
-            }
+            self.log_transfer_ended(target, deadline_ms - request_timeout_ms(&self.config));
             self.reply(responder, result);
         }
     }

@@ -1,8 +1,8 @@
 //! The member state machine. It owns raft, pending client requests, lease timers and all other
 //! decisions that must be serialized.
 //!
-//! [`Member::call`] admits a request and [`Member::tick`] advances the clock. [`Member::step`]
-//! moves queued work through append, commit and apply, and puts the results in the outbox.
+//! The runtime drives it through [`Member::handle`] and [`Member::step`]; see `event_loop.rs`.
+//! [`Member`] itself only coordinates: each queue and timer belongs to one of its components.
 //! Invariants:
 //!
 //! * Entries are applied only when committed **and** locally durable, so consistent index ≤ last
@@ -14,44 +14,50 @@
 //!   check the expiry again.
 
 mod admit;
+mod apply;
+mod backpressure;
 mod boot;
 mod compaction;
+mod disk_space;
+mod event_loop;
 mod events;
 mod flush;
 mod force;
+mod forward;
 mod held;
 mod install;
+mod leadership;
 mod leases;
+mod lifecycle;
 mod member_set;
 mod membership;
 mod peers;
-mod pending;
+mod proposals;
+mod read_index;
+mod ready;
 mod replies;
 mod stats;
-mod step;
 mod verify;
 mod versions;
 
 pub use admit::APPLY_GAP_MAX;
+pub use apply::{ApplyDone, ApplyJob};
 pub use boot::{BootConfig, InitialCluster, InitialMember};
+pub use event_loop::{Effects, Input, Output};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
+pub use forward::ForwardAttempt;
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
-pub use pending::Outcome;
+pub use proposals::Outcome;
 pub use stats::{Counters, MemberStats};
 pub use verify::Verify;
 
-use crate::autocompact::{AutoCompactor, Policy};
-use crate::{
-    Fatal, IdGenerator, Principal, Request, TokenChange, WalSynced, WalTask, WalWriter, access,
-};
-use api::raft::Message;
+use crate::autocompact::Policy;
+use crate::{IdGenerator, Principal, Request, WalTask};
 use flush::FlushState;
-use pending::{Internal, Pending, Waiter};
+use proposals::{Internal, Proposals, Waiter};
 use raft::RawNode;
-use std::collections::VecDeque;
 use std::sync::Arc;
-use store::lessor::Lessor;
-use store::{Applied, Change, Store};
+use store::Applied;
 
 /// Configuration of a member. Times are in milliseconds.
 #[derive(Clone, Debug)]
@@ -131,6 +137,15 @@ pub struct Tuning {
     /// Maximum number of keys that a request deletes before the member yields to peers and clients.
     /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
+    /// Bytes of writes that are admitted during any backend flush before backpressure delays them.
+    /// It has no flag; simulations lower it.
+    pub stall_bytes: usize,
+    /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
+    /// lower it.
+    pub stall_entries: u64,
+    /// Shortens the first election once two peers are connected
+    /// (`--initial-election-tick-advance`).
+    pub initial_election_tick_advance: bool,
 }
 
 impl Default for Tuning {
@@ -145,69 +160,16 @@ impl Default for Tuning {
             drop_v2_data: false,
             // Deleting this many keys takes about 20 ms.
             deletes_per_step: 10_000,
+            stall_bytes: backpressure::MIN_BYTE_BUDGET,
+            stall_entries: backpressure::UNAPPLIED_MAX,
+            initial_election_tick_advance: true,
         }
     }
-}
-
-/// An action that the runtime must carry out for the member. Outputs must be handled in order.
-#[derive(Debug)]
-pub enum Output<T> {
-    /// Send this result to the caller of a request.
-    Reply { responder: T, result: Outcome },
-    /// Run this read on the latest published [`Applied`], which is recent enough for it, after
-    /// authorizing it with [`crate::access::check_read`].
-    Read { responder: T, principal: Principal, request: Request },
-    /// A batch of entries was applied. The new state must reach readers before the replies that
-    /// follow are sent, and the watch hub before the next batch.
-    Published { applied: Arc<Applied>, changes: Vec<Change> },
-    /// Run the job on a background thread and pass the result to [`Member::on_flush_done`].
-    Flush(Box<FlushJob>),
-    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
-    /// to the caller.
-    Snapshot { responder: T },
-    /// The member has published its name and client URLs and is ready to serve clients.
-    Serving,
-    /// Send `message` to the peer with a database snapshot of `applied`, then call
-    /// `Member::report_snapshot`.
-    SendSnapshot { message: Message, applied: Arc<Applied> },
-    /// A database snapshot from the leader replaced the local backend. Watchers have missed the
-    /// events in between.
-    Replaced { applied: Arc<Applied> },
-    /// Fetch the versions of all peers and pass them to [`Member::peer_versions`].
-    FetchVersions,
-    /// Forward this request to the leader, because only the leader can serve it.
-    Forward { responder: T, principal: Principal, request: Request },
-    /// Simple auth tokens were assigned or invalidated.
-    Tokens(TokenChange),
-    /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
-    MembersChanged,
-    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its
-    /// peers learn of the removal.
-    Removed,
-    /// A message to log for the operator.
-    Note(String),
-    /// A log line from raft.
-    RaftLog(raft::LogLine),
 }
 
 /// Returns the default server-side request timeout: 5 s plus two election timeouts.
 fn request_timeout_ms(config: &Config) -> u64 {
     5000 + 2 * config.tick_ms * config.election_ticks
-}
-
-/// A linearizable read that is waiting for its read index to be confirmed and applied.
-struct PendingRead<T> {
-    responder: T,
-    principal: Principal,
-    request: Request,
-    deadline_ms: u64,
-}
-
-/// A batch of reads that share one outstanding ReadIndex request.
-struct ReadBatch<T> {
-    context: u64,
-    sent_ms: u64,
-    reads: Vec<PendingRead<T>>,
 }
 
 /// One member of a cluster. `T` is the responder: an opaque handle that the runtime uses to deliver
@@ -216,93 +178,71 @@ pub struct Member<T> {
     config: Config,
     member_id: u64,
     cluster_id: u64,
-    raft: RawNode,
-    membership: membership::Membership<T>,
-    /// Offset that converts the runtime's monotonic clock to milliseconds since the Unix epoch.
-    wall_offset_ms: u64,
-    /// Outgoing raft messages for peers.
-    messages: Vec<Message>,
-    leadership: peers::Leadership,
-    stall: peers::DiskMonitor,
-    wal_tasks: Vec<WalTask>,
-    /// WAL sync results that wait to be processed until a database snapshot is installed.
-    deferred_syncs: VecDeque<WalSynced>,
-    /// Bytes of entries accepted from the leader while a database snapshot is being installed.
-    deferred_bytes: usize,
     files: install::Files,
-    snapshots: install::OutgoingSnapshots,
-    /// Whether the WAL has space for requests that add data.
-    wal_has_space: bool,
-    /// Whether the next WAL segment could be preallocated.
-    wal_has_next_segment: bool,
-    /// Bytes guaranteed to fit in the WAL, as of the last sync.
-    wal_free_bytes: u64,
-    /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until
-    /// more than this is free.
-    wal_free_at_reject: u64,
-    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal
-    /// could then not be applied here, so its client would get no response.
-    wal_dropped_entries: bool,
-    /// Bytes of entries queued for the WAL writer and not yet synced.
-    wal_inflight_bytes: u64,
-    /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
-    wal_reserved_bytes: u64,
-    /// Whether the disk had enough space the last time a backend flush was due.
-    backend_has_space: bool,
-    store: Store,
-    /// Batches of entries that are committed but not yet applied.
-    committed: VecDeque<Message>,
-    /// Number of entries already applied from the first batch in `committed`.
-    apply_offset: usize,
-    /// The result of a flush job that finished while an entry was partially applied. It is
-    /// processed once the entry is complete.
-    finished_job: Option<Box<FlushDone>>,
-    applied: Arc<Applied>,
-    lease_access: access::LeaseAccessCache,
-    ids: IdGenerator,
+    phase: lifecycle::Phase,
     now_ms: u64,
     next_tick_ms: u64,
-    pending: Pending<T>,
-    held: held::HeldProposals,
-    reads_waiting: Vec<PendingRead<T>>,
-    reads_inflight: VecDeque<ReadBatch<T>>,
-    reads_confirmed: VecDeque<(u64, Vec<PendingRead<T>>)>,
-    lessor: Lessor,
-    leases: leases::LeaseExpiry<T>,
-    compactor: Option<AutoCompactor>,
-    compaction: compaction::CompactionState<T>,
-    flush: FlushState<T>,
-    versions: versions::Versions,
+    /// Offset that converts the runtime's monotonic clock to milliseconds since the Unix epoch.
+    wall_offset_ms: u64,
+
+    // Consensus.
+    raft: RawNode,
     /// The term in which this member is the leader, as of the last `update_leadership` call; `None`
     /// if it is not the leader.
     leader_term: Option<u64>,
-    stopping: bool,
     /// A commit index from the leader that is beyond the local log, which means that acknowledged
     /// entries were lost.
     lost_commit: Option<u64>,
-    /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
-    next_invalid_entry_warning_ms: u64,
+    leadership: leadership::Leadership,
+    membership: membership::Membership<T>,
+    versions: versions::Versions,
+
+    // Requests in progress.
+    ids: IdGenerator,
+    backpressure: backpressure::Backpressure<crate::Call<T>>,
+    proposals: Proposals<T>,
+    reads: read_index::ReadIndexQueue<T>,
+    forwarder: forward::Forwarder<T>,
+    leases: leases::Leases<T>,
+
+    // Storage.
+    apply: apply::ApplyQueue,
+    /// The latest published state. It lacks the entries of a running apply job.
+    applied: Arc<Applied>,
+    flush: FlushState<T>,
+    compaction: compaction::CompactionState<T>,
+    space: disk_space::DiskSpace,
+    stall: peers::DiskMonitor,
+    install: install::SnapshotInstall,
+    snapshots: install::OutgoingSnapshots,
+
+    // Output.
     counters: Counters,
     events: events::EventLog,
-    out: Vec<Output<T>>,
+    out: Effects<T>,
 }
 
 impl<T> Member<T> {
-    /// Returns when [`Member::tick`] should be called next, in milliseconds of the runtime's
-    /// monotonic clock.
+    /// Returns when [`Member::step`] must be called next even without input, in milliseconds of the
+    /// runtime's monotonic clock.
     pub fn next_tick_ms(&self) -> u64 {
+        if self.phase == lifecycle::Phase::Stopping {
+            return self.now_ms + self.config.tick_ms;
+        }
         if self.has_backlog() {
             return self.now_ms;
         }
-        self.next_tick_ms.min(self.compaction_due_ms()).max(self.now_ms)
+        let due_ms = self.compaction_due_ms().min(self.forwarder.next_retry_ms());
+        self.next_tick_ms.min(due_ms).max(self.now_ms)
     }
 
-    /// Returns whether work remains for another `step`: expired leases, a raft `Ready` or committed
-    /// entries.
+    /// Returns whether work remains for another step: expired leases, a raft `Ready`, committed
+    /// entries or delayed writes.
     pub fn has_backlog(&self) -> bool {
         self.leader_term.is_some() && self.leases.can_revoke()
             || self.raft.has_ready()
-            || !self.committed.is_empty()
+            || self.apply.has_work()
+            || self.backpressure.has_ready(self.now_ms)
     }
 
     /// Advances the clock to `now_ms` and runs the timers that are due.
@@ -324,28 +264,27 @@ impl<T> Member<T> {
         if ticks > 0 {
             self.prune_held();
             self.expire_waiters();
-            self.tick_leadership();
+            self.leadership.observe(self.now_ms, self.raft.leader());
             self.tick_stall();
             self.tick_membership();
             self.complete_transfers();
-            self.tick_reads();
             self.tick_leases();
             self.tick_versions();
             self.tick_purge();
             self.tick_log_compaction();
             self.tick_autocompaction();
             self.tick_events();
-            if !self.wal_has_space {
-                self.wal_tasks.push(WalTask::CheckSpace);
+            if self.space.is_wal_full() {
+                self.out.wal_tasks.push(WalTask::CheckSpace);
             }
         }
         self.tick_compaction();
     }
 
-    /// Returns whether an entry is partially applied. None of its changes are visible in the
-    /// published state.
+    /// Returns whether an apply job is running or an entry is partially applied. None of their
+    /// changes are visible in the published state.
     pub fn is_mid_apply(&self) -> bool {
-        self.store.has_partial_apply()
+        !self.apply.is_idle()
     }
 
     /// Returns the latest applied state that was published to readers.
@@ -376,65 +315,29 @@ impl<T> Member<T> {
 
     /// Returns the number of pending proposals and queued linearizable reads.
     pub fn waiting(&self) -> usize {
-        self.pending.len() + self.reads_waiting.len()
+        self.proposals.len() + self.reads.waiting()
     }
 
-    /// Sets whether watch events include previous values. Enable it while any watcher requests
-    /// them.
-    pub fn set_capture_prev(&mut self, on: bool) {
-        self.store.set_capture_prev(on);
+    /// Returns the responders of the requests that the next step starts to forward to the leader.
+    pub fn new_forwards(&self) -> impl Iterator<Item = &T> {
+        self.forwarder.new_responders()
+    }
+
+    /// Queues a request that only the leader can serve.
+    fn forward(&mut self, responder: T, principal: Principal, request: Request) {
+        self.forwarder.push(forward::PendingForward {
+            responder,
+            principal,
+            request,
+            auth_revision: self.applied.auth().revision(),
+            deadline_ms: self.now_ms + request_timeout_ms(&self.config),
+        });
     }
 
     /// Moves the outputs produced since the last call to `into`, in order.
     pub fn take_outputs(&mut self, into: &mut Vec<Output<T>>) {
         self.log_elections();
-        into.append(&mut self.out);
-    }
-
-    /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
-    ///
-    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next
-    /// start replays the missing changes from the WAL.
-    ///
-    /// # Errors
-    /// The disk failed.
-    pub fn stop(mut self, wal: WalWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
-        self.halt(into)?;
-        wal.close()
-    }
-
-    /// Performs [`Member::stop`] without closing the WAL.
-    fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
-        self.stopping = true;
-        let waiters = self.pending.drain();
-        for responder in waiters.into_iter().filter_map(Waiter::into_responder) {
-            self.reply(responder, Err(api::Error::Stopped));
-        }
-        let inflight = std::mem::take(&mut self.reads_inflight)
-            .into_iter()
-            .flat_map(|inflight| inflight.reads);
-        let confirmed =
-            std::mem::take(&mut self.reads_confirmed).into_iter().flat_map(|(_, reads)| reads);
-        let queued = std::mem::take(&mut self.reads_waiting);
-        for read in inflight.chain(confirmed).chain(queued) {
-            self.reply(read.responder, Err(api::Error::Stopped));
-        }
-        for responder in self
-            .leases
-            .drain()
-            .into_iter()
-            .chain(self.compaction.drain())
-            .chain(self.flush.drain())
-            .chain(self.membership.drain())
-        {
-            self.reply(responder, Err(api::Error::Stopped));
-        }
-        into.append(&mut self.out);
-        if !self.is_flushing() {
-            self.final_flush()?;
-            into.append(&mut self.out);
-        }
-        Ok(())
+        into.append(&mut self.out.outputs);
     }
 
     fn reply(&mut self, responder: T, result: Outcome) {
@@ -459,19 +362,13 @@ impl<T> Member<T> {
     }
 
     fn expire_waiters(&mut self) {
-        let expired = self.pending.expire(self.now_ms);
+        let expired = self.proposals.expire(self.now_ms);
         if !expired.is_empty() {
             let e =
                 self.timeout_error(self.now_ms.saturating_sub(request_timeout_ms(&self.config)));
             expired.into_iter().for_each(|waiter| self.fail_proposal(waiter, e.clone()));
         }
-        let now = self.now_ms;
-        let mut timed_out = Vec::new();
-        let inflight = self.reads_inflight.iter_mut().map(|inflight| &mut inflight.reads);
-        let confirmed = self.reads_confirmed.iter_mut().map(|(_, reads)| reads);
-        for queue in inflight.chain(confirmed).chain(std::iter::once(&mut self.reads_waiting)) {
-            timed_out.extend(queue.extract_if(.., |r| r.deadline_ms <= now));
-        }
+        let timed_out = self.reads.remove_if(|read| read.deadline_ms <= self.now_ms);
         self.counters.reads_failed += timed_out.len() as u64;
         if !timed_out.is_empty() {
             tracing::warn!(
@@ -479,8 +376,8 @@ impl<T> Member<T> {
                 "timed out waiting for read index response (local node might have slow network)"
             );
         }
-        for read in timed_out {
-            self.reply(read.responder, Err(api::Error::Timeout));
+        for responder in timed_out {
+            self.reply(responder, Err(api::Error::Timeout));
         }
     }
 }

@@ -5,23 +5,12 @@
 //! appends that are not yet synced locally. Messages that require durability (votes and
 //! acknowledgments) appear there only after the WAL writer has synced.
 
+use super::lifecycle::Phase;
 use super::{Member, Output};
 use crate::wal_writer;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::wire;
 use store::validate;
-
-/// Tracks leader changes and periods without a leader.
-#[derive(Debug, Default)]
-pub struct Leadership {
-    /// Time since which no leader has been known, in milliseconds of the runtime's clock.
-    lost_ms: Option<u64>,
-    /// ID of the leader in the last leader change log message; 0 for none.
-    last_logged: u64,
-    /// ID of the last known leader, which was first seen at `elected_ms`.
-    last: u64,
-    elected_ms: u64,
-}
 
 /// State for detecting and reacting to a stalled or full disk.
 #[derive(Debug, Default)]
@@ -66,10 +55,10 @@ impl<T> Member<T> {
     /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that
     /// a later one supersedes.
     pub fn take_messages(&mut self) -> Vec<Message> {
-        if !self.messages.is_empty() && self.leader_term.is_none() {
+        if !self.out.messages.is_empty() && self.leader_term.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
         }
-        std::mem::take(&mut self.messages)
+        std::mem::take(&mut self.out.messages)
     }
 
     /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
@@ -80,10 +69,10 @@ impl<T> Member<T> {
         if message.to == self.member_id {
             // Errors such as stale storage responses and dropped proposals are normal in raft.
             let _refused = self.raft.step(message);
-        } else if message.to != 0 && !self.store.is_removed(message.to) {
+        } else if message.to != 0 && !self.applied.is_removed(message.to) {
             match message.kind {
                 MessageType::MsgSnap => self.queue_snapshot(message),
-                _ => self.messages.push(message),
+                _ => self.out.messages.push(message),
             }
         }
     }
@@ -116,12 +105,17 @@ impl<T> Member<T> {
         // since become the leader.
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let from_self = message.from == self.member_id && !forwarded;
-        let misaddressed = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
+        
         // Raft trusts messages from the IDs of its local storage threads.
         let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD).contains(&message.from);
+        
+        let mut misaddressed = message.to != self.member_id;
+        if failpoint::mutant!("strayMessageTaken") {
+            misaddressed = false;
+        }
         let invalid = misaddressed || from_self || from_reserved_id;
         if invalid
-            || self.stopping
+            || self.phase == Phase::Stopping
             || self.applied.is_removed(message.from)
             || !self.has_valid_entries(&message)
         {
@@ -154,8 +148,9 @@ impl<T> Member<T> {
             return true;
         }
         let Err(e) = message.entries.iter().try_for_each(store::check_entry) else { return true };
-        if self.now_ms >= self.next_invalid_entry_warning_ms {
-            self.next_invalid_entry_warning_ms = self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
+        if self.now_ms >= self.events.next_invalid_entry_warning_ms {
+            self.events.next_invalid_entry_warning_ms =
+                self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
             tracing::warn!(
                 "local-member-id" = format!("{:x}", self.member_id),
                 "remote-peer-id" = format!("{:x}", message.from),
@@ -178,7 +173,7 @@ impl<T> Member<T> {
         // Forwarded proposals are subject to the same disk and memory limits as local ones.
         let over_memory_limit = || self.uncommitted_bytes() > self.config.max_unwritten_bytes;
         if message.kind == MessageType::MsgProp
-            && (!self.has_space() && !message.entries.iter().all(adds_no_data)
+            && (!self.space.has_space() && !message.entries.iter().all(adds_no_data)
                 || over_memory_limit())
         {
             return false;
@@ -187,12 +182,9 @@ impl<T> Member<T> {
         // the reserved WAL space.
         let is_attributes =
             || message.kind == MessageType::MsgProp && message.entries.iter().all(sets_attributes);
-        let fits = self.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
+        let fits = self.space.reserve_wal_space(wal_writer::max_encoded_size(&message.entries));
         if message.kind == MessageType::MsgApp {
-            // An append that follows dropped entries leaves a gap, so the member is still behind
-            // even if it fits.
-            let contiguous = message.index <= self.raft.last_index();
-            self.wal_dropped_entries = !fits || self.wal_dropped_entries && !contiguous;
+            self.space.on_leader_append(fits, message.index <= self.raft.last_index());
         }
         if !fits && !is_attributes() {
             // With a full WAL this member cannot catch up soon, so start serving from the state
@@ -203,35 +195,7 @@ impl<T> Member<T> {
             return false;
         }
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        let accepted = self.deferred_syncs.is_empty()
-            || self.deferred_bytes + bytes <= self.config.max_unwritten_bytes;
-        if accepted && !self.deferred_syncs.is_empty() {
-            self.deferred_bytes += bytes;
-        }
-        accepted
-    }
-
-    /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment
-    /// on a full disk would be fatal.
-    ///
-    /// After a failure, puts are rejected until the free space grows. The remaining space is kept
-    /// for requests such as deletes and compactions.
-    pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
-        let accepted =
-            self.wal_inflight_bytes + self.wal_reserved_bytes + bytes <= self.wal_free_bytes;
-        match accepted {
-            true => self.wal_reserved_bytes += bytes,
-            false => {
-                (self.wal_has_space, self.wal_free_at_reject) =
-                    (false, self.wal_free_bytes.max(self.wal_free_at_reject))
-            }
-        }
-        accepted
-    }
-
-    /// Reports that the transport could not reach `peer`, so in-flight messages are probably lost.
-    pub fn report_unreachable(&mut self, peer: u64) {
-        self.raft.report_unreachable(peer);
+        self.install.admit(bytes, self.config.max_unwritten_bytes)
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.
@@ -267,11 +231,13 @@ impl<T> Member<T> {
     /// member is the only member, is the leader and has applied its whole log. The result is valid
     /// until the member's next input.
     pub fn can_skip_read_index(&self) -> bool {
-        let is_alone = self.is_single_member() || failpoint::mutant!("readAtRestWithPeers");
-        is_alone
-            && self.leader_term.is_some()
-            && !self.stopping
-            && self.applied.index() == self.raft.last_index()
+        let is_current_leader = self.leader_term.is_some()
+            && self.phase != Phase::Stopping
+            && self.applied.index() == self.raft.last_index();
+        if failpoint::mutant!("readAtRestWithPeers") {
+            return is_current_leader;
+        }
+        is_current_leader && self.is_single_member()
     }
 
     /// Returns whether this member is the only member of its cluster, as of the newest applied
@@ -281,16 +247,16 @@ impl<T> Member<T> {
     /// that voter is the other member, which can elect itself and accept writes.
     pub(super) fn is_single_member(&self) -> bool {
         let conf = self.applied.conf_state();
-        let is_sole_voter = conf.voters == [self.member_id]
-            || failpoint::mutant!("soleVoterIsAnother") && conf.voters.len() == 1;
-        is_sole_voter && conf.learners.is_empty()
+        if failpoint::mutant!("soleVoterIsAnother") {
+            return conf.voters.len() == 1 && conf.learners.is_empty();
+        }
+        conf.voters == [self.member_id] && conf.learners.is_empty()
     }
 
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
         let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-        self.raft.leader() == 0
-            && self.leadership.lost_ms.is_some_and(|lost_ms| self.now_ms - lost_ms >= timeout_ms)
+        self.raft.leader() == 0 && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
     }
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
@@ -298,38 +264,19 @@ impl<T> Member<T> {
         self.log_raft();
         let status = self.raft.basic_status();
         let (local_id, term) = (self.member_id, status.hard_state.term);
-        let (leader, before) = (status.leader, self.leadership.last_logged);
-        if leader == before {
-            return;
-        }
-        let change = match (before, leader) {
-            (0, _) => format!("elected leader {leader:x}"),
-            (_, 0) => format!("lost leader {before:x}"),
-            _ => format!("changed leader from {before:x} to {leader:x}"),
-        };
+        let Some(change) = self.leadership.take_change(status.leader) else { return };
         let text = format!("raft.node: {local_id:x} {change} at term {term}");
         self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
-        self.leadership.last_logged = leader;
-    }
-
-    /// Records the time at which a new leader is first seen.
-    pub(super) fn record_leader(&mut self) {
-        let leader = self.raft.leader();
-        if leader != 0 && leader != self.leadership.last {
-            (self.leadership.last, self.leadership.elected_ms) = (leader, self.now_ms);
-        }
     }
 
     /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd
     /// `parseProposeCtxErr`).
     pub(super) fn timeout_error(&self, since_ms: u64) -> api::Error {
-        let (elected_ms, leader) = (self.leadership.elected_ms, self.raft.leader());
-        let lost_ms =
-            elected_ms.saturating_sub(2 * self.config.tick_ms * self.config.election_ticks);
-        if since_ms > lost_ms && since_ms < elected_ms {
+        let election_ms = self.config.tick_ms * self.config.election_ticks;
+        if self.leadership.was_elected_within(since_ms, 2 * election_ms) {
             return api::Error::TimeoutDueToLeaderFail;
         }
-        let connected = match leader {
+        let connected = match self.raft.leader() {
             0 => true,
             local_id if local_id == self.member_id => {
                 let members = self.applied.members();
@@ -370,7 +317,7 @@ impl<T> Member<T> {
     /// fits, so that old segments can be deleted. A leader that must reject puts transfers
     /// leadership, because other members may still have space.
     fn tick_disk_space(&mut self) {
-        if self.wal_has_space && self.wal_has_next_segment {
+        if !self.space.is_wal_low() {
             self.stall.snapshot_forced = false;
         } else if !self.stall.snapshot_forced && self.applied.index() > self.flush.snapshot_index {
             self.stall.snapshot_forced = true;
@@ -378,11 +325,11 @@ impl<T> Member<T> {
         }
         // Poll the free space here, because no flush would check it while there is nothing to
         // write.
-        if !self.backend_has_space && self.flush.retry_at_ms.is_none() {
-            self.backend_has_space = self.has_space_for_flush();
+        if self.space.is_backend_full() && self.flush.retry_at_ms.is_none() {
+            self.space.set_backend_has_space(self.has_space_for_flush());
         }
         if self.leader_term.is_some()
-            && !self.has_space()
+            && !self.space.has_space()
             && self.now_ms >= self.stall.next_transfer_ms
         {
             let timeout_ms = self.config.tick_ms * self.config.election_ticks;
@@ -412,17 +359,11 @@ impl<T> Member<T> {
         self.raft.transfer_leader(target);
     }
 
-    /// Tracks how long this member has been without a leader.
-    pub(super) fn tick_leadership(&mut self) {
-        let lost_ms = self.leadership.lost_ms.unwrap_or(self.now_ms);
-        self.leadership.lost_ms = (self.raft.leader() == 0).then_some(lost_ms);
-    }
-
     /// Notifies the runtime of a membership change, so that it updates the transport or stops this
     /// member if it was removed.
     pub(super) fn members_changed(&mut self) {
         self.drop_snapshots_for_removed();
-        self.out.push(match self.store.is_removed(self.member_id) {
+        self.out.push(match self.applied.is_removed(self.member_id) {
             true => Output::Removed,
             false => Output::MembersChanged,
         });

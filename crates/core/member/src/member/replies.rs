@@ -1,23 +1,30 @@
 //! Handles the results of applied entries: client responses, and side effects on leases, tokens and
 //! versions.
 
-use super::{Internal, Member, Output, Waiter, events};
-use crate::{Fatal, Response, TokenChange};
+use super::apply::EntryResult;
+use super::{Internal, Member, Waiter, events};
+use crate::Response;
 use api::pb::etcdserverpb as pb;
 use api::version::Version;
+use store::ApplyResult;
 use store::{Effect, Reply};
 
 impl<T> Member<T> {
-    /// Completes pending proposal `id` with the result of applying it.
-    pub(super) fn complete_proposal(&mut self, id: u64, reply: Result<Reply, api::Error>) {
-        let waiter = self.pending.take(id);
-        if reply == Err(api::Error::NoSpace) && !self.store.has_alarm(pb::AlarmType::Nospace) {
+    /// Carries out the side effects of an applied entry, and completes its pending proposal.
+    pub(super) fn complete_entry(&mut self, entry: EntryResult) {
+        let ApplyResult { request_id, reply, effects, .. } = entry.result;
+        self.handle_effects(effects);
+        let Some(id) = request_id else { return };
+        let waiter = self.proposals.take(id);
+        if entry.needs_alarm {
             return self.raise_nospace(waiter.and_then(Waiter::into_responder));
         }
         match waiter {
             None => {}
             Some(Waiter::Client(responder)) => self.respond(responder, reply),
-            Some(Waiter::Physical(responder)) => self.respond_physical(responder, reply),
+            Some(Waiter::Physical(responder)) => {
+                self.respond_physical(responder, entry.compact_revision, reply)
+            }
             Some(Waiter::NoSpace(responder)) => self.reply(responder, Err(api::Error::NoSpace)),
             Some(Waiter::Renew(responder, principal, lease)) => match reply {
                 // Renew again, because leadership may have changed or the lease may have expired in
@@ -46,11 +53,13 @@ impl<T> Member<T> {
 
     /// Responds to a physical Compact request once the deletions are durable, even if the result is
     /// `Compacted`.
-    fn respond_physical(&mut self, responder: T, reply: Result<Reply, api::Error>) {
+    fn respond_physical(&mut self, responder: T, revision: i64, reply: Result<Reply, api::Error>) {
         match reply {
-            Ok(Reply::Compact { response, .. }) => self.await_compaction(responder, Ok(response)),
+            Ok(Reply::Compact { response, .. }) => {
+                self.compaction.wait_for(revision, responder, Ok(response))
+            }
             Err(api::Error::Compacted) if self.is_compacting() => {
-                self.await_compaction(responder, Err(api::Error::Compacted));
+                self.compaction.wait_for(revision, responder, Err(api::Error::Compacted));
             }
             other => self.respond(responder, other),
         }
@@ -110,14 +119,14 @@ impl<T> Member<T> {
             }
             Internal::Compaction(revision) => {
                 let done = matches!(reply, Ok(_) | Err(api::Error::Compacted));
-                if let (true, Some(compactor)) = (done, &mut self.compactor) {
+                if let (true, Some(compactor)) = (done, &mut self.compaction.auto) {
                     compactor.compacted(revision, self.now_ms);
                 }
                 self.log_auto_compaction_ended(revision, reply.as_ref().err().filter(|_| !done));
             }
             Internal::ClusterVersion => {
                 if let (Ok(Reply::ClusterVersion), Some(version)) =
-                    (reply, self.store.cluster_version().and_then(Version::parse))
+                    (reply, self.applied.cluster_version().and_then(Version::parse))
                 {
                     tracing::info!(
                         cluster_version = events::minor_text(version),
@@ -129,33 +138,25 @@ impl<T> Member<T> {
         }
     }
 
-    pub(super) fn handle_effects(&mut self, effects: Vec<Effect>) -> Result<(), Fatal> {
+    fn handle_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::LeaseGranted { id, ttl } => self.lessor.grant(id, ttl, self.now_ms),
+                Effect::LeaseGranted { id, ttl } => self.leases.lessor.grant(id, ttl, self.now_ms),
                 Effect::LeaseRevoked { id } => self.lease_revoked(id),
                 Effect::LeaseCheckpointed { id, remaining } => {
-                    self.lessor.checkpointed(id, remaining)
+                    self.leases.lessor.checkpointed(id, remaining)
                 }
                 Effect::AlarmsChanged => {}
-                Effect::TokenAssigned { user, token, auth_revision } => {
-                    self.emit_token_change(TokenChange::Assigned { user, token, auth_revision });
-                }
-                Effect::UserTokensInvalidated { user } => {
-                    self.emit_token_change(TokenChange::UserInvalidated { user })
-                }
-                Effect::AllTokensInvalidated => self.emit_token_change(TokenChange::AllInvalidated),
+                // Token changes were emitted before the state was published.
+                Effect::TokenAssigned { .. }
+                | Effect::UserTokensInvalidated { .. }
+                | Effect::AllTokensInvalidated => {}
                 Effect::ClusterVersionChanged { from, to } => {
                     self.cluster_version_changed(from.as_deref(), &to)
                 }
                 Effect::EmptyEntry { term } => self.on_empty_entry(term),
             }
         }
-        Ok(())
-    }
-
-    fn emit_token_change(&mut self, change: TokenChange) {
-        self.out.push(Output::Tokens(change));
     }
 
     /// Promotes the lessor, which restarts all lease timers, when the leader's first no-op entry is
@@ -165,14 +166,16 @@ impl<T> Member<T> {
     /// lease whose revocation is already proposed, and lose it immediately.
     fn on_empty_entry(&mut self, term: u64) {
         self.update_leadership();
-        if self.leader_term == Some(term) && !self.lessor.is_primary() {
-            self.lessor.promote(self.now_ms, self.config.tick_ms * self.config.election_ticks);
+        if self.leader_term == Some(term) && !self.leases.lessor.is_primary() {
+            self.leases
+                .lessor
+                .promote(self.now_ms, self.config.tick_ms * self.config.election_ticks);
         }
     }
 
     pub(super) fn tick_autocompaction(&mut self) {
         let revision = self.applied.revision();
-        let Some(compactor) = &mut self.compactor else { return };
+        let Some(compactor) = &mut self.compaction.auto else { return };
         if let Some(target) = compactor.poll(self.now_ms, revision, self.leader_term.is_some()) {
             self.log_auto_compaction_started(target);
             let request = pb::CompactionRequest { revision: target, physical: false };

@@ -45,14 +45,14 @@ impl<T> Member<T> {
     /// Returns the member's current statistics.
     pub fn stats(&self) -> MemberStats<'_> {
         MemberStats {
-            counts: self.store.counts(),
-            counters: self.counters,
+            counts: self.apply.counts(),
+            counters: Counters { slow_reads: self.reads.slow(), ..self.counters },
             promote_failures: &self.membership.promote_failures,
-            db_size: self.store.size(),
-            db_in_use: self.store.size_in_use(),
-            pending: self.pending.len(),
-            overlay_bytes: self.store.overlay_bytes(),
-            frozen_bytes: self.store.unflushed_bytes() - self.store.overlay_bytes(),
+            db_size: self.apply.status().size,
+            db_in_use: self.apply.status().size_in_use,
+            pending: self.proposals.len(),
+            overlay_bytes: self.apply.status().overlay_bytes,
+            frozen_bytes: self.apply.status().unflushed_bytes - self.apply.status().overlay_bytes,
         }
     }
 }

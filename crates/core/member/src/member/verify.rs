@@ -96,12 +96,15 @@ impl<T> Member<T> {
     /// # Errors
     /// Returns the first violation found.
     pub fn verify(&self, verify: Verify) -> Result<(), Fatal> {
-        verify.store(&self.store)?;
+        verify.store(self.apply.store())?;
         if !verify.state {
             return Ok(());
         }
-        let (snapshot, index, last) =
-            (self.flush.snapshot_index, self.store.consistent_index(), self.raft.last_index());
+        let (snapshot, index, last) = (
+            self.flush.snapshot_index,
+            self.apply.store().consistent_index(),
+            self.raft.last_index(),
+        );
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
                 "invariant violated: consistent index {index} is not between snapshot index \
@@ -123,10 +126,10 @@ impl<T> Member<T> {
         into: &mut Vec<Output<T>>,
     ) -> Result<(), Fatal> {
         self.halt(into)?;
-        if !self.is_flushing() {
+        if self.is_stopped() {
             self.verify(verify)?;
             if verify.files {
-                self.store.verify_restart().map_err(failed)?;
+                self.apply.store().verify_restart().map_err(failed)?;
             }
         }
         wal.close()

@@ -26,6 +26,8 @@ pub struct Versions {
     downgrade_check_pending: bool,
     /// Earliest time to log again that the storage version cannot be downgraded.
     next_warning_ms: u64,
+    /// Whether to check the storage version the next time that the store is idle.
+    storage_check_due: bool,
 }
 
 impl<T> Member<T> {
@@ -45,7 +47,7 @@ impl<T> Member<T> {
             }
         }
         self.monitor_downgrade();
-        self.monitor_storage_version();
+        self.versions.storage_check_due = true;
     }
 
     /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`).
@@ -161,14 +163,15 @@ impl<T> Member<T> {
 
     /// Updates the storage version to match the cluster version, and publishes the change. It is
     /// never lowered to a version that cannot read the WAL entries after the last raft snapshot.
-    fn monitor_storage_version(&mut self) {
+    pub(super) fn monitor_storage_version(&mut self) {
+        if !std::mem::take(&mut self.versions.storage_check_due) {
+            return;
+        }
         let lowest = Version::parse(version::MIN_CLUSTER);
         let cluster = self.applied.cluster_version().and_then(Version::parse);
         // The minimum version means that the cluster version is not decided yet. The next tick
         // checks again.
-        let Some(cluster) =
-            cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.has_partial_apply())
-        else {
+        let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest) else {
             return;
         };
         if self.update_storage_version(cluster) {
@@ -180,7 +183,7 @@ impl<T> Member<T> {
     /// whether it changed.
     fn update_storage_version(&mut self, cluster: Version) -> bool {
         let target = storage_version(cluster);
-        let current = self.store.storage_version().map(str::to_owned);
+        let current = self.applied.storage_version().map(str::to_owned);
         if current == target {
             return false;
         }
@@ -192,7 +195,7 @@ impl<T> Member<T> {
             self.log_downgrade_blocked(cluster, needed);
             return false;
         }
-        self.store.set_storage_version(target.as_deref());
+        self.apply.store_mut().set_storage_version(target.as_deref());
         self.log_storage_version(cluster.min(own_version()));
         true
     }
@@ -227,7 +230,7 @@ impl<T> Member<T> {
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
         if let Some(cluster) = Version::parse(to) {
             self.log_cluster_version(from.and_then(Version::parse), cluster);
-            self.update_storage_version(cluster);
+            self.versions.storage_check_due = true;
         }
         let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else {
             return;

@@ -144,7 +144,7 @@ fn force_new_cluster_keeps_uncommitted_entries() {
         data: change.encode().into(),
     };
     member.receive(append_after_bootstrap(2, vec![entry]));
-    member.step_with(&mut wal_writer).unwrap();
+    member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2]), true);
@@ -254,7 +254,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
             ..Message::default()
         });
         member.tick(now_ms);
-        member.step_with(&mut wal_writer).unwrap();
+        member.advance_with(&mut wal_writer).unwrap();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
         for output in outputs {
@@ -289,7 +289,7 @@ fn startup_replays_long_wal_before_log_compaction() {
     let mut tick = |member: &mut Member<u32>, wal_writer: &mut WalWriter| {
         now_ms += 100;
         member.tick(now_ms);
-        member.step_with(wal_writer).unwrap();
+        member.advance_with(wal_writer).unwrap();
         now_ms
     };
     let mut outputs = Vec::new();
@@ -297,7 +297,7 @@ fn startup_replays_long_wal_before_log_compaction() {
     for round in 0..400 {
         let now_ms = tick(&mut member, &mut wal_writer);
         (0..100).for_each(|n| member.call(now_ms, round * 100 + n, Request::Put(put.clone())));
-        member.step_with(&mut wal_writer).unwrap();
+        member.advance_with(&mut wal_writer).unwrap();
         member.take_outputs(&mut outputs);
         // These flushes write no `.snap` file, so the replay needs more than one step.
         for output in outputs.drain(..) {
@@ -367,7 +367,7 @@ fn later_conf_change_implies_earlier_one_is_committed() {
         data: change(id).into(),
     };
     member.receive(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec()));
-    member.step_with(&mut wal_writer).unwrap();
+    member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);

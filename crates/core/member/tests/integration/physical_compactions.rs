@@ -92,7 +92,7 @@ impl Harness {
     }
 
     fn step(&mut self) {
-        self.member.step_with(&mut self.wal).unwrap();
+        self.member.advance_with(&mut self.wal).unwrap();
         let mut outputs = Vec::new();
         self.member.take_outputs(&mut outputs);
         for output in outputs {

@@ -112,7 +112,7 @@ impl Harness {
     }
 
     fn step(&mut self) {
-        self.member.step_with(&mut self.wal).unwrap();
+        self.member.advance_with(&mut self.wal).unwrap();
         self.collect_outputs();
     }
 
@@ -143,13 +143,13 @@ impl Harness {
         for _ in 0..BACKLOG {
             self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
         }
-        self.member.step().unwrap();
+        self.member.advance().unwrap();
         for task in self.member.take_wal_tasks() {
             self.wal.execute(task).unwrap();
         }
         let synced = self.wal.sync().unwrap();
         self.member.on_wal_synced(synced);
-        self.member.step().unwrap();
+        self.member.advance().unwrap();
         self.collect_outputs();
         self.responses.clear();
     }
@@ -173,7 +173,7 @@ fn nospace_alarm_is_active_before_error_is_returned() {
     for _ in 0..100 {
         harness.member.call(harness.now_ms, "put", put(20_000));
         while harness.responses.is_empty() {
-            harness.member.step_with(&mut harness.wal).unwrap();
+            harness.member.advance_with(&mut harness.wal).unwrap();
             harness.collect_outputs();
         }
         match harness.take_response("put") {
@@ -244,7 +244,7 @@ fn fast_keep_alive_gate_skips_apply_wait_for_known_leases() {
             );
         }
         // Run only one step, so that the keepalives' read index is not applied yet.
-        harness.member.step().unwrap();
+        harness.member.advance().unwrap();
         harness.collect_outputs();
         assert_eq!(
             harness.take_response("unknown"),

@@ -64,7 +64,7 @@ fn stopped(verify: Verify) -> SimDisk {
         let put =
             pb::PutRequest { key: "k".into(), value: vec![n; 100].into(), ..Default::default() };
         member.call(0, u32::from(n), Request::Put(put));
-        member.step_with(&mut wal).unwrap();
+        member.advance_with(&mut wal).unwrap();
     }
     member.stop_and_verify(wal, verify, &mut Vec::new()).unwrap();
     disk.crash_now();

@@ -23,6 +23,7 @@ use super::Clock;
 use crate::config::Config;
 use api::pb::etcdserverpb as pb;
 use grpc::Caller;
+use member::TokenStatus;
 use member::access::{Client, User};
 use member::{Fatal, Principal, TokenChange};
 use sha2::{Digest as _, Sha256};
@@ -91,21 +92,13 @@ impl Auth {
         let Some(token) = &caller.token else {
             return AuthOutcome::Resolved(certificate_principal(caller));
         };
-        let user = match self.provider.user(token, self.clock.now_ms()) {
-            Some(user) => Ok(user),
-            // Wait for an unknown token only if auth is enabled; otherwise the token is irrelevant.
-            None if applied.auth().is_enabled()
-                && self.provider.may_be_unapplied(token, applied.index()) =>
-            {
-                return AuthOutcome::NotYetApplied;
-            }
-            None if applied.auth().is_enabled() => Err(invalid_token(token)),
-            None => Err(api::Error::InvalidAuthToken),
-        };
-        AuthOutcome::Resolved(Principal::Client(Arc::new(Client {
-            user,
-            token: Some(token.clone()),
-        })))
+        let status = self.provider.check(token, self.clock.now_ms(), applied);
+        match status {
+            TokenStatus::NotYetApplied => return AuthOutcome::NotYetApplied,
+            TokenStatus::Invalid if applied.auth().is_enabled() => drop(invalid_token(token)),
+            TokenStatus::Invalid | TokenStatus::Valid(_) => {}
+        }
+        AuthOutcome::Resolved(status.into_principal(token.clone()))
     }
 
     /// Rechecks a token that was unknown when its request arrived. The member may have applied
@@ -115,13 +108,10 @@ impl Auth {
         let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else {
             return principal;
         };
-        match self.provider.user(token, self.clock.now_ms()).filter(|_| applied.auth().is_enabled())
-        {
-            Some(user) => {
-                Principal::Client(Arc::new(Client { user: Ok(user), token: Some(token.clone()) }))
-            }
-            None => principal,
+        if !applied.auth().is_enabled() {
+            return principal;
         }
+        self.provider.check(token, self.clock.now_ms(), applied).into_principal(token.clone())
     }
 
     /// Authenticates the caller without waiting. A token that this member has not applied yet is

@@ -3,11 +3,13 @@
 
 use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
+use member::TokenStatus;
 use member::access::User;
 use member::{TokenChange, Tokens, token_index};
 use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
+use store::Applied;
 use tracing::warn;
 
 /// Default lifetime of a simple token in seconds (etcd `simpleTokenTTLDefault`).
@@ -55,12 +57,15 @@ impl Provider {
         }
     }
 
-    /// Returns the token's user, or `None` if the token is invalid.
-    pub fn user(&self, token: &str, now_ms: u64) -> Option<User> {
+    /// Checks a token. `applied` must have been published before this call.
+    pub fn check(&self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
         match self {
-            Provider::Simple(tokens) => tokens.lock().user(token, now_ms),
-            Provider::Jwt(signing) => signing.current(now_ms).user(token, now_s()),
-            Provider::None => None,
+            Provider::Simple(tokens) => tokens.lock().check(token, now_ms, applied),
+            Provider::Jwt(keys) => keys
+                .current(now_ms)
+                .user(token, now_s())
+                .map_or(TokenStatus::Invalid, TokenStatus::Valid),
+            Provider::None => TokenStatus::Invalid,
         }
     }
 
@@ -70,12 +75,6 @@ impl Provider {
             Provider::Jwt(signing) => Some(signing.stats()),
             Provider::Simple(_) | Provider::None => None,
         }
-    }
-
-    /// Returns whether an unknown token may have been assigned by an entry that is not applied yet.
-    pub fn may_be_unapplied(&self, token: &str, applied: u64) -> bool {
-        matches!(self, Provider::Simple(_))
-            && token_index(token).is_some_and(|index| index >= applied)
     }
 
     /// Returns the random prefix for a new simple token, or an empty string for other providers.

@@ -21,8 +21,7 @@ fn may_fail(kind: &CallKind, e: &api::Error, faulty: bool) -> bool {
         // response.
         (CallKind::TimeToLive { .. }, E::AuthOldRevision | E::PermissionDenied) => true,
         (CallKind::Defragment | CallKind::Snapshot { .. }, E::Other(text))
-            if text.starts_with("not enough disk space")
-                || text.starts_with("the disk has no room") =>
+            if text.starts_with("not enough disk space") =>
         {
             faulty
         }

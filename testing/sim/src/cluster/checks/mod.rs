@@ -14,4 +14,5 @@ pub mod raft;
 pub mod read_index;
 pub mod reads;
 pub mod state;
+pub mod tokens;
 pub mod writes;

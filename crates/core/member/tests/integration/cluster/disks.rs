@@ -386,9 +386,9 @@ fn member_that_lost_acknowledged_entries_stops() {
         ..Message::default()
     };
     member.receive(heartbeat(last));
-    member.step().unwrap();
+    member.advance().unwrap();
     member.receive(heartbeat(last + 1));
-    let text = member.step().unwrap_err().to_string();
+    let text = member.advance().unwrap_err().to_string();
     assert!(
         text.starts_with(&format!("tocommit({}) is out of range [lastIndex({last})]", last + 1)),
         "{text}"

@@ -222,7 +222,7 @@ impl Cluster {
         let mut messages = Vec::new();
         // Collect messages before the WAL sync, because a leader sends them in parallel with it.
         loop {
-            member.step().unwrap();
+            member.advance().unwrap();
             messages.extend(member.take_messages());
             wal_backlog.extend(member.take_wal_tasks());
             if wal_backlog.is_empty() || stalled {
@@ -235,17 +235,16 @@ impl Cluster {
         }
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
+        self.forwarded.extend(member.new_forwards());
         for output in outputs {
             match output {
                 Output::Reply { responder: request_id, result } => {
                     drop(self.responses.insert(request_id, result))
                 }
                 Output::Read { responder: request_id, .. } => {
-                    drop(self.reads.insert(request_id, member.applied().revision()))
+                    self.reads.insert(request_id, member.applied().revision());
                 }
-                Output::Forward { responder: request_id, .. } => {
-                    drop(self.forwarded.insert(request_id))
-                }
+
                 Output::Flush(job) => jobs.push_back(*job),
                 Output::Removed => *removed = true,
                 Output::Tokens(member::TokenChange::AllInvalidated) => {

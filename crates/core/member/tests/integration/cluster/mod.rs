@@ -536,7 +536,7 @@ fn only_caught_up_single_member_skips_read_index() {
     assert!(one.node(1).member.can_skip_read_index());
     let now_ms = one.now_ms;
     one.node(1).member.call(now_ms, 0, put("b"));
-    one.node(1).member.step().unwrap();
+    one.node(1).member.advance().unwrap();
     assert!(
         !one.node(1).member.can_skip_read_index(),
         "an entry is still waiting for the WAL sync"

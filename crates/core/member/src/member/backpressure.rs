@@ -16,19 +16,16 @@
 //! without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop
 //! instead (`raft.go`, `applyc`).
 
-use super::start::MAX_UNWRITTEN_BYTES;
+use super::{APPLY_GAP_MAX, Tuning};
 use api::raft::{Message, MessageType};
-use member::Request;
-use member::member::APPLY_GAP_MAX;
 use std::collections::VecDeque;
-use store::validate;
 
 /// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
 /// Kubernetes puts.
-const MIN_BYTE_BUDGET: usize = 32 << 20;
+pub const MIN_BYTE_BUDGET: usize = 32 << 20;
 /// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to
 /// leave headroom for requests that are never delayed.
-const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
+pub const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
 /// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
 /// member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
@@ -48,16 +45,23 @@ pub struct Backpressure<C> {
     /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be
     /// dropped.
     full: bool,
+    stall_bytes: usize,
+    stall_entries: u64,
+    max_unflushed_bytes: usize,
 }
 
 impl<C> Backpressure<C> {
-    pub fn new() -> Backpressure<C> {
+    pub fn new(tuning: &Tuning, max_unflushed_bytes: usize) -> Backpressure<C> {
+        let Tuning { stall_bytes, stall_entries, .. } = *tuning;
         Backpressure {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
-            byte_budget: MIN_BYTE_BUDGET,
-            entry_budget: UNAPPLIED_MAX,
+            byte_budget: stall_bytes,
+            entry_budget: stall_entries,
             full: false,
+            stall_bytes,
+            stall_entries,
+            max_unflushed_bytes,
         }
     }
 
@@ -67,17 +71,17 @@ impl<C> Backpressure<C> {
     pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
         self.byte_budget = match frozen == 0 || defragmenting {
             true => usize::MAX,
-            false => (frozen / 2).max(MIN_BYTE_BUDGET).saturating_sub(new),
+            false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
         };
         // Drop appends only at the hard limit, because a follower that falls behind the leader's
         // short log needs a full database snapshot.
-        self.full = new + frozen > MAX_UNWRITTEN_BYTES;
+        self.full = new + frozen > self.max_unflushed_bytes;
     }
 
     /// Sets the number of committed but unapplied entries. Writes admitted before the next update
     /// are added to it.
     pub fn update_apply_backlog(&mut self, unapplied: u64) {
-        self.entry_budget = UNAPPLIED_MAX.saturating_sub(unapplied);
+        self.entry_budget = self.stall_entries.saturating_sub(unapplied);
     }
 
     /// Returns whether to accept a peer's message. The leader resends entries that are dropped.
@@ -105,14 +109,13 @@ impl<C> Backpressure<C> {
 
     /// Returns whether the oldest delayed write may proceed.
     pub fn has_ready(&self, now_ms: u64) -> bool {
+        if failpoint::mutant!("stalledWritesNotReleased") {
+            return false;
+        }
         self.waiting.front().is_some_and(|(since, ..)| {
             let has_waited = |periods| now_ms >= since + periods * MAX_DELAY_MS;
             (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
         })
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
     }
 
     /// Removes and returns the oldest delayed write if it may proceed.
@@ -131,27 +134,18 @@ impl<C> Backpressure<C> {
     }
 }
 
-/// Returns the bytes that a request adds to the backend; 0 for reads, deletes and requests of
-/// negligible size.
-pub fn weight(request: &Request) -> usize {
-    let cost = match request {
-        Request::Put(put) => validate::put_cost(put),
-        Request::Txn(txn) => validate::txn_cost(txn),
-        _ => 0,
-    };
-    usize::try_from(cost).unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use api::raft::Entry;
 
+    const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
+
     const FULL: usize = 100 << 20;
 
     #[test]
     fn admits_half_the_size_of_running_flush() {
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
         assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
         assert_eq!(
@@ -176,7 +170,7 @@ mod tests {
 
     #[test]
     fn no_delay_without_flush_or_during_defragmentation() {
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         for (frozen, defragmenting) in [(0, false), (FULL, true)] {
             backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
             assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
@@ -195,7 +189,7 @@ mod tests {
         let append = |entries| Message { kind: MessageType::MsgApp, entries, ..Message::default() };
         let (entries, bare) = (append(vec![Entry::default()]), append(Vec::new()));
         let heartbeat = Message { kind: MessageType::MsgHeartbeat, ..Message::default() };
-        let mut backpressure = Backpressure::<()>::new();
+        let mut backpressure = Backpressure::<()>::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         for (new, accepted) in
             [(0, true), (MAX_UNWRITTEN_BYTES - FULL, true), (MAX_UNWRITTEN_BYTES - FULL + 1, false)]
         {
@@ -213,7 +207,7 @@ mod tests {
     #[test]
     fn flush_backlog_stays_bounded() {
         const STEP: usize = 1 << 20;
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         // Start with a large backlog, as after a defragmentation.
         let (mut new, mut queued, mut peak) = (400 * STEP, 0, 0);
         for round in 0..1000 {
@@ -244,7 +238,7 @@ mod tests {
 
     #[test]
     fn queued_writes_are_released_at_apply_rate() {
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
         (0..3 * UNAPPLIED_MAX).for_each(|call| assert_eq!(backpressure.admit(0, 8, call), None));
         assert!(!backpressure.has_ready(1));
@@ -278,7 +272,7 @@ mod tests {
 
     #[test]
     fn delayed_writes_are_bounded() {
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
         assert_eq!(backpressure.admit(0, WAITING_MAX, 'a'), None);
         assert_eq!(backpressure.admit(0, 1, 'b'), Some('b'));
@@ -288,7 +282,7 @@ mod tests {
 
     #[test]
     fn write_waits_at_most_one_second_for_backend() {
-        let mut backpressure = Backpressure::new();
+        let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
         assert_eq!(backpressure.admit(5, 8, 'a'), None);
         assert_eq!(backpressure.admit(6, 8, 'b'), None);

@@ -1,0 +1,111 @@
+//! The decisions about a client request that the network thread makes: stateless validation,
+//! encoding, and whether the request needs the consensus thread at all.
+
+use crate::{Principal, Request};
+use api::pb::etcdserverpb as pb;
+use store::validate;
+
+/// The handle through which the runtime delivers a response to its caller.
+pub trait Responder {
+    /// Returns whether the caller has stopped waiting.
+    fn is_canceled(&self) -> bool;
+
+    /// Returns whether the caller is a peer that forwarded the request.
+    fn is_forwarded(&self) -> bool;
+}
+
+/// A plain call number, for a local client that never cancels.
+impl Responder for u64 {
+    fn is_canceled(&self) -> bool {
+        false
+    }
+
+    fn is_forwarded(&self) -> bool {
+        false
+    }
+}
+
+/// A validated request, ready for [`Input::Call`](crate::Input::Call).
+#[derive(Debug)]
+pub struct Call<T> {
+    pub responder: T,
+    pub(crate) principal: Principal,
+    pub(crate) body: Body,
+    /// Bytes that a Put or Txn adds to the backend; 0 for other requests.
+    pub(crate) cost: i64,
+}
+
+#[derive(Debug)]
+pub(crate) enum Body {
+    /// Any request except a transaction that goes through the raft log.
+    Request(Request),
+    /// The log entry of a transaction, encoded without its header.
+    WriteTxn(Vec<u8>),
+    /// The validation error. It is reported later, because a quota error takes precedence.
+    Invalid(api::Error),
+}
+
+impl<T> Call<T> {
+    /// Validates `request`, and encodes it if it is a write transaction.
+    ///
+    /// Do not call this on the consensus thread. A small compressed request can hold hundreds of
+    /// thousands of nested operations.
+    pub fn new(responder: T, principal: Principal, request: Request, max_txn_ops: usize) -> Self {
+        let (valid, cost) = match &request {
+            Request::Range(r) => (validate::check_range(r), 0),
+            Request::Put(r) => (validate::check_put(r), validate::put_cost(r)),
+            Request::DeleteRange(r) => (validate::check_delete_range(r), 0),
+            Request::Txn(r) if validate::is_oversized(r, max_txn_ops) => {
+                (Err(api::Error::TooManyOps), 0)
+            }
+            Request::Txn(r) => (validate::check_txn(r, max_txn_ops), validate::txn_cost(r)),
+            _ => (Ok(()), 0),
+        };
+        let body = match (valid, request) {
+            (Err(e), _) => Body::Invalid(e),
+            (Ok(()), Request::Txn(r)) if !validate::is_read_only(&r) => {
+                let entry = pb::InternalRaftRequest { txn: Some(r), ..Default::default() };
+                Body::WriteTxn(api::wire::encode_entry(entry))
+            }
+            (Ok(()), request) => Body::Request(request),
+        };
+        Call { responder, principal, body, cost }
+    }
+}
+
+/// Returns whether the published state can serve `request` at once, without the consensus thread.
+/// This is the read fast path.
+///
+/// `can_skip_read_index` is the value of
+/// [`Member::can_skip_read_index`](crate::Member::can_skip_read_index) while the member waits for
+/// input, and `false` during a step. The member's own linearizable health probes never take this
+/// path, because they are meant to test the consensus thread.
+pub fn can_read_directly(
+    principal: &Principal,
+    request: &Request,
+    can_skip_read_index: bool,
+) -> bool {
+    let Request::Range(range) = request else { return false };
+    if failpoint::mutant!("fastPathUnconditional") {
+        return validate::check_range(range).is_ok();
+    }
+    let is_current = can_skip_read_index && !matches!(principal, Principal::Member);
+    (range.serializable || is_current) && validate::check_range(range).is_ok()
+}
+
+/// Returns whether the response comes from local state alone. Such a request must wait until a
+/// member that has just started has caught up, or a client could see the revision or the membership
+/// at one address go backwards.
+pub fn reads_local_state(request: &Request) -> bool {
+    match request {
+        Request::Range(range) => range.serializable,
+        Request::Txn(txn) => validate::is_read_only(txn),
+        Request::MemberList(list) => !list.linearizable,
+        Request::Snapshot(_)
+        | Request::Hash(_)
+        | Request::HashKv(_)
+        | Request::Status(_)
+        | Request::LeaseLeases(_) => true,
+        _ => false,
+    }
+}

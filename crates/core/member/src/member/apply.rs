@@ -1,0 +1,289 @@
+//! Applies committed entries to the store without blocking consensus.
+//!
+//! One entry can take seconds to apply. [`ApplyQueue`] therefore lends the store to an
+//! [`ApplyJob`], which runs on the apply thread while the member keeps exchanging heartbeats. Other
+//! work that changes the store (conf changes, starting and finishing a flush, key index compaction)
+//! is short, and happens between two jobs. A member without peers sends no heartbeats, so it runs
+//! the same jobs on its own thread.
+
+use super::Tuning;
+use crate::Fatal;
+use api::pb::etcdserverpb::AlarmType;
+use api::raft::{Entry, EntryKind, Message};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use store::{Applied, ApplyResult, Change, CompactionPhase, Counts, Store};
+
+/// Maximum number of entries in one apply job: about 20 ms of small puts. Responses and backend
+/// flushes wait for the job to end.
+const MAX_JOB_ENTRIES: usize = 2048;
+/// Maximum total size of the entries in one apply job, in bytes.
+const MAX_JOB_BYTES: usize = 8 << 20;
+/// Number of key deletions that take about as long as applying one small put.
+const KEYS_PER_ENTRY: usize = 5;
+
+/// The sizes and progress of the store that admission control and scheduling depend on.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreStatus {
+    /// Size of the backend file in bytes.
+    pub size: i64,
+    /// Size of the backend pages in use, in bytes.
+    pub size_in_use: i64,
+    /// Bytes that the next flush adds to the backend.
+    pub new_bytes: usize,
+    /// Memory used by changes that wait for the next flush, in bytes.
+    pub overlay_bytes: usize,
+    /// Memory used by all unflushed changes, including those of the running flush, in bytes.
+    pub unflushed_bytes: usize,
+    pub compaction_phase: Option<CompactionPhase>,
+}
+
+impl StoreStatus {
+    fn of(store: &Store) -> StoreStatus {
+        StoreStatus {
+            size: store.size(),
+            size_in_use: store.size_in_use(),
+            new_bytes: store.new_bytes(),
+            overlay_bytes: store.overlay_bytes(),
+            unflushed_bytes: store.unflushed_bytes(),
+            compaction_phase: store.compaction_phase(),
+        }
+    }
+}
+
+/// Owns the store and the entries that are committed but not yet applied to it.
+pub struct ApplyQueue {
+    /// The store, or `None` while an [`ApplyJob`] has it.
+    store: Option<Box<Store>>,
+    /// The store's status and counters when the latest job started.
+    before_job: (StoreStatus, Counts),
+    entries: VecDeque<Entry>,
+    /// For each batch from raft, its index range and the messages that report it as applied.
+    acks: VecDeque<(RangeInclusive<u64>, Vec<Message>)>,
+    /// Whether the events of future jobs include previous values.
+    capture_prev: bool,
+}
+
+impl ApplyQueue {
+    pub fn new(store: Store) -> ApplyQueue {
+        ApplyQueue {
+            before_job: (StoreStatus::of(&store), store.counts().clone()),
+            capture_prev: store.captures_prev(),
+            store: Some(Box::new(store)),
+            entries: VecDeque::new(),
+            acks: VecDeque::new(),
+        }
+    }
+
+    /// Returns the store. Panics while a job is running.
+    pub fn store(&self) -> &Store {
+        self.store.as_ref().expect("the store must not be used while an apply job has it")
+    }
+
+    /// Returns the store for modification. Panics while a job is running.
+    pub fn store_mut(&mut self) -> &mut Store {
+        self.store.as_mut().expect("the store must not be used while an apply job has it")
+    }
+
+    /// Returns the store's status, without the changes of a running job.
+    pub fn status(&self) -> StoreStatus {
+        self.store.as_deref().map_or(self.before_job.0, StoreStatus::of)
+    }
+
+    /// Returns the store's operation counters, without the changes of a running job.
+    pub fn counts(&self) -> &Counts {
+        self.store.as_deref().map_or(&self.before_job.1, Store::counts)
+    }
+
+    /// Returns whether a job has the store.
+    pub fn is_running(&self) -> bool {
+        self.store.is_none()
+    }
+
+    /// Returns whether the store is available and no entry is partially applied.
+    pub fn is_idle(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| !store.has_partial_apply())
+    }
+
+    /// Returns whether entries can be applied now.
+    pub fn has_work(&self) -> bool {
+        !self.is_running() && !self.entries.is_empty()
+    }
+
+    pub fn set_capture_prev(&mut self, on: bool) {
+        self.capture_prev = on;
+    }
+
+    /// Queues the committed entries of a `MsgStorageApply`.
+    pub fn push(&mut self, message: Message) {
+        let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
+            return;
+        };
+        let previous = self.acks.back().map_or(0, |(indexes, _)| *indexes.end());
+        assert!(first.index > previous, "entry {} was committed after {previous}", first.index);
+        self.acks.push_back((first.index..=last.index, message.responses));
+        self.entries.extend(message.entries);
+    }
+
+    /// Removes the next entry if it is a conf change and all earlier entries are applied. The
+    /// member applies it itself, because it also changes raft.
+    pub fn pop_conf_change(&mut self) -> Option<Entry> {
+        self.store.as_ref()?;
+        self.entries.pop_front_if(|entry| entry.kind != EntryKind::Normal)
+    }
+
+    /// Starts a job if none is running and the next entry is a normal one. `awaited` must cover the
+    /// IDs of all requests for which a local client waits.
+    pub fn start_job(
+        &mut self,
+        awaited: Option<RangeInclusive<u64>>,
+        tuning: &Tuning,
+    ) -> Option<ApplyJob> {
+        self.entries.front().filter(|entry| entry.kind == EntryKind::Normal)?;
+        let mut store = self.store.take()?;
+        store.set_capture_prev(self.capture_prev);
+        self.before_job = (StoreStatus::of(&store), store.counts().clone());
+        Some(ApplyJob {
+            store,
+            entries: std::mem::take(&mut self.entries),
+            awaited,
+            deletes_per_step: tuning.deletes_per_step,
+            drop_v2_data: tuning.drop_v2_data,
+        })
+    }
+
+    /// Takes back the store and the entries that the job did not reach. Returns what it applied, or
+    /// `None` if it finished no entry.
+    pub fn finish_job(&mut self, done: ApplyDone) -> Option<AppliedBatch> {
+        let ApplyJob { store, mut entries, .. } = done.job;
+        assert!(self.store.replace(store).is_none(), "no apply job was running");
+        entries.append(&mut self.entries);
+        self.entries = entries;
+        done.batch
+    }
+
+    /// Returns the messages that report to raft that all entries up to `last` are applied.
+    ///
+    /// A partly applied batch is reported too, because clients already have their responses and may
+    /// send requests that depend on raft knowing this.
+    pub fn acknowledge(&mut self, last: &Entry) -> Vec<Message> {
+        let mut messages = Vec::new();
+        while let Some((_, acks)) =
+            self.acks.pop_front_if(|(indexes, _)| *indexes.end() <= last.index)
+        {
+            messages.extend(acks);
+        }
+        if let Some((_, acks)) =
+            self.acks.front().filter(|(indexes, _)| indexes.contains(&last.index))
+        {
+            let entries = vec![Entry { data: Bytes::new(), ..*last }];
+            messages
+                .extend(acks.iter().map(|ack| Message { entries: entries.clone(), ..ack.clone() }));
+        }
+        messages
+    }
+}
+
+/// A batch of committed entries, together with the store to apply them to.
+#[derive(Debug)]
+pub struct ApplyJob {
+    store: Box<Store>,
+    entries: VecDeque<Entry>,
+    awaited: Option<RangeInclusive<u64>>,
+    deletes_per_step: usize,
+    drop_v2_data: bool,
+}
+
+/// The result of an [`ApplyJob`]. It returns the store to the member.
+#[derive(Debug)]
+pub struct ApplyDone {
+    job: ApplyJob,
+    batch: Option<AppliedBatch>,
+}
+
+/// The results of one or more consecutive entries, and the state after the last of them.
+#[derive(Debug)]
+pub struct AppliedBatch {
+    pub results: Vec<EntryResult>,
+    pub last: Entry,
+    pub applied: Arc<Applied>,
+    pub changes: Vec<Change>,
+}
+
+/// The result of one entry, with the facts that later entries of the batch could change.
+#[derive(Debug)]
+pub struct EntryResult {
+    pub result: ApplyResult,
+    /// Whether the entry exceeded the quota while the NOSPACE alarm was not active.
+    pub needs_alarm: bool,
+    /// The store's compact revision right after the entry.
+    pub compact_revision: i64,
+}
+
+impl ApplyJob {
+    /// Applies entries up to the next conf change or the job's size limit. A large deletion is
+    /// spread over several jobs, and becomes visible only when it is complete.
+    ///
+    /// # Errors
+    /// An entry is invalid, or the backend cannot be read.
+    pub fn run(mut self) -> Result<ApplyDone, Fatal> {
+        let overlay_bytes = self.store.overlay_bytes();
+        // End the job after a resumed entry, so that its changes are published before another large
+        // deletion starts.
+        let max_cost = if self.store.has_partial_apply() { 1 } else { MAX_JOB_ENTRIES };
+        let mut results = Vec::with_capacity(self.entries.len().min(max_cost));
+        let (mut cost, mut bytes, mut last) = (0, 0, None);
+        while cost < max_cost
+            && bytes < MAX_JOB_BYTES
+            && let Some(entry) = self.entries.pop_front_if(|entry| entry.kind == EntryKind::Normal)
+        {
+            let Some(result) = self.apply(&entry)? else {
+                self.entries.push_front(entry);
+                break;
+            };
+            cost += 1 + result.deleted / KEYS_PER_ENTRY;
+            bytes += entry.data.len();
+            let needs_alarm = matches!(result.reply, Err(api::Error::NoSpace))
+                && !self.store.has_alarm(AlarmType::Nospace);
+            results.push(EntryResult {
+                result,
+                needs_alarm,
+                compact_revision: self.store.compact_revision(),
+            });
+            last = Some(entry);
+        }
+        let Some(last) = last else { return Ok(ApplyDone { job: self, batch: None }) };
+        // As in etcd, entries that write nothing to the backend, such as logins, do not reach these
+        // failpoints.
+        let wrote = self.store.overlay_bytes() != overlay_bytes;
+        if wrote {
+            failpoint::point!("beforeWritebackBuf");
+        }
+        let (applied, changes) = self.store.publish();
+        if wrote {
+            failpoint::point!("afterWritebackBuf");
+        }
+        Ok(ApplyDone { job: self, batch: Some(AppliedBatch { results, last, applied, changes }) })
+    }
+
+    /// Applies or resumes `entry`. Returns `None` if it is still only partially applied.
+    fn apply(&mut self, entry: &Entry) -> Result<Option<ApplyResult>, store::Error> {
+        if self.store.has_partial_apply() {
+            return self.store.resume_apply(self.deletes_per_step);
+        }
+        failpoint::point!("beforeApplyOneEntryNormal");
+        let is_new = entry.index > self.store.consistent_index();
+        if is_new && !self.drop_v2_data && store::V2Data::is_written_by(entry) {
+            let hint = crate::v2::HINT;
+            tracing::error!(
+                index = entry.index,
+                hint,
+                "ignoring a v2 write that an older member accepted"
+            );
+        }
+        let is_awaited = |id| self.awaited.as_ref().is_some_and(|ids| ids.contains(&id));
+        self.store.begin_apply(entry, self.deletes_per_step, is_awaited)
+    }
+}

@@ -1,0 +1,200 @@
+//! The member's event loop. The production runtime and both simulators drive it in the same way:
+//!
+//! 1. Wait for input, but no longer than until [`Member::next_tick_ms`].
+//! 2. Pass each input to [`Member::handle`].
+//! 3. Call [`Member::step`] and carry out the [`Effects`] in order.
+
+use super::lifecycle::Phase;
+use super::{ApplyDone, ApplyJob, FlushDone, FlushJob, ForwardAttempt, Member, Outcome};
+use crate::{Call, Fatal, Principal, Request, Responder, TokenChange, WalSynced, WalTask};
+use api::raft::Message;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use store::{Applied, Change};
+
+/// An event that a member reacts to.
+#[derive(Debug)]
+pub enum Input<T> {
+    /// A request from a client, or one that a peer forwarded.
+    Call(Call<T>),
+    /// A raft message from a peer.
+    Raft(Message),
+    /// The transport could not reach this peer, so messages in flight are probably lost.
+    Unreachable(u64),
+    /// The database snapshot for peer `to` was delivered, or its transfer failed.
+    SnapshotStatus { to: u64, arrived: bool },
+    /// The time at which each connected peer became active. Needed once per tick.
+    ActivePeers(BTreeMap<u64, u64>),
+    /// The WAL writer executed and synced a batch of tasks.
+    WalSynced(Box<WalSynced>),
+    /// An [`Output::Apply`] job finished.
+    ApplyDone(Box<ApplyDone>),
+    /// An [`Output::Flush`] job finished.
+    FlushDone(Box<FlushDone>),
+    /// An [`Output::Forward`] attempt ended. `result` is `None` if no leader served it.
+    Forwarded { id: u64, result: Option<Outcome> },
+    /// The server version of each peer, or `None` for one that did not respond.
+    Versions(BTreeMap<u64, Option<String>>),
+    /// A corruption check failed for this member ID, which is 0 if the member is unknown.
+    Corrupt(u64),
+    /// Whether any watcher needs previous values in its events.
+    CapturePrev(bool),
+    /// Begin a graceful shutdown. Keep stepping until [`Member::is_stopped`].
+    Shutdown,
+}
+
+/// Everything that one step asks the runtime to do.
+#[derive(Debug)]
+pub struct Effects<T> {
+    /// Raft messages for peers. Send them first, so that a leader replicates in parallel with its
+    /// own WAL sync.
+    pub messages: Vec<Message>,
+    /// Tasks for the WAL writer. Execute them in order, sync, and pass the result back as
+    /// [`Input::WalSynced`].
+    pub wal_tasks: Vec<WalTask>,
+    /// All other actions. None of them depends on `wal_tasks`.
+    pub outputs: Vec<Output<T>>,
+}
+
+impl<T> Effects<T> {
+    pub(super) fn push(&mut self, output: Output<T>) {
+        self.outputs.push(output);
+    }
+}
+
+/// An action that the runtime must carry out for the member. Outputs must be handled in order.
+#[derive(Debug)]
+pub enum Output<T> {
+    /// Send this result to the caller of a request.
+    Reply { responder: T, result: Outcome },
+    /// Run this read on the latest published [`Applied`], which is recent enough for it, after
+    /// authorizing it with [`crate::access::check_read`].
+    Read { responder: T, principal: Principal, request: Request },
+    /// A batch of entries was applied. The new state must reach readers before the replies that
+    /// follow are sent, and the watch hub before the next batch.
+    Published { applied: Arc<Applied>, changes: Vec<Change> },
+    /// Run the job on a background thread and pass the result back as [`Input::FlushDone`].
+    Flush(Box<FlushJob>),
+    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied`
+    /// to the caller.
+    Snapshot { responder: T },
+    /// The member has published its name and client URLs and is ready to serve clients.
+    Serving,
+    /// Send `message` to the peer with a database snapshot of `applied`, then report the result as
+    /// [`Input::SnapshotStatus`].
+    SendSnapshot { message: Message, applied: Arc<Applied> },
+    /// A database snapshot from the leader replaced the local backend. Watchers have missed the
+    /// events in between.
+    Replaced { applied: Arc<Applied> },
+    /// Fetch the versions of all peers and pass them back as [`Input::Versions`].
+    FetchVersions,
+    /// Send a request to the leader, because only the leader can serve it.
+    Forward(ForwardAttempt),
+    /// Run the job on the apply thread and pass the result back as [`Input::ApplyDone`].
+    Apply(Box<ApplyJob>),
+    /// Simple auth tokens were assigned or invalidated.
+    Tokens(TokenChange),
+    /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
+    MembersChanged,
+    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its
+    /// peers learn of the removal.
+    Removed,
+    /// A message to log for the operator.
+    Note(String),
+    /// A log line from raft.
+    RaftLog(raft::LogLine),
+}
+
+impl<T: Responder> Member<T> {
+    /// Takes one input at time `now_ms` of the runtime's monotonic clock. The next [`Member::step`]
+    /// returns its effects.
+    ///
+    /// # Errors
+    /// See [`Member::step`].
+    pub fn handle(&mut self, now_ms: u64, input: Input<T>) -> Result<(), Fatal> {
+        self.now_ms = self.now_ms.max(now_ms);
+        let apply_gap = self.apply_gap();
+        match input {
+            Input::Call(call) => {
+                let bytes = usize::try_from(call.cost).unwrap_or(0);
+                if let Some(call) = self.backpressure.admit(self.now_ms, bytes, call) {
+                    self.admit_call(call);
+                }
+            }
+            Input::Raft(message) if self.backpressure.accepts(&message) => self.receive(message),
+            Input::Raft(_) => {}
+            Input::Unreachable(peer) => self.raft.report_unreachable(peer),
+            Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),
+            Input::ActivePeers(since_ms) => self.set_active(since_ms),
+            Input::WalSynced(done) => self.on_wal_synced(*done),
+            Input::ApplyDone(done) => self.on_applied(*done),
+            Input::FlushDone(done) => self.on_flush_done(now_ms, *done)?,
+            Input::Forwarded { id, result } => {
+                let reply = self.forwarder.complete(self.now_ms, id, result, &self.applied);
+                self.out.outputs.extend(reply);
+            }
+            Input::Versions(versions) => self.peer_versions(&versions),
+            Input::Corrupt(member_id) => self.raise_corrupt(member_id),
+            Input::CapturePrev(on) => self.apply.set_capture_prev(on),
+            Input::Shutdown => self.begin_shutdown(),
+        }
+        // One peer message or WAL sync can commit many entries at once.
+        if self.apply_gap() != apply_gap {
+            self.backpressure.update_apply_backlog(self.apply_gap());
+        }
+        Ok(())
+    }
+
+    /// Runs the timers that are due at `now_ms`, and processes queued work until the rest waits for
+    /// the WAL, a job or a peer.
+    ///
+    /// # Errors
+    /// The disk failed or the state is corrupt. The caller must drop the member without sending
+    /// further responses.
+    pub fn step(&mut self, now_ms: u64) -> Result<Effects<T>, Fatal> {
+        self.now_ms = self.now_ms.max(now_ms);
+        self.advance_phase();
+        while let Some(call) = self.backpressure.pop_ready(self.now_ms) {
+            self.admit_call(call);
+        }
+        if self.phase != Phase::Stopping {
+            self.run_stages()?;
+        } else if !self.apply.is_running() {
+            self.finish_partial_apply()?;
+        }
+        let stats = self.stats();
+        let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
+        self.backpressure.update_flush_backlog(new, frozen, self.is_defragmenting());
+        self.backpressure.update_apply_backlog(self.apply_gap());
+        Ok(self.take_effects())
+    }
+
+    fn run_stages(&mut self) -> Result<(), Fatal> {
+        if self.next_tick_ms <= self.now_ms {
+            self.drop_canceled(T::is_canceled);
+            let error = if self.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+            for responder in self.forwarder.expire(self.now_ms) {
+                self.reply(responder, Err(error.clone()));
+            }
+        }
+        self.tick(self.now_ms);
+        if self.has_peers() {
+            self.advance_raft()?;
+            self.advance_waiters()?;
+            let job = self.start_apply();
+            self.out.outputs.extend(job.map(|job| Output::Apply(Box::new(job))));
+        } else {
+            // There are no heartbeats to delay, so a thread hop for apply would only add latency.
+            self.advance()?;
+        }
+        self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);
+        Ok(())
+    }
+
+    /// Returns the effects that have accumulated outside a step, such as those of startup.
+    pub fn take_effects(&mut self) -> Effects<T> {
+        self.log_elections();
+        let outputs = std::mem::take(&mut self.out.outputs);
+        Effects { messages: self.take_messages(), wal_tasks: self.take_wal_tasks(), outputs }
+    }
+}

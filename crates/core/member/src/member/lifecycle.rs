@@ -1,0 +1,131 @@
+//! The beginning and end of a member's run: the shortened first election, and graceful shutdown.
+
+use super::proposals::Waiter;
+use super::{Config, Member, Output};
+use crate::{Fatal, WalWriter};
+
+/// How long after startup the first election can be shortened (etcd `ConnReadTimeout`).
+const FIRST_ELECTION_WAIT_MS: u64 = 5_000;
+/// Number of connected peers at which the first election is shortened (etcd `adjustTicks`).
+const FIRST_ELECTION_PEERS: usize = 2;
+
+/// The stages of a member's run, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The WAL is replayed, but the event loop has not run yet.
+    Booted,
+    /// Serving, and waiting for peer connections in order to shorten the first election.
+    Connecting {
+        until_ms: u64,
+    },
+    Running,
+    /// Shutting down, and waiting up to an election timeout for `target` to become the leader.
+    Transferring {
+        target: u64,
+        started_ms: u64,
+    },
+    /// Passing on the proposals that followers sent during the transfer. Stopping the transport
+    /// would drop them, and their clients would wait for the request timeout.
+    Draining {
+        until_ms: u64,
+    },
+    /// Rejecting all requests, and waiting for the running apply and flush jobs.
+    Stopping,
+}
+
+impl Phase {
+    fn initial(config: &Config, now_ms: u64) -> Phase {
+        match config.tuning.initial_election_tick_advance {
+            true => Phase::Connecting { until_ms: now_ms + FIRST_ELECTION_WAIT_MS },
+            false => Phase::Running,
+        }
+    }
+}
+
+impl<T> Member<T> {
+    /// Returns whether a shutdown has reached the point at which [`Member::stop`] can be called.
+    pub fn is_stopped(&self) -> bool {
+        self.phase == Phase::Stopping && !self.is_flushing() && !self.apply.is_running()
+    }
+
+    /// Starts a shutdown. A leader first transfers leadership to the voter that has been connected
+    /// for longest (etcd `TransferLeadership`).
+    pub(super) fn begin_shutdown(&mut self) {
+        let active = self.membership.active_since();
+        let peers = self.applied.conf_state().voters.iter().filter(|id| **id != self.member_id);
+        let longest_connected = peers.filter_map(|id| Some((*active.get(id)?, *id))).min();
+        self.phase = match longest_connected.filter(|_| self.leader() == self.member_id) {
+            Some((_, target)) => {
+                self.log_transfer_started(target);
+                self.raft.transfer_leader(target);
+                Phase::Transferring { target, started_ms: self.now_ms }
+            }
+            None => {
+                self.log_transfer_skipped();
+                Phase::Stopping
+            }
+        };
+    }
+
+    /// Moves on to the next phase if the current one is over.
+    pub(super) fn advance_phase(&mut self) {
+        let connected = self.membership.active_since().len();
+        let election_ms = self.config.tick_ms * self.config.election_ticks;
+        let has_successor = ![0, self.member_id].contains(&self.leader());
+        self.phase = match self.phase {
+            Phase::Booted => Phase::initial(&self.config, self.now_ms),
+            Phase::Connecting { until_ms } if self.now_ms >= until_ms => Phase::Running,
+            Phase::Connecting { .. } if connected >= FIRST_ELECTION_PEERS => {
+                tracing::info!(
+                    active_remote_members = connected,
+                    "initialized peer connections; fast-forwarding election ticks"
+                );
+                self.advance_election_ticks();
+                Phase::Running
+            }
+            Phase::Transferring { target, started_ms }
+                if has_successor || self.now_ms >= started_ms + election_ms =>
+            {
+                self.log_transfer_ended(target, started_ms);
+                // etcd requires a tenth of the election timeout to cover a round trip.
+                Phase::Draining { until_ms: self.now_ms + election_ms / 10 }
+            }
+            Phase::Draining { until_ms } if self.now_ms >= until_ms => Phase::Stopping,
+            phase => phase,
+        };
+    }
+
+    /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
+    ///
+    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next
+    /// start replays the missing changes from the WAL.
+    ///
+    /// # Errors
+    /// The disk failed.
+    pub fn stop(mut self, wal: WalWriter, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+        self.halt(into)?;
+        wal.close()
+    }
+
+    /// Performs [`Member::stop`] without closing the WAL.
+    pub(super) fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
+        self.phase = Phase::Stopping;
+        let mut waiting: Vec<T> = self.backpressure.drain().map(|call| call.responder).collect();
+        waiting.extend(self.proposals.drain().into_iter().filter_map(Waiter::into_responder));
+        waiting.extend(self.reads.remove_if(|_| true));
+        waiting.extend(self.forwarder.expire(u64::MAX));
+        waiting.extend(self.leases.drain());
+        waiting.extend(self.compaction.drain());
+        waiting.extend(self.flush.drain());
+        waiting.extend(self.membership.drain());
+        for responder in waiting {
+            self.reply(responder, Err(api::Error::Stopped));
+        }
+        into.append(&mut self.out.outputs);
+        if self.is_stopped() {
+            self.final_flush()?;
+            into.append(&mut self.out.outputs);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,301 @@
+//! The raft `Ready` loop, which moves queued work through raft, the WAL, commit and apply.
+//!
+//! ```text
+//! proposals, ReadIndex ─► raft.ready() ─► WAL tasks ─► WalWriter ─► acknowledgments ─► raft
+//!                              └─► committed and durable ─► ApplyJob ─► publish, respond
+//! ```
+
+use super::apply::{AppliedBatch, ApplyDone, ApplyJob};
+use super::read_index::PendingRead;
+use super::{Member, Output};
+use crate::TokenChange;
+use crate::{Fatal, Request, WalSynced, WalTask, WalWriter, wal_writer};
+use api::raft::{Entry, EntryKind, MessageType};
+use bytes::Bytes;
+use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
+use std::sync::Arc;
+use store::{Applied, Change};
+
+impl<T> Member<T> {
+    /// Advances the member and executes its WAL tasks on the calling thread until none remain. Used
+    /// for WAL replay, when no timers run.
+    ///
+    /// # Errors
+    /// See [`Member::step`].
+    pub fn advance_with(&mut self, wal: &mut WalWriter) -> Result<(), Fatal> {
+        loop {
+            self.advance()?;
+            let tasks = self.take_wal_tasks();
+            if tasks.is_empty() {
+                return Ok(());
+            }
+            tasks.into_iter().try_for_each(|task| wal.execute(task))?;
+            self.on_wal_synced(wal.sync()?);
+        }
+    }
+
+    /// Fails if this member has lost entries that it acknowledged, because its vote could elect a
+    /// leader without them. Go etcd panics in this case.
+    fn check_log(&self) -> Result<(), Fatal> {
+        let Some(commit) = self.lost_commit else { return Ok(()) };
+        Err(Fatal::new(format!(
+            "tocommit({commit}) is out of range [lastIndex({})]: the raft log is missing entries \
+             that this member acknowledged. Its data directory may be corrupted or restored from \
+             an older copy. Remove the member from the cluster (etcdctl member remove {:x}), \
+             clear its data directory, and add it again",
+            self.raft.last_index(),
+            self.member_id
+        )))
+    }
+
+    /// Processes queued work, including one apply job, on the calling thread.
+    ///
+    /// # Errors
+    /// See [`Member::step`].
+    pub fn advance(&mut self) -> Result<(), Fatal> {
+        self.advance_raft()?;
+        if let Some(job) = self.start_apply() {
+            self.on_applied(job.run()?);
+            self.process_committed()?;
+        }
+        self.advance_waiters()
+    }
+
+    /// Passes queued proposals and reads to raft, and dispatches what raft has ready.
+    pub(super) fn advance_raft(&mut self) -> Result<(), Fatal> {
+        self.check_log()?;
+        if !failpoint::mutant!("revokeGuardForgotten") {
+            self.update_leadership();
+        }
+        self.propose_revocations();
+        self.submit_held();
+        if self.raft.leader() != 0
+            && let Some(context) = self.reads.next_request(self.now_ms, &mut self.ids)
+        {
+            self.raft.read_index(Bytes::copy_from_slice(&context.to_be_bytes()));
+        }
+        self.process_committed()
+    }
+
+    /// Completes the requests that raft's progress has unblocked, and does the work that needs the
+    /// store between two apply jobs.
+    pub(super) fn advance_waiters(&mut self) -> Result<(), Fatal> {
+        self.complete_transfers();
+        self.leadership.observe(self.now_ms, self.raft.leader());
+        self.update_leadership();
+        if self.apply.is_idle() {
+            self.complete_job()?;
+            self.monitor_storage_version();
+        }
+        self.release_reads();
+        // A new leader and a released Downgrade request make proposals.
+        self.process_ready();
+        if self.apply.is_idle() {
+            self.maybe_start_flush();
+        }
+        Ok(())
+    }
+
+    /// Drains raft's `Ready`s and applies the conf changes that are next in the log.
+    fn process_committed(&mut self) -> Result<(), Fatal> {
+        self.process_ready();
+        while let Some(entry) = self.apply.pop_conf_change() {
+            self.apply_conf_change(&entry)?;
+        }
+        Ok(())
+    }
+
+    /// Drains raft's `Ready`s, dispatching read states, peer messages, entries to persist and
+    /// entries to apply.
+    fn process_ready(&mut self) {
+        let mut wal_bytes = 0;
+        while self.raft.has_ready() {
+            let ready = self.raft.ready();
+            for state in ready.read_states {
+                self.confirm_reads(state.index, &state.request_ctx);
+            }
+            if self.raft.leader() == self.member_id {
+                failpoint::point!("raftBeforeLeaderSend");
+            }
+            failpoint::point!("raftBeforeSave");
+            for message in ready.messages {
+                match (message.kind, message.to) {
+                    (MessageType::MsgStorageAppend, LOCAL_APPEND_THREAD) => {
+                        wal_bytes += wal_writer::max_encoded_size(&message.entries);
+                        self.out.wal_tasks.push(WalTask::Append(message));
+                    }
+                    (MessageType::MsgStorageApply, LOCAL_APPLY_THREAD) => self.apply.push(message),
+                    _ => self.send(message),
+                }
+            }
+        }
+        self.space.on_ready_drained(wal_bytes);
+    }
+
+    /// Takes the queued WAL tasks. The caller must execute all of them in order and then sync the
+    /// WAL.
+    pub fn take_wal_tasks(&mut self) -> Vec<WalTask> {
+        std::mem::take(&mut self.out.wal_tasks)
+    }
+
+    /// Handles the result of a WAL sync.
+    pub fn on_wal_synced(&mut self, mut done: WalSynced) {
+        if failpoint::mutant!("databaseWaitsForCheckpoint")
+            && (done.received_snapshot.is_some() || self.install.pending().is_some())
+        {
+            (done.all_synced, done.recorded_snapshot) = (false, None);
+        }
+        // Handle the space and flush results immediately. Deferring them could deadlock, because a
+        // snapshot installation waits for the running flush, which waits for this sync.
+        self.space.on_wal_synced(&done);
+        self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
+        self.install.push(done, self.member_id).into_iter().for_each(|message| self.send(message));
+        self.process_deferred_syncs();
+    }
+
+    /// Delivers the raft responses of completed WAL syncs in order. Stops at a snapshot from the
+    /// leader, which must be installed first.
+    pub(super) fn process_deferred_syncs(&mut self) {
+        while let Some(messages) = self.install.pop() {
+            failpoint::point!("raftBeforeAdvance");
+            messages.into_iter().for_each(|message| self.send(message));
+        }
+        if let Some(metadata) = self.install.pending().filter(|_| !self.is_flushing()) {
+            self.start_install(metadata.clone());
+        }
+    }
+
+    /// Handles raft's response to the ReadIndex request with this `context`.
+    fn confirm_reads(&mut self, index: u64, context: &[u8]) {
+        let reads = self.reads.confirm(self.now_ms, index, context);
+        if index <= self.applied.index() {
+            return;
+        }
+        for read in reads {
+            if let Request::LeaseKeepAlive(r) = &read.request {
+                self.leases.extend_while_waiting(self.now_ms, &read.principal, r.id, &self.applied);
+            }
+        }
+    }
+
+    /// Serves the reads whose read index has been applied.
+    fn release_reads(&mut self) {
+        // With `FastLeaseKeepAlive`, a keepalive needs only confirmed leadership. One for an
+        // unknown lease must still wait, because the grant may be unapplied.
+        let skips_apply = |request: &Request| match request {
+            Request::LeaseKeepAlive(r) if self.config.tuning.fast_lease_keep_alive => {
+                self.leases.lessor.time_to_live(r.id, self.now_ms).is_some()
+            }
+            _ => false,
+        };
+        for read in self.reads.take_ready(self.applied.index(), skips_apply) {
+            let PendingRead { responder, principal, request, .. } = read;
+            match request {
+                Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, r.id),
+                Request::LeaseTimeToLive(r) => self.time_to_live(responder, &principal, &r),
+                Request::Downgrade(r) => self.process_downgrade(responder, &principal, &r),
+                request => self.out.push(Output::Read { responder, principal, request }),
+            }
+        }
+    }
+
+    /// Lends the store to a job that applies the next committed entries, if there are any.
+    pub(super) fn start_apply(&mut self) -> Option<ApplyJob> {
+        self.apply.start_job(self.proposals.id_range(), &self.config.tuning)
+    }
+
+    /// Publishes the state that an apply job produced, and responds to its clients.
+    pub(super) fn on_applied(&mut self, done: ApplyDone) {
+        let Some(AppliedBatch { results, last, applied, changes }) = self.apply.finish_job(done)
+        else {
+            return;
+        };
+        // Tokens go first, because a token that is unknown although its entry is published counts
+        // as invalid.
+        let start = self.out.outputs.len();
+        let effects = results.iter().flat_map(|entry| &entry.result.effects);
+        self.out.outputs.extend(effects.filter_map(TokenChange::of).map(Output::Tokens));
+        self.publish_state(applied, changes);
+        if failpoint::mutant!("tokensAfterPublish") {
+            self.out.outputs[start..].rotate_right(1);
+        }
+        for entry in results {
+            self.complete_entry(entry);
+        }
+        self.apply.acknowledge(&last).into_iter().for_each(|ack| self.send(ack));
+    }
+
+    /// Finishes a partially applied entry on the calling thread, before the member stops. No apply
+    /// job may be running.
+    pub(super) fn finish_partial_apply(&mut self) -> Result<(), Fatal> {
+        while !self.apply.is_idle() {
+            let job = self.start_apply().expect("a partially applied entry stays queued");
+            self.on_applied(job.run()?);
+        }
+        self.complete_job()
+    }
+
+    fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
+        if entry.kind == EntryKind::ConfChangeV2 {
+            return Err(Fatal::new(format!(
+                "log entry {} is a ConfChangeV2, which etcd never writes",
+                entry.index
+            )));
+        }
+        failpoint::point!("beforeApplyOneConfChange");
+        let done = self.apply.store_mut().apply_conf_change(entry)?;
+        // Skip raft if a newer snapshot from the leader has already replaced its configuration.
+        if let Some(change) = &done.change
+            && self.raft.term(entry.index).is_some()
+        {
+            let state = self.raft.apply_conf_change(change).map_err(Fatal::new)?;
+            self.apply.store_mut().set_conf_state(&state);
+        }
+        self.publish();
+        if done.change.is_some() {
+            self.members_changed();
+        }
+        if done.request_id != 0 {
+            self.complete_conf_change(done.request_id, done.reply);
+        }
+        self.apply.acknowledge(entry).into_iter().for_each(|ack| self.send(ack));
+        Ok(())
+    }
+
+    /// Publishes the store's current state. The store must be idle.
+    pub(super) fn publish(&mut self) {
+        let (applied, changes) = self.apply.store_mut().publish();
+        self.publish_state(applied, changes);
+    }
+
+    fn publish_state(&mut self, applied: Arc<Applied>, changes: Vec<Change>) {
+        assert!(applied.index() >= self.applied.index(), "the published index must not decrease");
+        assert!(
+            applied.revision() >= self.applied.revision(),
+            "the published revision must not decrease"
+        );
+        self.applied = applied.clone();
+        self.out.push(Output::Published { applied, changes });
+    }
+
+    /// Updates `leader_term` from raft and handles a gain or loss of leadership.
+    ///
+    /// Call this after processing messages and ticks and before any leader-only action, especially
+    /// lease expiry. A leader that was paused sees the clock jump at the same time as it learns of
+    /// its successor.
+    pub(super) fn update_leadership(&mut self) {
+        let status = self.raft.basic_status();
+        let leader_term = (status.role == Role::Leader).then_some(status.hard_state.term);
+        if leader_term == self.leader_term {
+            return;
+        }
+        if self.leader_term.is_some() {
+            self.demote_lessor();
+        }
+        self.leader_term = leader_term;
+        self.snapshots.drop_stale_requests(leader_term);
+        if leader_term.is_some() {
+            self.tick_versions();
+        }
+    }
+}

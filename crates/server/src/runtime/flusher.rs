@@ -1,0 +1,61 @@
+//! The flush thread, which writes applied changes to the backend and defragments it.
+
+use super::Shared;
+use super::core::die;
+use super::inbox::Inbox;
+use super::throttle::Throttle;
+use member::Input;
+use member::member::JobKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+/// Factor by which a low-priority compaction pass is charged against the background CPU share. With
+/// the full share on one busy CPU, put p99 latency was 20% above the baseline.
+const LOW_PRIORITY_WEIGHT: u32 = 2;
+
+/// Runs the flush thread, which executes flush jobs one at a time.
+pub fn run(
+    jobs: &crossbeam_channel::Receiver<Box<member::member::FlushJob>>,
+    inbox: &Inbox,
+    shared: Arc<Shared>,
+) {
+    super::memory::use_background_arena();
+    let throttle = Throttle::new(shared.clone());
+    for job in jobs {
+        throttle.begin();
+        if job.is_low_priority() {
+            throttle.set_weight(LOW_PRIORITY_WEIGHT);
+        }
+        let (started, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
+        let syncs = metrics::COMMIT_WRITE.sum();
+        metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
+        metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
+        let yield_hook = |bytes| {
+            if !shared.flush_lagging.load(Ordering::Relaxed) {
+                throttle.step(bytes);
+            }
+        };
+        match job.run(&yield_hook) {
+            Ok(done) => {
+                let took = started.elapsed().as_secs_f64();
+                shared.db_snapshots.committed();
+                metrics::DEFRAG_INFLIGHT.set(0);
+                metrics::SNAPSHOT_APPLY.set(0);
+                match kind {
+                    JobKind::Defragment => metrics::DEFRAG.observe(took),
+                    JobKind::Flush if commit => {
+                        metrics::BACKEND_COMMIT.observe(took);
+                        metrics::COMMIT_SPILL
+                            .observe((took - (metrics::COMMIT_WRITE.sum() - syncs)).max(0.0));
+                    }
+                    JobKind::Flush | JobKind::Install => {}
+                }
+                if inbox.send(Input::FlushDone(Box::new(done)).into()).is_err() {
+                    return;
+                }
+            }
+            Err(e) => die(&e),
+        }
+    }
+}

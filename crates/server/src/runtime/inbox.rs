@@ -1,0 +1,35 @@
+//! The queue through which all other threads reach the core thread.
+
+use super::{Responder, queue};
+use member::Input;
+use member::member::ApplyDone;
+use std::time::Duration;
+
+/// The sending end of the core thread's queue.
+pub type Inbox = queue::Sender<Message>;
+
+/// A message to the core thread.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all messages are inputs")]
+pub enum Message {
+    Input(Input<Responder>),
+    /// An apply job finished. Its duration is for the metrics.
+    Applied(Box<ApplyDone>, Duration),
+    /// Wakes the core thread because its separate peer queue has input.
+    Peers,
+}
+
+impl From<Input<Responder>> for Message {
+    fn from(input: Input<Responder>) -> Message {
+        Message::Input(input)
+    }
+}
+
+impl Message {
+    /// Fails the request in a message that could not be queued.
+    pub fn reject(self, e: api::Error) {
+        if let Message::Input(Input::Call(call)) = self {
+            call.responder.respond(Err(e));
+        }
+    }
+}
