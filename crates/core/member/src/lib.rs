@@ -36,7 +36,7 @@ pub use call::{Call, Responder};
 pub use fatal::Fatal;
 pub use ids::IdGenerator;
 pub use layout::Layout;
-pub use member::{Effects, Input, Member, Output};
+pub use member::{Effects, Input, Member, Output, PeerMessage};
 pub use request::{Request, Response};
 pub use tokens::{TokenChange, TokenStatus, Tokens, index as token_index};
 pub use wal_writer::{WalSynced, WalTask, WalWriter};

@@ -374,7 +374,10 @@ impl Transport {
             removal_reported: AtomicBool::new(false),
         };
         let (stop, mut stopped) = watch::channel(false);
-        let handle = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
+        // The local member validates received entries on this thread, and they can be deeply
+        // nested.
+        let builder = std::thread::Builder::new().stack_size(api::wire::STACK_BYTES);
+        let handle = builder.name("peer".to_owned()).spawn(move || {
             // An error means that the last `Transport` handle was dropped, which also stops the
             // thread.
             let _ = runtime.block_on(stopped.wait_for(|stop| *stop)).map(drop);

@@ -143,9 +143,9 @@ impl Core {
 
     fn handle_peer_event(&mut self, now: u64, event: PeerEvent) -> Result<(), Fatal> {
         match event {
-            PeerEvent::Message(message) => self.member.handle(now, Input::Raft(message))?,
+            PeerEvent::Message(message) => self.member.handle(now, message)?,
             PeerEvent::Process { message, ack } => {
-                self.member.handle(now, Input::Raft(message))?;
+                self.member.handle(now, message)?;
                 // Ignore the error if the sender has stopped waiting.
                 drop(ack.send(Ok(())));
             }

@@ -12,12 +12,12 @@ use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
 use member::member::{Outcome, db_snapshot_name};
+use member::{Call, Input};
 use member::{Principal, Request, Response};
 use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
     ReplyReceiver, Transport,
 };
-use member::{Call, Input};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -32,14 +32,21 @@ use tokio::sync::oneshot;
 /// resends them.
 const MESSAGES_MAX: usize = 8192;
 
+/// Maximum size of the entries in a message that the peer thread validates itself, in bytes.
+/// Decoding more could take milliseconds, and that thread also carries heartbeats.
+const INLINE_VALIDATION_MAX: usize = 64 << 10;
+
+/// Tells the sender of a raft message whether it was processed.
+type Ack = oneshot::Sender<Result<(), String>>;
+
 /// A message or report from the peer transport to the core thread.
 #[derive(Debug)]
 pub enum PeerEvent {
-    Message(Message),
+    Message(Input<Responder>),
     /// A raft message whose sender waits until the core has processed it.
     Process {
-        message: Message,
-        ack: oneshot::Sender<Result<(), String>>,
+        message: Input<Responder>,
+        ack: Ack,
     },
     Unreachable(u64),
     Snapshot {
@@ -60,6 +67,10 @@ pub struct PeerHandler {
     waiting: Arc<AtomicUsize>,
     /// Whether the core thread has been notified since it last drained the peer queue.
     notified: Arc<AtomicBool>,
+    /// Messages for the validation thread. They count against `waiting`.
+    to_validate: Sender<(Message, Option<Ack>)>,
+    /// Number of messages that the validation thread has yet to pass on.
+    validating: Arc<AtomicUsize>,
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
@@ -91,12 +102,15 @@ pub fn channel(
     snap_dir: PathBuf,
     heartbeats: HeartbeatMonitor,
     remotes: &[MemberInfo],
-) -> (PeerHandler, Peers) {
+) -> Result<(PeerHandler, Peers), member::Fatal> {
+    let (to_validate, unvalidated) = unbounded();
     let (sender, inputs) = unbounded();
     let (waiting, notified) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
     let local_id = identity.member;
     let handler = PeerHandler {
         inputs: sender,
+        to_validate,
+        validating: Arc::default(),
         waiting: waiting.clone(),
         notified: notified.clone(),
         inbox,
@@ -106,7 +120,14 @@ pub fn channel(
         snap_dir,
         remotes: remotes.into(),
     };
-    (
+    let validator = handler.clone();
+    super::spawn("peer-validate", move || {
+        for (message, ack) in unvalidated {
+            validator.validate_and_send(message, ack);
+            validator.validating.fetch_sub(1, Ordering::SeqCst);
+        }
+    })?;
+    Ok((
         handler,
         Peers {
             inputs,
@@ -118,7 +139,7 @@ pub fn channel(
             known: BTreeMap::new(),
             heartbeats,
         },
-    )
+    ))
 }
 
 impl Peers {
@@ -220,6 +241,28 @@ impl PeerHandler {
         sent
     }
 
+    /// Passes a raft message to the core thread, through the validation thread if it is large.
+    /// Appends and proposals keep their order; other messages may overtake them.
+    fn submit(&self, message: Message, ack: Option<Ack>) -> bool {
+        let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
+        let is_ordered = matches!(message.kind, MessageType::MsgApp | MessageType::MsgProp);
+        if is_ordered
+            && (bytes > INLINE_VALIDATION_MAX || self.validating.load(Ordering::SeqCst) > 0)
+        {
+            self.validating.fetch_add(1, Ordering::SeqCst);
+            return self.to_validate.send((message, ack)).is_ok();
+        }
+        self.validate_and_send(message, ack)
+    }
+
+    fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
+        let message = Input::raft(message);
+        self.send_to_core(match ack {
+            Some(ack) => PeerEvent::Process { message, ack },
+            None => PeerEvent::Message(message),
+        })
+    }
+
     fn try_reserve(&self) -> bool {
         let reserved = self.waiting.fetch_add(1, Ordering::Relaxed) < MESSAGES_MAX;
         if !reserved {
@@ -303,9 +346,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn receive(&self, message: Message) -> bool {
-        !self.is_missing_db_snapshot(&message)
-            && self.try_reserve()
-            && self.send_to_core(PeerEvent::Message(message))
+        !self.is_missing_db_snapshot(&message) && self.try_reserve() && self.submit(message, None)
     }
 
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>> {
@@ -317,7 +358,7 @@ impl LocalMember for PeerHandler {
                     .into())),
             );
         } else if self.try_reserve() {
-            self.send_to_core(PeerEvent::Process { message, ack });
+            self.submit(message, Some(ack));
         } else {
             drop(ack.send(Err("raft message queue is full".into())));
         }

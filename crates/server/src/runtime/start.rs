@@ -180,7 +180,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         snap_dir,
         heartbeats,
         &remotes,
-    );
+    )?;
     let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
     for remote in remotes.iter().filter(|m| m.id != identity.0) {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::new)?;

@@ -11,6 +11,7 @@ use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageTy
 use bytes::Bytes;
 use disk::SharedDisk;
 use grpc::decoders::Decoded;
+use member::PeerMessage;
 use member::{Member, Output, Request, WalWriter};
 use prost::Message as _;
 use std::path::{Path, PathBuf};
@@ -368,7 +369,7 @@ fn steps(input: &[u8]) -> bool {
     for message in sequence.messages {
         let Ok(message) = Message::decode(message) else { continue };
         accepted = true;
-        node.0.receive(message);
+        node.0.receive(PeerMessage::new(message));
         if checked_ok(drive(&mut node, now_ms)).is_none() {
             return false;
         }
@@ -410,7 +411,7 @@ fn directory() -> &'static Directory {
         let leader_append = append(3, vec![put_at(4), put_at(5)]);
         let leader_append = Message { log_term: 1, commit: 5, ..leader_append };
         for now_ms in [100, 200] {
-            node.0.receive(leader_append.clone());
+            node.0.receive(PeerMessage::new(leader_append.clone()));
             drive(&mut node, now_ms).expect("failed to step the member");
         }
         let (member, log) = node;

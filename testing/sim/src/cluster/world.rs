@@ -484,7 +484,7 @@ impl World {
             Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {
             }
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
-            Packet::Raft(message, _) => self.enqueue(id, Input::Raft(message)),
+            Packet::Raft(message, _) => self.enqueue(id, Input::raft(message)),
             // The forwarding member has already authorized the client.
             Packet::Request(responder, request) => self.enqueue(
                 id,
@@ -548,7 +548,7 @@ impl World {
                 true,
             );
             self.report.overlapping_db_snapshots += u64::from(before);
-            self.enqueue(id, Input::Raft(message));
+            self.enqueue(id, Input::raft(message));
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! 3. Call [`Member::step`] and carry out the [`Effects`] in order.
 
 use super::lifecycle::Phase;
+use super::peers::PeerMessage;
 use super::{ApplyDone, ApplyJob, FlushDone, FlushJob, ForwardAttempt, Member, Outcome};
 use crate::{Call, Fatal, Principal, Request, Responder, TokenChange, WalSynced, WalTask};
 use api::raft::Message;
@@ -18,7 +19,7 @@ pub enum Input<T> {
     /// A request from a client, or one that a peer forwarded.
     Call(Call<T>),
     /// A raft message from a peer.
-    Raft(Message),
+    Raft(Box<PeerMessage>),
     /// The transport could not reach this peer, so messages in flight are probably lost.
     Unreachable(u64),
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
@@ -41,6 +42,13 @@ pub enum Input<T> {
     CapturePrev(bool),
     /// Begin a graceful shutdown. Keep stepping until [`Member::is_stopped`].
     Shutdown,
+}
+
+impl<T> Input<T> {
+    /// Validates a peer's message on the calling thread. See [`PeerMessage::new`].
+    pub fn raft(message: Message) -> Input<T> {
+        Input::Raft(Box::new(PeerMessage::new(message)))
+    }
 }
 
 /// Everything that one step asks the runtime to do.
@@ -121,7 +129,7 @@ impl<T: Responder> Member<T> {
                     self.admit_call(call);
                 }
             }
-            Input::Raft(message) if self.backpressure.accepts(&message) => self.receive(message),
+            Input::Raft(peer) if self.backpressure.accepts(&peer.message) => self.receive(*peer),
             Input::Raft(_) => {}
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::SnapshotStatus { to, arrived } => self.report_snapshot(to, arrived),

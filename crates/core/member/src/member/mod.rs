@@ -47,6 +47,7 @@ pub use event_loop::{Effects, Input, Output};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
 pub use forward::ForwardAttempt;
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
+pub use peers::PeerMessage;
 pub use proposals::Outcome;
 pub use stats::{Counters, MemberStats};
 pub use verify::Verify;

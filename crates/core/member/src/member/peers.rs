@@ -39,10 +39,31 @@ const DISK_FULL_BACKOFF_TIMEOUTS: u64 = 10;
 /// Minimum time between two warnings about invalid entries from peers, in milliseconds.
 const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
 
+/// A raft message from a peer, with the result of checking that its entries can be applied.
+#[derive(Debug)]
+pub struct PeerMessage {
+    pub(super) message: Message,
+    invalid: Option<Box<store::InvalidEntry>>,
+}
+
+impl PeerMessage {
+    /// Checks the entries that `message` would add to a log. Do not call this on the consensus
+    /// thread, because it decodes them.
+    pub fn new(message: Message) -> PeerMessage {
+        let invalid = match message.kind {
+            MessageType::MsgProp | MessageType::MsgApp => {
+                message.entries.iter().try_for_each(store::check_entry).err().map(Box::new)
+            }
+            _ => None,
+        };
+        PeerMessage { message, invalid }
+    }
+}
+
 fn sets_attributes(entry: &Entry) -> bool {
-    let request = wire::decode_entry(&entry.data);
     entry.data.len() < ATTRIBUTES_MAX
-        && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
+        && wire::decode_entry(&entry.data)
+            .is_ok_and(|request| request.cluster_member_attr_set.is_some())
 }
 
 /// Returns whether an entry adds no data, and is therefore allowed on a full disk.
@@ -82,7 +103,13 @@ impl<T> Member<T> {
     ///
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
     /// for example because of a stale term, the file is deleted to leave space for the next one.
-    pub fn receive(&mut self, message: Message) {
+    pub fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
+        // Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append
+        // is sent again, which repairs corruption in transit; if the leader's own copy is invalid,
+        // this member does not help to commit it.
+        if let Some(e) = invalid {
+            return self.log_invalid_entry(&message, &e);
+        }
         let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
         let Some(index) = snapshot_index.filter(|_| message.kind == MessageType::MsgSnap) else {
             return self.step_message(message);
@@ -105,20 +132,16 @@ impl<T> Member<T> {
         // since become the leader.
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let from_self = message.from == self.member_id && !forwarded;
-        
+
         // Raft trusts messages from the IDs of its local storage threads.
         let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD).contains(&message.from);
-        
+
         let mut misaddressed = message.to != self.member_id;
         if failpoint::mutant!("strayMessageTaken") {
             misaddressed = false;
         }
         let invalid = misaddressed || from_self || from_reserved_id;
-        if invalid
-            || self.phase == Phase::Stopping
-            || self.applied.is_removed(message.from)
-            || !self.has_valid_entries(&message)
-        {
+        if invalid || self.phase == Phase::Stopping || self.applied.is_removed(message.from) {
             return;
         }
         let Some(message) =
@@ -138,16 +161,7 @@ impl<T> Member<T> {
         let _refused = self.raft.step(message);
     }
 
-    /// Returns whether this member could apply every entry that the message would add to a log.
-    ///
-    /// Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append is
-    /// sent again, which repairs corruption in transit; if the leader's own copy is invalid, this
-    /// member does not help to commit it.
-    fn has_valid_entries(&mut self, message: &Message) -> bool {
-        if !matches!(message.kind, MessageType::MsgProp | MessageType::MsgApp) {
-            return true;
-        }
-        let Err(e) = message.entries.iter().try_for_each(store::check_entry) else { return true };
+    fn log_invalid_entry(&mut self, message: &Message, e: &store::InvalidEntry) {
         if self.now_ms >= self.events.next_invalid_entry_warning_ms {
             self.events.next_invalid_entry_warning_ms =
                 self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
@@ -159,7 +173,6 @@ impl<T> Member<T> {
                 "dropped Raft message with an invalid entry; check the sender's version and the network"
             );
         }
-        false
     }
 
     /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot

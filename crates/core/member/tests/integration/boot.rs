@@ -3,6 +3,7 @@
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
+use member::PeerMessage;
 use member::member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
 };
@@ -143,7 +144,7 @@ fn force_new_cluster_keeps_uncommitted_entries() {
         kind: api::raft::EntryKind::ConfChange,
         data: change.encode().into(),
     };
-    member.receive(append_after_bootstrap(2, vec![entry]));
+    member.receive(PeerMessage::new(append_after_bootstrap(2, vec![entry])));
     member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
@@ -242,7 +243,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
         let commit = index + entries.len() as u64;
         let (from, to, term, log_term) = (1, 5, 1, u64::from(index > 0));
         let kind = MessageType::MsgApp;
-        member.receive(Message {
+        member.receive(PeerMessage::new(Message {
             kind,
             from,
             to,
@@ -252,7 +253,7 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
             commit,
             entries,
             ..Message::default()
-        });
+        }));
         member.tick(now_ms);
         member.advance_with(&mut wal_writer).unwrap();
         let mut outputs = Vec::new();
@@ -366,7 +367,8 @@ fn later_conf_change_implies_earlier_one_is_committed() {
         kind: EntryKind::ConfChange,
         data: change(id).into(),
     };
-    member.receive(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec()));
+    member
+        .receive(PeerMessage::new(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec())));
     member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);

@@ -4,6 +4,7 @@ use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::Fault;
+use member::PeerMessage;
 use member::{Request, Response};
 use std::collections::BTreeSet;
 
@@ -385,9 +386,9 @@ fn member_that_lost_acknowledged_entries_stops() {
         commit,
         ..Message::default()
     };
-    member.receive(heartbeat(last));
+    member.receive(PeerMessage::new(heartbeat(last)));
     member.advance().unwrap();
-    member.receive(heartbeat(last + 1));
+    member.receive(PeerMessage::new(heartbeat(last + 1)));
     let text = member.advance().unwrap_err().to_string();
     assert!(
         text.starts_with(&format!("tocommit({}) is out of range [lastIndex({last})]", last + 1)),

@@ -3,6 +3,7 @@
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{SimDisk, SimOptions};
+use member::PeerMessage;
 use member::member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
@@ -275,7 +276,7 @@ impl Cluster {
         // Round-trip the message through the wire encoding.
         let message = Message::decode(message.encode().into()).unwrap();
         if let Some(node) = self.nodes.get_mut(&message.to) {
-            node.member.receive(message);
+            node.member.receive(PeerMessage::new(message));
         }
     }
 
