@@ -1,4 +1,4 @@
-//! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does.
+//! Watch simulation: runs the production [`Feed`] and [`WatchService`] with a small queue.
 //! Simulated clients read their streams at different speeds, reconnect when a stream ends, and
 //! check every response.
 
@@ -8,43 +8,49 @@ use crate::rng::Rng;
 use crate::watchers::{Spec, Watcher};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use member::{Principal, WatchAccess};
+use member::Principal;
+use member::watch::{Effects, Feed, Input, StreamRequest, Update, WatchService};
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
+use std::sync::Arc;
+use store::watch::{Config, Effect, HistoryJob, HistoryResult, StreamId};
 use store::{Applied, Change};
 
 /// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill
 /// it.
 pub const OUTBOX_MAX: usize = 128;
-/// Capacity of a stream's response channel. As in the driver, it has spare slots beyond
+/// Capacity of a stream's response channel. As in the runtime, it has spare slots beyond
 /// `OUTBOX_MAX` for responses to client requests.
 const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
-/// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver
-/// also adds jitter.
-const JITTER_MS: u64 = 30;
 /// Maximum interval between hub ticks in the liveness phase, in milliseconds.
 const MAX_TICK_INTERVAL_MS: u64 = 2000;
 /// Maximum number of watchers per client.
 const WATCHERS_MAX: usize = 6;
 
-/// The actual and expected result of authorizing a watch.
-pub struct Authorization {
-    /// The result of the production permission check.
-    pub seen: Result<(), api::Error>,
-    /// The result according to the model.
-    pub expected: Result<(), api::Error>,
-    /// The model's auth state at the time of the check.
-    pub auth: Rc<Auth>,
+/// The model's decision on a create request, at the time when the hub handled it.
+struct Authorization {
+    expected: Result<(), api::Error>,
+    auth: Rc<Auth>,
 }
 
-/// A function that authorizes a watch create request.
-pub type Authorizer<'a> = &'a dyn Fn(&Principal, &pb::WatchCreateRequest) -> Authorization;
+/// A member's published state.
+pub struct PublishedState {
+    pub applied: Arc<Applied>,
+    /// The model of `applied`, or `None` in simulations without auth.
+    pub model: Option<Rc<Model>>,
+}
 
-/// Allows every watch, for simulations without auth.
-pub fn allow_all(_: &Principal, _: &pb::WatchCreateRequest) -> Authorization {
-    Authorization { seen: Ok(()), expected: Ok(()), auth: Rc::default() }
+impl PublishedState {
+    fn authorize(&self, principal: &Principal, request: &pb::WatchCreateRequest) -> Authorization {
+        match &self.model {
+            Some(model) => Authorization {
+                expected: model.check_watch(principal, request),
+                auth: model.auth.clone(),
+            },
+            None => Authorization { expected: Ok(()), auth: Rc::default() },
+        }
+    }
 }
 
 /// A simulated client with one watch stream.
@@ -52,13 +58,14 @@ pub struct Client {
     stream: StreamId,
     principal: Principal,
     /// Requests in flight to the hub.
-    requests: VecDeque<Input>,
+    requests: VecDeque<Input<()>>,
     /// Responses in flight to the client. Each slot holds one response or one burst of responses.
     responses: VecDeque<Vec<pb::WatchResponse>>,
     /// Number of responses in each outbox slot that the hub still considers occupied.
     outstanding: VecDeque<usize>,
-    /// Create requests that await a response, in the order sent.
-    creating: VecDeque<Spec>,
+    /// Create requests that await a response, in the order sent, each with the member's published
+    /// revision at that time.
+    creating: VecDeque<(Spec, i64)>,
     /// Authorization results for the pending create requests that have reached the hub.
     permissions: VecDeque<Authorization>,
     watchers: BTreeMap<i64, Watcher>,
@@ -87,17 +94,20 @@ pub const WATCH_OPTIONS: [(&str, UsesOption); 5] = [
 
 /// One member's watch hub and its simulated clients.
 pub struct Streams {
-    hub: Hub,
-    access: WatchAccess,
-    /// Users and roles of the member's newest published state.
-    auth: store::auth::Auth,
+    service: WatchService<()>,
+    feed: Feed,
+    subscribed: bool,
+    /// The member's published revision. Writes up to it may have returned to their clients.
+    revision: i64,
+    /// An update that the applier has published but not yet passed to the feed. Watch requests can
+    /// overtake it.
+    unsent: Option<Update>,
     /// Set when the hub sent an event that the model does not allow its client to read.
     leak: Option<String>,
-    inbox: VecDeque<Input>,
+    inbox: VecDeque<Input<()>>,
     /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must
     /// resync.
     capacity: usize,
-    gap: bool,
     job: Option<HistoryJob>,
     clients: Vec<Client>,
     next_stream: u64,
@@ -120,9 +130,9 @@ pub struct Streams {
     pub forbidden: u64,
 }
 
-fn new_hub(applied: &Applied, progress_interval_ms: u64) -> Hub {
+fn new_service(applied: &Applied, progress_interval_ms: u64) -> WatchService<()> {
     let (header, max_request_bytes) = (applied.header(), 1 << 10);
-    Hub::new(Config {
+    WatchService::new(Config {
         member_id: header.member_id,
         cluster_id: header.cluster_id,
         revision: applied.revision(),
@@ -144,13 +154,14 @@ impl Streams {
     pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
-            hub: new_hub(applied, progress_interval_ms),
-            access: WatchAccess::default(),
-            auth: applied.auth().clone(),
+            service: new_service(applied, progress_interval_ms),
+            feed: Feed::default(),
+            subscribed: false,
+            revision: applied.revision(),
+            unsent: None,
             leak: None,
             inbox: VecDeque::new(),
             capacity: 2 + rng.below(20) as usize,
-            gap: false,
             job: None,
             clients: Vec::new(),
             next_stream: 0,
@@ -183,21 +194,21 @@ impl Streams {
                 slowness,
             });
         }
-        (0..streams.clients.len()).for_each(|at| streams.connect(at, 0));
+        (0..streams.clients.len()).for_each(|at| streams.connect(at));
         streams
     }
 
     /// Creates a new hub after a member restart and reconnects every client.
-    pub fn restart(&mut self, applied: &Applied, now_ms: u64) {
-        self.hub = new_hub(applied, self.progress_interval_ms);
-        (self.access, self.auth) = (WatchAccess::default(), applied.auth().clone());
+    pub fn restart(&mut self, applied: &Applied) {
+        self.service = new_service(applied, self.progress_interval_ms);
+        (self.feed, self.subscribed, self.revision) = (Feed::default(), false, applied.revision());
         self.inbox.clear();
-        (self.gap, self.job, self.want_prev) = (false, None, None);
-        (0..self.clients.len()).for_each(|at| self.connect(at, now_ms));
+        (self.unsent, self.job, self.want_prev) = (None, None, None);
+        (0..self.clients.len()).for_each(|at| self.connect(at));
     }
 
     /// Opens a new stream for the client and resumes its watchers from their next revision.
-    fn connect(&mut self, at: usize, now_ms: u64) {
+    fn connect(&mut self, at: usize) {
         self.next_stream += 1;
         let stream = StreamId(self.next_stream);
         let client = &mut self.clients[at];
@@ -209,8 +220,8 @@ impl Streams {
         client.canceling.clear();
         client.progress = None;
         client.permissions.clear();
-        client.requests.push_back(Input::Open { stream, now_ms, jitter_ms: stream.0 % JITTER_MS });
-        let lost = std::mem::take(&mut client.creating).into_iter();
+        client.requests.push_back(Input::Open(stream));
+        let lost = std::mem::take(&mut client.creating).into_iter().map(|(spec, _)| spec);
         let resumed = std::mem::take(&mut client.watchers).into_values().map(|w| {
             let request = pb::WatchCreateRequest { start_revision: w.cursor, ..w.spec.request };
             Spec { request }
@@ -224,17 +235,15 @@ impl Streams {
 
     fn create(&mut self, at: usize, spec: Spec) {
         self.request(at, RequestUnion::CreateRequest(spec.request.clone()));
-        self.clients[at].creating.push_back(spec);
+        self.clients[at].creating.push_back((spec, self.revision));
     }
 
     fn request(&mut self, at: usize, union: RequestUnion) {
         let client = &mut self.clients[at];
         let request = pb::WatchRequest { request_union: Some(union) };
-        client.requests.push_back(Input::Request {
-            stream: client.stream,
-            request,
-            permitted: Ok(()),
-        });
+        let (stream, principal) = (client.stream, client.principal.clone());
+        let request = StreamRequest { stream, principal, request, permit: () };
+        client.requests.push_back(Input::Request(Box::new(request)));
     }
 
     /// Disconnects a random client and returns it with its watchers, so that it can move to another
@@ -243,62 +252,67 @@ impl Streams {
         let clients = self.clients.len() as u64;
         let client =
             (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
-        self.inbox.push_back(Input::Close { stream: client.stream });
+        self.inbox.push_back(Input::Close(client.stream));
         Some(client)
     }
 
     /// Connects a client that moved from another member, and resumes its watchers.
-    pub fn attach_client(&mut self, client: Client, now_ms: u64) {
+    pub fn attach_client(&mut self, client: Client) {
         self.clients.push(client);
-        self.connect(self.clients.len() - 1, now_ms);
+        self.connect(self.clients.len() - 1);
     }
 
-    // ---- Input from the core, mirroring the production driver ----
+    // ---- Input from the applier ----
 
+    /// Records that the member has published `applied`. The changes reach the feed later.
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
-        self.auth = applied.auth().clone();
-        if !self.gap {
-            let input =
-                Input::Published { revision: applied.revision(), term: applied.term(), changes };
-            self.try_send(input);
-        }
+        self.send_update();
+        self.revision = applied.revision();
+        self.unsent = Some(Update::new(applied, changes));
     }
 
     /// Makes the hub resync if it has missed published changes.
     pub fn resync(&mut self, applied: &Applied) {
-        if self.gap {
-            self.try_send(Input::Resync { revision: applied.revision(), term: applied.term() });
+        if self.feed.has_gap() {
+            self.send_update();
+        }
+        if let Some(update) = self.feed.resync(applied) {
+            self.try_send(update);
         }
     }
 
     /// Records that a database snapshot replaced the member's state. The hub must resync, because
     /// the skipped changes were never published.
     pub fn on_state_replaced(&mut self, applied: &Applied) {
-        self.auth = applied.auth().clone();
-        self.gap = true;
+        self.send_update();
+        self.revision = applied.revision();
+        self.feed.mark_gap();
     }
 
-    fn try_send(&mut self, input: Input) {
-        let full = self.inbox.len() >= self.capacity;
-        self.gaps += u64::from(full && !self.gap);
-        self.gap = full;
-        if !full {
-            self.inbox.push_back(input);
+    fn send_update(&mut self) {
+        if let Some(update) = self.unsent.take()
+            && let Some(update) = self.feed.publish(self.subscribed, update)
+        {
+            self.try_send(update);
+            self.gaps += u64::from(self.feed.has_gap());
+        }
+    }
+
+    fn try_send(&mut self, update: Update) {
+        match self.inbox.len() < self.capacity {
+            true => self.inbox.push_back(Input::Update(update)),
+            false => self.feed.mark_gap(),
         }
     }
 
     // ---- Watch hub thread ----
 
     /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its
-    /// clock.
-    pub fn pump(&mut self, n: usize, now_ms: u64, authorize: Authorizer<'_>) {
-        let mut effects = Vec::new();
-        for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
-            if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
-                self.disconnect(at, now_ms);
-            }
+    /// clock. If `n` is even, the hub runs before the applier has queued its latest update.
+    pub fn pump(&mut self, n: usize, now_ms: u64, state: &PublishedState) {
+        if !n.is_multiple_of(2) {
+            self.send_update();
         }
-        self.apply_effects(&mut effects, now_ms, authorize);
         for client in &mut self.clients {
             while self.inbox.len() < self.capacity
                 && let Some(input) = client.requests.pop_front()
@@ -307,48 +321,34 @@ impl Streams {
             }
         }
         for _ in 0..n {
-            let Some(mut input) = self.inbox.pop_front() else { break };
-            self.authorize_input(&mut input, authorize);
-            self.hub.handle(input, &mut effects);
-            self.apply_effects(&mut effects, now_ms, authorize);
+            let Some(input) = self.inbox.pop_front() else { break };
+            self.step(now_ms, state, input);
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];
             let free =
                 client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
-            let taken = client.outstanding.drain(..free).sum();
+            let (stream, taken) = (client.stream, client.outstanding.drain(..free).sum());
             if taken > 0 {
-                self.hub.handle(Input::Credit { stream: client.stream, n: taken }, &mut effects);
+                self.step(now_ms, state, Input::Credit { stream, n: taken });
             }
         }
-        self.hub.handle(Input::Tick { now_ms }, &mut effects);
-        self.apply_effects(&mut effects, now_ms, authorize);
+        self.step(now_ms, state, Input::Tick);
+        self.send_update();
     }
 
-    /// Authorizes a create request at the moment the hub handles it, as the production driver does.
-    fn authorize_input(&mut self, input: &mut Input, authorize: Authorizer<'_>) {
-        if let Input::Close { stream } = input {
-            self.access.closed(*stream);
+    fn step(&mut self, now_ms: u64, state: &PublishedState, input: Input<()>) {
+        let mut effects = Effects::default();
+        self.service.step(now_ms, &state.applied, input, &mut effects);
+        self.subscribed = effects.subscribe.unwrap_or(self.subscribed);
+        for (stream, _) in effects.revoked {
+            if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
+                self.disconnect(at);
+            }
         }
-        let Input::Request { stream, request, permitted } = input else { return };
-        let Some(RequestUnion::CreateRequest(r)) = &request.request_union else { return };
-        let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else {
-            return;
-        };
-        let permission = authorize(&client.principal, r);
-        *permitted = permission.seen.clone();
-        if permitted.is_ok() {
-            self.access.permitted(*stream, &client.principal);
-        }
-        client.permissions.push_back(permission);
-    }
-
-    fn apply_effects(&mut self, effects: &mut Vec<Effect>, now_ms: u64, authorize: Authorizer<'_>) {
-        for effect in std::mem::take(effects) {
+        for effect in effects.hub {
             match effect {
-                Effect::Send { stream, response } => {
-                    self.send(stream, vec![response], now_ms, authorize)
-                }
+                Effect::Send { stream, response } => self.send(stream, vec![response], state),
                 Effect::SendBurst { stream, burst } => {
                     let slots = self
                         .clients
@@ -357,7 +357,7 @@ impl Streams {
                         .map_or(0, |c| c.outstanding.len());
                     assert!(slots < OUTBOX_MAX, "the hub sent events to a full outbox");
                     self.full_outboxes += u64::from(slots + 1 == OUTBOX_MAX);
-                    self.send(stream, burst.responses().collect(), now_ms, authorize);
+                    self.send(stream, burst.responses().collect(), state);
                 }
                 Effect::ReadHistory { job } => {
                     assert!(
@@ -375,11 +375,15 @@ impl Streams {
         &mut self,
         stream: StreamId,
         responses: Vec<pb::WatchResponse>,
-        now_ms: u64,
-        authorize: Authorizer<'_>,
+        state: &PublishedState,
     ) {
         let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
         let client = &mut self.clients[at];
+        if responses.iter().any(|response| response.created)
+            && let Some((spec, _)) = client.creating.get(client.permissions.len())
+        {
+            client.permissions.push_back(state.authorize(&client.principal, &spec.request));
+        }
         let principal = client.principal.long_lived();
         for kv in responses
             .iter()
@@ -387,7 +391,7 @@ impl Streams {
             .filter_map(|event| event.kv.as_ref())
         {
             let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
-            if let Err(e) = authorize(&principal, &key).expected {
+            if let Err(e) = state.authorize(&principal, &key).expected {
                 self.leak = Some(format!(
                     "watch stream {}: {kv:?} was sent after a revocation ({e})",
                     stream.0
@@ -395,18 +399,18 @@ impl Streams {
             }
         }
         if client.responses.len() >= CHANNEL_CAPACITY {
-            return self.disconnect(at, now_ms);
+            return self.disconnect(at);
         }
         client.outstanding.push_back(responses.len());
         client.responses.push_back(responses);
     }
 
     /// Closes the client's stream without a final response, and reconnects the client.
-    fn disconnect(&mut self, at: usize, now_ms: u64) {
+    fn disconnect(&mut self, at: usize) {
         // `Close` goes through the inbox like any input. It ignores the capacity here, because the
-        // driver would wait for a free slot.
-        self.inbox.push_back(Input::Close { stream: self.clients[at].stream });
-        self.connect(at, now_ms);
+        // runtime would wait for a free slot.
+        self.inbox.push_back(Input::Close(self.clients[at].stream));
+        self.connect(at);
     }
 
     /// Takes the hub's pending history read, which the caller must run on the latest state.
@@ -415,13 +419,13 @@ impl Streams {
     }
 
     pub fn history(&mut self, result: HistoryResult) {
-        self.inbox.push_back(Input::HistoryRead(result));
+        self.inbox.push_back(Input::History(result));
     }
 
-    // ---- clients ----
+    // ---- Clients ----
 
     /// Makes a random client create a watch, cancel one, request progress, or reconnect.
-    pub fn act(&mut self, generator: &mut Generator<'_>, now_ms: u64) {
+    pub fn act(&mut self, generator: &mut Generator<'_>) {
         if self.clients.is_empty() {
             return;
         }
@@ -444,7 +448,7 @@ impl Streams {
                 if generator.auth {
                     self.clients[at].principal = generator.principal();
                 }
-                self.disconnect(at, now_ms);
+                self.disconnect(at);
             }
         }
     }
@@ -481,7 +485,7 @@ impl Streams {
         let id = response.watch_id;
         if response.created {
             self.forbidden += u64::from(client.is_forbidden());
-            if let Some(spec) = client.creating.front().filter(|_| !response.canceled) {
+            if let Some((spec, _)) = client.creating.front().filter(|_| !response.canceled) {
                 self.option_counts
                     .iter_mut()
                     .zip(WATCH_OPTIONS)
@@ -564,7 +568,7 @@ impl Streams {
         &mut self,
         model: &Model,
         now_ms: u64,
-        authorize: Authorizer<'_>,
+        state: &PublishedState,
     ) -> Result<bool, String> {
         self.withheld = 0;
         for at in 0..self.clients.len() {
@@ -573,7 +577,7 @@ impl Streams {
         // Loop because the hub receives credit only in the next `pump`, and may then send more
         // (found by seed 13079).
         loop {
-            self.pump(usize::MAX, now_ms, authorize);
+            self.pump(usize::MAX, now_ms, state);
             for at in 0..self.clients.len() {
                 self.read_all(at, model)?;
             }
@@ -589,7 +593,7 @@ impl Streams {
         Ok(notified
             && self.inbox.is_empty()
             && self.job.is_none()
-            && !self.gap
+            && !self.feed.has_gap()
             && self.clients.iter().all(quiet))
     }
 
@@ -607,7 +611,8 @@ impl Streams {
     /// notification. Allows two intervals, because events may have suppressed the first
     /// notification.
     fn idle_watchers_notified(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
-        let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + MAX_TICK_INTERVAL_MS);
+        let jitter_ms = self.progress_interval_ms / 10;
+        let within_ms = 2 * (self.progress_interval_ms + jitter_ms + MAX_TICK_INTERVAL_MS);
         let mut all = true;
         for client in &mut self.clients {
             for (id, watcher) in &mut client.watchers {
@@ -653,7 +658,7 @@ impl Client {
     }
 
     fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
-        let Some(spec) = self.creating.pop_front() else {
+        let Some((spec, published)) = self.creating.pop_front() else {
             return Err(format!("unrequested create response: {response:?}"));
         };
         let Some(permission) = self.permissions.pop_front() else {
@@ -667,6 +672,15 @@ impl Client {
                 Ok(())
             }
             false if !refused && !self.watchers.contains_key(&response.watch_id) => {
+                // `Watcher` rejects events up to the header's revision, so this ensures that a
+                // watch created after a Put returned never receives that Put's event.
+                let revision = response.header.as_ref().map_or(0, |header| header.revision);
+                if spec.request.start_revision == 0 && revision < published {
+                    return Err(format!(
+                        "a watch requested after revision {published} starts at revision {}",
+                        revision + 1
+                    ));
+                }
                 let id = response.watch_id;
                 if spec.request.watch_id != 0 && spec.request.watch_id != id {
                     return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));

@@ -15,7 +15,7 @@ use crate::lease_clocks::LeaseClocks;
 use crate::model::Model;
 use crate::ops::Generator;
 use crate::rng::Rng;
-use crate::streams::{Streams, allow_all};
+use crate::streams::{PublishedState, Streams};
 use crate::verify::PendingOp;
 use db_snapshots::{DbSnapshotTransfer, Pin};
 use disk::{Crash, Fault, SimDisk, SimOptions};
@@ -412,6 +412,7 @@ impl World {
         let (action, now_ms) = (self.rng.below(6), self.now_ms);
         let n = 1 + self.rng.below(8) as usize;
         let serial = self.next_call_id;
+        let Some(state) = self.published_state() else { return Ok(()) };
         let Some(streams) = &mut self.streams else { return Ok(()) };
         match action {
             0..=1 => {
@@ -424,17 +425,21 @@ impl World {
                     big_values: false,
                     auth: false,
                 };
-                streams.act(&mut generator, now_ms);
-                streams.pump(n, now_ms, &allow_all);
+                streams.act(&mut generator);
+                streams.pump(n, now_ms, &state);
             }
             2 => streams.read(&mut self.rng, &self.model)?,
             3 => return self.read_history(),
-            _ => streams.pump(n, now_ms, &allow_all),
+            _ => streams.pump(n, now_ms, &state),
         }
         self.capture_prev();
         let (events, gaps) = self.streams.as_ref().map_or((0, 0), |s| (s.delivered, s.gaps));
         self.log_event(|| format!("watch: {events} events, {gaps} gaps"));
         Ok(())
+    }
+
+    fn published_state(&self) -> Option<PublishedState> {
+        Some(PublishedState { applied: self.member.as_ref()?.applied().clone(), model: None })
     }
 
     /// Runs the hub's pending history read on the latest state.
@@ -481,9 +486,9 @@ impl World {
             self.advance_job()?;
             self.poll_snapshots_and_pins()?;
             self.read_history()?;
-            let quiet = match &mut self.streams {
-                Some(streams) => streams.drain(&self.model, self.now_ms, &allow_all)?,
-                None => true,
+            let quiet = match (self.published_state(), &mut self.streams) {
+                (Some(state), Some(streams)) => streams.drain(&self.model, self.now_ms, &state)?,
+                (_, streams) => streams.is_none(),
             };
             self.capture_prev();
             let completed =

@@ -28,6 +28,7 @@ mod request;
 mod tokens;
 pub mod v2;
 mod wal_writer;
+pub mod watch;
 mod watch_access;
 
 pub use access::Principal;

@@ -1,29 +1,23 @@
-//! The watch hub thread, which delivers events to watchers. Writes never wait for it. If its
-//! bounded queue is full, the core drops the changes and later has the hub read them from history,
-//! so no event is lost.
+//! The watch hub thread, which runs the [`WatchService`] and moves requests and responses between
+//! it and the network threads.
 //!
-//! A write's response can reach the client before its changes reach the hub. A watch request
-//! therefore waits until the hub has reached the revision that was published when the request
-//! arrived. Otherwise a watch created after a Put returned could receive that Put's event.
-//!
-//! While there are no streams, the core sends nothing and the hub sleeps. For the first stream, the
-//! hub sets `watched` and *then* loads the published state, while the core publishes and *then*
-//! reads `watched`. This order ensures that no change is missed.
+//! The hub thread stores `subscribed` and then loads the published state, while the applier
+//! publishes and then loads `subscribed`. A fence on each side preserves that order, on which
+//! [`member::watch`] depends.
 
 use super::queue::{Receiver, Sender, queue};
-use super::readers::{Job, Readers};
-use super::{Clock, Shared, core};
+use super::{Clock, Shared};
 use api::pb::etcdserverpb as pb;
 use grpc::{Caller, WatchOutput};
-use member::{Principal, WatchAccess, access};
-use pb::watch_request::RequestUnion;
-use std::cell::Cell;
+use member::Principal;
+use member::watch::{self, Effects, StreamRequest, Update, WatchService};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
-use store::watch::{Burst, Effect, HistoryResult, Hub, Input, StreamId};
+use store::watch::{Burst, Config, Effect, HistoryJob, HistoryResult, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -56,6 +50,19 @@ const MIN_FREE_SLOTS: usize = 48;
 /// Polling interval while waiting for a watch client to read its responses.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// An input to the service. A request holds one of its stream's [`REQUESTS_MAX`] permits.
+type Input = watch::Input<OwnedSemaphorePermit>;
+/// A function that delivers the result of a history read to the hub.
+type HistoryReply = Box<dyn FnOnce(HistoryResult) + Send>;
+
+/// The functions through which the hub thread reaches other threads. They must not block.
+pub struct Hooks {
+    /// Starts a history read on a reader thread.
+    pub read_history: Box<dyn Fn(HistoryJob, HistoryReply) + Send>,
+    /// Sets whether the applier captures previous values.
+    pub capture_prev: Box<dyn Fn(bool) + Send>,
+}
+
 /// A message to the watch hub thread.
 #[derive(Debug)]
 pub enum Message {
@@ -65,38 +72,15 @@ pub enum Message {
         taken: Arc<AtomicUsize>,
         alive: oneshot::Sender<()>,
     },
-    /// A client's watch request, holding one of its stream's [`REQUESTS_MAX`] permits. It is boxed
-    /// to keep the enum small.
-    Request {
-        stream: StreamId,
-        principal: Principal,
-        request: Box<pb::WatchRequest>,
-        permit: OwnedSemaphorePermit,
-    },
-    Close {
-        stream: StreamId,
-    },
-    Published {
-        revision: i64,
-        term: u64,
-        changes: Vec<Change>,
-    },
-    Resync {
-        revision: i64,
-        term: u64,
-    },
-    /// The result of a history read. It bypasses the queue limit, because there is only one per job
-    /// that the hub started.
-    History(HistoryResult),
+    Input(Input),
 }
 
-/// The handle through which the core and reader threads send changes to the watch hub.
+/// The handle through which the applier sends changes to the watch hub.
 #[derive(Clone, Debug)]
 pub struct Feed {
     inbox: Sender<Message>,
-    gap: Cell<bool>,
-    /// Whether any watch stream is open.
-    watched: Arc<AtomicBool>,
+    state: RefCell<watch::Feed>,
+    subscribed: Arc<AtomicBool>,
 }
 
 impl Feed {
@@ -104,30 +88,27 @@ impl Feed {
     /// published to all threads.
     pub fn publish(&self, applied: &Applied, changes: Vec<Change>) {
         fence(Ordering::SeqCst);
-        if self.gap.get() || !self.watched.load(Ordering::SeqCst) {
-            return;
-        }
-        let message =
-            Message::Published { revision: applied.revision(), term: applied.term(), changes };
-        self.gap.set(matches!(self.inbox.try_send(message), Err(TrySendError::Full(_))));
+        let subscribed = self.subscribed.load(Ordering::SeqCst);
+        let update = self.state.borrow().publish(subscribed, Update::new(applied, changes));
+        self.try_send(update);
     }
 
     /// Records that changes were skipped, so watchers must read them from history.
     pub fn mark_gap(&self) {
-        self.gap.set(true);
+        self.state.borrow_mut().mark_gap();
     }
 
     /// Notifies the hub of skipped changes, once its queue has capacity again.
     pub fn resync_if_needed(&self, applied: &Applied) {
-        if self.gap.get() {
-            let message = Message::Resync { revision: applied.revision(), term: applied.term() };
-            self.gap.set(matches!(self.inbox.try_send(message), Err(TrySendError::Full(_))));
-        }
+        let update = self.state.borrow_mut().resync(applied);
+        self.try_send(update);
     }
 
-    /// Sends the result of a history read to the hub.
-    pub fn history(&self, result: HistoryResult) {
-        drop(self.inbox.send(Message::History(result)));
+    fn try_send(&self, update: Option<Update>) {
+        let Some(update) = update else { return };
+        if self.inbox.try_send(Message::Input(Input::Update(update))).is_err() {
+            self.mark_gap();
+        }
     }
 }
 
@@ -207,8 +188,8 @@ async fn forward(
                         () = closed.closed() => break,
                         principal = client.principal() => principal,
                     };
-                    let request = Box::new(request);
-                    if !send_to_hub(&inbox, Message::Request { stream, principal, request, permit }).await {
+                    let request = Box::new(StreamRequest { stream, principal, request, permit });
+                    if !send_to_hub(&inbox, Message::Input(Input::Request(request))).await {
                         return;
                     }
                 }
@@ -220,7 +201,7 @@ async fn forward(
             },
         }
     }
-    send_to_hub(&inbox, Message::Close { stream }).await;
+    send_to_hub(&inbox, Message::Input(Input::Close(stream))).await;
 }
 
 /// Waits until the client has read enough responses, then returns a request permit, or `None` if
@@ -297,8 +278,7 @@ impl Outbox {
 
 /// The state of the watch hub thread.
 pub struct Runner {
-    hub: Hub,
-    access: WatchAccess,
+    service: WatchService<OwnedSemaphorePermit>,
     inputs: Receiver<Message>,
     outboxes: BTreeMap<u64, Outbox>,
     /// IDs of the streams that may have unconsumed responses.
@@ -309,62 +289,52 @@ pub struct Runner {
     poll_interval_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
-    readers: Readers,
+    hooks: Hooks,
     feed: Feed,
-    core: super::Inbox,
     shared: Arc<Shared>,
     clock: Clock,
-    jitter: u64,
-    /// Requests that wait, in order, for the hub to reach the given revision. The per-stream
-    /// permits bound their number.
-    deferred: VecDeque<(i64, Message)>,
 }
 
 /// Creates the watch hub's input queue, and returns its two sending handles and its receiver.
 pub fn channel() -> (Feed, Streams, Receiver<Message>) {
     let (inbox, inputs) = queue(INPUT_MAX);
-    let feed = Feed { inbox: inbox.clone(), gap: Cell::new(false), watched: Arc::default() };
+    let feed = Feed { inbox: inbox.clone(), state: RefCell::default(), subscribed: Arc::default() };
     (feed, Streams { inbox, next: Arc::new(AtomicU64::new(1)) }, inputs)
 }
 
 impl Runner {
     pub fn new(
-        hub: Hub,
+        config: Config,
         inputs: Receiver<Message>,
-        readers: Readers,
+        hooks: Hooks,
         feed: Feed,
-        core: super::Inbox,
         shared: Arc<Shared>,
         clock: Clock,
     ) -> Runner {
         Runner {
-            hub,
-            access: WatchAccess::default(),
+            service: WatchService::new(config),
             inputs,
             outboxes: BTreeMap::new(),
             waiting: BTreeSet::new(),
             poll_interval_ms: POLL_INTERVAL_MS,
             last_tick_ms: 0,
-            readers,
+            hooks,
             feed,
-            core,
             shared,
             clock,
-            jitter: 0x9e37_79b9_7f4a_7c15,
-            deferred: VecDeque::new(),
         }
     }
 
     /// Runs the watch hub's event loop until the process exits.
     pub fn run(mut self) {
-        let mut effects = Vec::new();
+        let mut effects = Effects::default();
         loop {
             let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
             // Account for consumed responses first. An outbox that only appears full would make its
             // watchers unsynced.
             let taken = self.give_credit(&mut effects);
             for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
-                self.handle_or_defer(message, &mut effects);
+                self.handle(message, &mut effects);
             }
             self.poll_interval_ms =
                 if taken { 1 } else { (2 * self.poll_interval_ms).min(POLL_INTERVAL_MS) };
@@ -372,18 +342,17 @@ impl Runner {
             let now_ms = self.clock.now_ms();
             if now_ms >= self.last_tick_ms + POLL_INTERVAL_MS || self.outboxes.is_empty() {
                 self.last_tick_ms = now_ms;
-                self.hub.handle(Input::Tick { now_ms }, &mut effects);
+                self.step(now_ms, Input::Tick, &mut effects);
                 self.update_metrics();
             }
-            self.execute_effects(&mut effects);
         }
     }
 
     /// Waits for the next message. Returns `None` when it is time to poll the streams.
     fn wait_for_message(&self) -> Option<Message> {
         let message = self.inputs.recv_timeout(self.poll_timeout()).ok()?;
-        if let Message::Published { .. } = message {
-            match self.hub.only_waits_for_history() {
+        if let Message::Input(Input::Update(_)) = message {
+            match self.service.hub().only_waits_for_history() {
                 true => std::thread::sleep(BATCH_DELAY),
                 // These writes also woke a network thread. If it shares this CPU, let it send their
                 // responses first.
@@ -394,7 +363,7 @@ impl Runner {
     }
 
     fn update_metrics(&self) {
-        let counts = self.hub.counts();
+        let counts = self.service.hub().counts();
         let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         metrics::WATCH_STREAMS.set(gauge(counts.streams));
         metrics::WATCHERS.set(gauge(counts.watchers));
@@ -413,109 +382,34 @@ impl Runner {
         // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use
         // that as the signal.
         let may_be_full =
-            |outbox: &Outbox| self.hub.has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
+            |outbox: &Outbox| self.service.hub().has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
         let is_blocked =
             self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
         Duration::from_millis(if is_blocked { self.poll_interval_ms } else { IDLE_MS })
     }
 
-    fn handle_or_defer(&mut self, message: Message, effects: &mut Vec<Effect>) {
-        if let Message::Request { .. } = message {
-            let revision = self.shared.applied.load().revision();
-            if revision > self.hub.revision() || !self.deferred.is_empty() {
-                return self.deferred.push_back((revision, message));
-            }
-        }
-        self.handle(message, effects);
-        while let Some((_, message)) =
-            self.deferred.pop_front_if(|(revision, _)| *revision <= self.hub.revision())
-        {
-            self.handle(message, effects);
-        }
-    }
-
-    fn handle(&mut self, message: Message, effects: &mut Vec<Effect>) {
-        let now_ms = self.clock.now_ms();
-        // The core publishes a state before its events, so this one is at least as new as the
-        // message.
-        let applied = self.shared.applied.load();
-        self.review_access(&applied, effects);
+    fn handle(&mut self, message: Message, effects: &mut Effects) {
         let input = match message {
             Message::Open { stream, responses, taken, alive } => {
-                if self.outboxes.is_empty() {
-                    self.subscribe(effects);
-                }
                 self.outboxes.insert(stream.0, Outbox::new(responses, taken, alive));
-                Input::Open { stream, now_ms, jitter_ms: self.next_jitter() }
+                Input::Open(stream)
             }
-            Message::Request { stream, principal, request, permit } => {
-                drop(permit);
-                let permitted = self.authorize(stream, &principal, &request, &applied);
-                Input::Request { stream, request: *request, permitted }
-            }
-            Message::Close { stream } => {
-                self.outboxes.remove(&stream.0);
-                self.access.closed(stream);
-                if self.outboxes.is_empty() {
-                    self.feed.watched.store(false, Ordering::SeqCst);
-                }
-                Input::Close { stream }
-            }
-            Message::Published { revision, term, changes } => {
-                Input::Published { revision, term, changes }
-            }
-            Message::Resync { revision, term } => Input::Resync { revision, term },
-            Message::History(result) => Input::HistoryRead(result),
+            Message::Input(input) => input,
         };
-        self.hub.handle(input, effects);
+        if let Input::Close(stream) = &input {
+            self.outboxes.remove(&stream.0);
+        }
+        self.step(self.clock.now_ms(), input, effects);
+    }
+
+    fn step(&mut self, now_ms: u64, input: Input, effects: &mut Effects) {
+        self.service.step(now_ms, &self.shared.applied.load(), input, effects);
         self.execute_effects(effects);
-    }
-
-    fn authorize(
-        &mut self,
-        stream: StreamId,
-        principal: &Principal,
-        request: &pb::WatchRequest,
-        applied: &Applied,
-    ) -> Result<(), api::Error> {
-        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-            access::check_watch(principal, create, applied)?;
-            self.access.permitted(stream, principal);
-        }
-        Ok(())
-    }
-
-    /// Ends the watchers and streams that have lost their access in `applied`.
-    fn review_access(&mut self, applied: &Applied, effects: &mut Vec<Effect>) {
-        for (stream, reason) in self.access.review(applied.auth(), &mut self.hub, effects) {
-            if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
-                outbox.send(WatchOutput::Revoked(reason), 1);
-                self.waiting.insert(stream.0);
-            }
-        }
-    }
-
-    /// Subscribes to the core's changes, then advances the hub to the current revision.
-    fn subscribe(&mut self, effects: &mut Vec<Effect>) {
-        self.feed.watched.store(true, Ordering::SeqCst);
-        fence(Ordering::SeqCst);
-        let applied = self.shared.applied.load();
-        self.hub
-            .handle(Input::Resync { revision: applied.revision(), term: applied.term() }, effects);
-    }
-
-    /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do
-    /// not all send progress notifications at once.
-    fn next_jitter(&mut self) -> u64 {
-        self.jitter ^= self.jitter << 13;
-        self.jitter ^= self.jitter >> 7;
-        self.jitter ^= self.jitter << 17;
-        self.jitter % (self.shared.progress_interval_ms / 10).max(1)
     }
 
     /// Returns flow control credit to the hub for consumed responses. The result is whether there
     /// were any.
-    fn give_credit(&mut self, effects: &mut Vec<Effect>) -> bool {
+    fn give_credit(&mut self, effects: &mut Effects) -> bool {
         let mut credits = Vec::new();
         let outboxes = &mut self.outboxes;
         self.waiting.retain(|id| {
@@ -528,22 +422,42 @@ impl Runner {
             }
             outbox.outstanding > 0
         });
-        let taken = !credits.is_empty();
-        for (stream, n) in credits {
-            self.hub.handle(Input::Credit { stream, n }, effects);
+        if credits.is_empty() {
+            return false;
         }
-        taken
+        // Credit does not change the subscription, so these steps can share one state.
+        let (now_ms, applied) = (self.clock.now_ms(), self.shared.applied.load());
+        for (stream, n) in credits {
+            self.service.step(now_ms, &applied, Input::Credit { stream, n }, effects);
+        }
+        drop(applied);
+        self.execute_effects(effects);
+        true
     }
 
-    fn execute_effects(&mut self, effects: &mut Vec<Effect>) {
-        for effect in effects.drain(..) {
+    fn execute_effects(&mut self, effects: &mut Effects) {
+        if let Some(subscribed) = effects.subscribe.take() {
+            self.feed.subscribed.store(subscribed, Ordering::SeqCst);
+            fence(Ordering::SeqCst);
+        }
+        for (stream, reason) in effects.revoked.drain(..) {
+            if let Some(outbox) = self.outboxes.get_mut(&stream.0) {
+                outbox.send(WatchOutput::Revoked(reason), 1);
+                self.waiting.insert(stream.0);
+            }
+        }
+        for effect in effects.hub.drain(..) {
             match effect {
                 Effect::Send { stream, response } => self.send(stream, response),
                 Effect::SendBurst { stream, burst } => self.send_burst(stream, burst),
                 Effect::ReadHistory { job } => {
-                    self.readers.run(Job::History { job, reply: self.feed.clone() })
+                    // The result bypasses the queue limit, because only one read runs at a time.
+                    let inbox = self.feed.inbox.clone();
+                    let reply =
+                        move |result| drop(inbox.send(Message::Input(Input::History(result))));
+                    (self.hooks.read_history)(job, Box::new(reply));
                 }
-                Effect::WantPrev(on) => drop(self.core.send(member::Input::CapturePrev(on).into())),
+                Effect::WantPrev(on) => (self.hooks.capture_prev)(on),
             }
         }
     }

@@ -44,7 +44,7 @@ pub enum Job {
     },
     History {
         job: HistoryJob,
-        reply: super::hub::Feed,
+        reply: Box<dyn FnOnce(HistoryResult) + Send>,
     },
     /// Reads the next chunks of a RangeStream or Snapshot stream.
     Step(Box<dyn FnOnce(YieldHook<'_>) + Send>),
@@ -229,7 +229,7 @@ fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
                     Err(e) => die(&member::Fatal::new(e.to_string())),
                 };
             let until = result.throttle_until();
-            reply.history(result);
+            reply(result);
             applied.drop_throttled(&|bytes| {
                 if current_revision() <= until {
                     yield_hook(bytes);

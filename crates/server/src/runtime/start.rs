@@ -5,6 +5,7 @@ use super::corruption::{self, Checker};
 use super::disk::measured;
 use super::heartbeats::HeartbeatMonitor;
 use super::queue::queue;
+use super::readers::Job;
 use super::stats::MetricsRecorder;
 use super::throttle::{Activity, ActivityObserver};
 use super::{
@@ -24,7 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use store::Published;
-use store::watch::Hub;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -147,15 +147,13 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         progress_interval_ms: shared.progress_interval_ms,
         outbox_max: hub::OUTBOX_MAX,
     };
-    let runner = hub::Runner::new(
-        Hub::new(hub_config),
-        hub_queue,
-        readers.clone(),
-        feed.clone(),
-        inbox.clone(),
-        shared.clone(),
-        clock,
-    );
+    let (hub_readers, hub_inbox) = (readers.clone(), inbox.clone());
+    let hooks = hub::Hooks {
+        read_history: Box::new(move |job, reply| hub_readers.run(Job::History { job, reply })),
+        capture_prev: Box::new(move |on| drop(hub_inbox.send(member::Input::CapturePrev(on).into()))),
+    };
+    let runner =
+        hub::Runner::new(hub_config, hub_queue, hooks, feed.clone(), shared.clone(), clock);
     let spooler = shared.clone();
     background("spooler".into(), move || db_snapshot::run_spooler(&spooler))
         .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;

@@ -103,6 +103,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("openedPagesSyncSkipped", "backend data written before a crash is not synced on restart"),
     ("pagesTakenFromViews", "pages are reused while a read view still references them"),
     ("fullSegmentSyncSkipped", "a full WAL segment is not synced before the next one is created"),
+    ("watchBarrierSkipped", "a new watch receives the event of a write that has already returned"),
+    ("watchAccessNotReviewed", "a watcher keeps receiving events after its access is revoked"),
     ("outboxUnbounded", "watch events for a slow client are queued without limit"),
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),

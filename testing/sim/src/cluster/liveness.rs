@@ -242,13 +242,12 @@ impl World {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
             self.read_history(id)?;
-            let authorize = self.watch_authorizer(id)?;
+            let state = self.published_state(id)?;
             let Some(node) = self.nodes.get_mut(&id) else { continue };
             let now_ms = node.clock_ms(now_us);
             if let Some(streams) = &mut node.streams {
-                quiet &= streams
-                    .drain(&model, now_ms, &authorize)
-                    .map_err(|e| format!("{id:x}: {e}"))?;
+                quiet &=
+                    streams.drain(&model, now_ms, &state).map_err(|e| format!("{id:x}: {e}"))?;
             }
             self.capture_prev(id);
         }

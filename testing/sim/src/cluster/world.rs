@@ -15,14 +15,15 @@ use super::queue::Queue;
 use super::{Report, Trace};
 use crate::ops::TXN_OPS_MAX;
 use crate::rng::Rng;
-use crate::streams::{Authorization, Client, Streams};
+use crate::streams::{Client, PublishedState, Streams};
+use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{Crash, OpenOptions};
 use member::Call;
 use member::member::{ApplyJob, ForwardAttempt};
 use member::member::{FlushDone, JobKind, db_snapshot_name};
-use member::{Fatal, Output, Principal, Request, WalTask, access};
+use member::{Fatal, Output, Principal, Request, WalTask};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -896,7 +897,7 @@ impl World {
     fn watch(&mut self, id: u64) -> Result<(), String> {
         let (now_us, plan) = (self.queue.now_us(), &self.plan);
         let model = self.history.newest().clone();
-        let authorize = self.watch_authorizer(id)?;
+        let state = self.published_state(id)?;
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let (incarnation, now_ms, paused) =
             (node.incarnation, node.clock_ms(now_us), node.paused_until_us > now_us);
@@ -916,36 +917,28 @@ impl World {
                     big_values: false,
                     auth,
                 };
-                streams.act(&mut generator, now_ms);
+                streams.act(&mut generator);
             }
             1..=2 => streams.read(&mut self.rng, &model).map_err(|e| format!("{id:x}: {e}"))?,
             3 => self.read_history(id)?,
             _ => {
                 let n = 1 + self.rng.below(8) as usize;
-                streams.pump(n, now_ms, &authorize);
+                streams.pump(n, now_ms, &state);
             }
         }
         self.capture_prev(id);
         Ok(())
     }
 
-    /// Returns a function that authorizes a watch on member `id`, with both the production check
-    /// and the model.
-    pub(super) fn watch_authorizer(
-        &self,
-        id: u64,
-    ) -> Result<impl Fn(&Principal, &pb::WatchCreateRequest) -> Authorization + use<>, String> {
+    /// Returns the published state of member `id` together with its model.
+    pub(super) fn published_state(&self, id: u64) -> Result<PublishedState, String> {
         let visible = self.visible(id)?;
         let model = self
             .history
             .model(visible.index())
             .ok_or("applied index is beyond the recorded history")?
             .clone();
-        Ok(move |principal: &Principal, r: &pb::WatchCreateRequest| Authorization {
-            seen: access::check_watch(principal, r, &visible),
-            expected: model.check_watch(principal, r),
-            auth: model.auth.clone(),
-        })
+        Ok(PublishedState { applied: visible, model: Some(model) })
     }
 
     pub(super) fn read_history(&mut self, id: u64) -> Result<(), String> {
@@ -994,26 +987,25 @@ impl World {
     }
 
     pub(super) fn attach_client(&mut self, from: u64, to: u64, client: Client) {
-        let (now_us, watchers) = (self.queue.now_us(), client.watchers());
+        let watchers = client.watchers();
         self.log_event(|| {
             format!("a client with {watchers} watchers moves from {from:x} to {to:x}")
         });
         let node = self.nodes.get_mut(&to).expect("the member is running");
-        let now_ms = node.clock_ms(now_us);
         if let Some(streams) = &mut node.streams {
-            streams.attach_client(client, now_ms);
+            streams.attach_client(client);
             self.report.moved_watchers += watchers;
         }
     }
 
     /// Opens or reopens a member's watch streams after it starts.
     pub(super) fn open_streams(&mut self, id: u64) {
-        let (now_us, streams, outbox) = (self.queue.now_us(), self.plan.streams, self.plan.outbox);
+        let (streams, outbox) = (self.plan.streams, self.plan.outbox);
         let node = self.nodes.get_mut(&id).expect("the member is running");
-        let (now_ms, incarnation) = (node.clock_ms(now_us), node.incarnation);
+        let incarnation = node.incarnation;
         let process = node.process.as_ref().expect("the member is running");
         match &mut node.streams {
-            Some(streams) => streams.restart(&process.visible, now_ms),
+            Some(streams) => streams.restart(&process.visible),
             None => {
                 node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible))
             }

@@ -157,7 +157,7 @@ impl World {
         self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);
         self.last_step_ms = self.now_ms;
         match &mut self.streams {
-            Some(streams) => streams.restart(&applied, self.now_ms),
+            Some(streams) => streams.restart(&applied),
             None => {
                 self.streams =
                     Some(Streams::new(&mut self.rng, self.plan.streams, OUTBOX_MAX, &applied))

@@ -1,0 +1,238 @@
+//! The watch stage: connects the [`Hub`] to the applier and to clients.
+//!
+//! ```text
+//! applier ─► Feed ── Update ──► bounded queue ─► WatchService ─► Effects
+//! clients ── Open, Request, Close ──┘
+//! ```
+//!
+//! Writes never wait for watchers. If the queue is full, the [`Feed`] drops the changes and later
+//! has the hub read them from history, so no event is lost.
+//!
+//! # The watch barrier
+//! A write's response can reach the client before its changes reach the hub. A watch request
+//! therefore waits until the hub has reached the revision that was published when the request
+//! arrived. Otherwise a watch created after a Put returned could receive that Put's event.
+//!
+//! # Subscription
+//! While there are no streams, the feed sends nothing. For the first stream, the service subscribes
+//! and *then* advances to the published state, while the applier publishes and *then* checks the
+//! subscription. This order ensures that no change is missed.
+
+use crate::{Principal, WatchAccess, access};
+use api::pb::etcdserverpb as pb;
+use pb::watch_request::RequestUnion;
+use std::collections::{BTreeSet, VecDeque};
+use store::watch::{Config, Effect, HistoryResult, Hub, Input as HubInput, StreamId};
+use store::{Applied, Change};
+
+/// A notification that the applier has published a new state.
+#[derive(Debug)]
+pub struct Update {
+    revision: i64,
+    term: u64,
+    /// All changes since the previous update, or `None` if they must be read from history.
+    changes: Option<Vec<Change>>,
+}
+
+impl Update {
+    /// Describes the batch of `changes` that resulted in `applied`.
+    pub fn new(applied: &Applied, changes: Vec<Change>) -> Update {
+        Update { changes: Some(changes), ..Update::resync(applied) }
+    }
+
+    fn resync(applied: &Applied) -> Update {
+        Update { revision: applied.revision(), term: applied.term(), changes: None }
+    }
+
+    fn into_hub_input(self) -> HubInput {
+        let Update { revision, term, changes } = self;
+        match changes {
+            Some(changes) => HubInput::Published { revision, term, changes },
+            None => HubInput::Resync { revision, term },
+        }
+    }
+}
+
+/// Decides which updates the applier queues for the [`WatchService`].
+#[derive(Clone, Debug, Default)]
+pub struct Feed {
+    gap: bool,
+}
+
+impl Feed {
+    /// Returns `update` if it must be queued. `subscribed` is the latest [`Effects::subscribe`],
+    /// read after the update's state was published.
+    pub fn publish(&self, subscribed: bool, update: Update) -> Option<Update> {
+        (subscribed && !self.gap).then_some(update)
+    }
+
+    /// Records that changes were skipped, because an update did not fit in the queue or a database
+    /// snapshot replaced the state.
+    pub fn mark_gap(&mut self) {
+        self.gap = true;
+    }
+
+    /// Returns whether changes were skipped and the service has yet to be notified.
+    pub fn has_gap(&self) -> bool {
+        self.gap
+    }
+
+    /// Returns the update that closes the gap, if there is one. `applied` must be published.
+    pub fn resync(&mut self, applied: &Applied) -> Option<Update> {
+        std::mem::take(&mut self.gap).then(|| Update::resync(applied))
+    }
+}
+
+/// A client's request on a watch stream.
+#[derive(Debug)]
+pub struct StreamRequest<P> {
+    pub stream: StreamId,
+    pub principal: Principal,
+    pub request: pb::WatchRequest,
+    /// Dropped when the request has been handled. The runtime uses it to limit the number of
+    /// requests that wait at the barrier.
+    pub permit: P,
+}
+
+/// An input to the [`WatchService`].
+#[derive(Debug)]
+pub enum Input<P> {
+    Open(StreamId),
+    Request(Box<StreamRequest<P>>),
+    Close(StreamId),
+    Update(Update),
+    /// The result of an [`Effect::ReadHistory`].
+    History(HistoryResult),
+    /// The transport took `n` responses out of the stream's outbox.
+    Credit {
+        stream: StreamId,
+        n: usize,
+    },
+    /// Sends the progress notifications that are due. This visits every stream.
+    Tick,
+}
+
+/// The actions that a step requests from the runtime.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Whether the [`Feed`] must send updates from now on, if that has changed.
+    pub subscribe: Option<bool>,
+    /// Streams that must be ended with an error, because their credentials are no longer valid.
+    pub revoked: Vec<(StreamId, api::Error)>,
+    pub hub: Vec<Effect>,
+}
+
+/// The state machine that orders and authorizes the inputs of a member's watch hub.
+#[derive(Debug)]
+pub struct WatchService<P> {
+    hub: Hub,
+    access: WatchAccess,
+    /// The open streams, including revoked ones that the runtime has yet to close.
+    streams: BTreeSet<StreamId>,
+    /// Whether the previous step subscribed, so that the hub has missed the changes before it.
+    just_subscribed: bool,
+    /// Requests that wait, in order of arrival, for the hub to reach the given revision.
+    barrier: VecDeque<(i64, Box<StreamRequest<P>>)>,
+    progress_interval_ms: u64,
+    /// State of the xorshift generator behind [`Self::next_jitter_ms`].
+    jitter: u64,
+}
+
+impl<P> WatchService<P> {
+    /// Creates a service that has no streams and is not subscribed.
+    pub fn new(config: Config) -> WatchService<P> {
+        WatchService {
+            hub: Hub::new(config),
+            access: WatchAccess::default(),
+            streams: BTreeSet::new(),
+            just_subscribed: false,
+            barrier: VecDeque::new(),
+            progress_interval_ms: config.progress_interval_ms,
+            jitter: 0x9e37_79b9_7f4a_7c15,
+        }
+    }
+
+    /// Returns the hub, for its statistics.
+    pub fn hub(&self) -> &Hub {
+        &self.hub
+    }
+
+    /// Handles one input. `applied` is the published state, which must be loaded after `input` was
+    /// received and after any earlier [`Effects::subscribe`] was carried out.
+    pub fn step(&mut self, now_ms: u64, applied: &Applied, input: Input<P>, out: &mut Effects) {
+        self.review_access(applied, out);
+        if std::mem::take(&mut self.just_subscribed) {
+            self.hub.handle(Update::resync(applied).into_hub_input(), &mut out.hub);
+        }
+        match input {
+            Input::Open(stream) => self.open(now_ms, stream, out),
+            Input::Request(request) => self.barrier.push_back((applied.revision(), request)),
+            Input::Close(stream) => self.close(stream, out),
+            Input::Update(update) => self.hub.handle(update.into_hub_input(), &mut out.hub),
+            Input::History(result) => self.hub.handle(HubInput::HistoryRead(result), &mut out.hub),
+            Input::Credit { stream, n } => {
+                self.hub.handle(HubInput::Credit { stream, n }, &mut out.hub)
+            }
+            Input::Tick => self.hub.handle(HubInput::Tick { now_ms }, &mut out.hub),
+        }
+        while let Some((_, request)) = self.pop_ready() {
+            self.handle_request(*request, applied, out);
+        }
+    }
+
+    /// Ends the watchers and streams that have lost their access in `applied`.
+    fn review_access(&mut self, applied: &Applied, out: &mut Effects) {
+        if failpoint::mutant!("watchAccessNotReviewed") {
+            return;
+        }
+        out.revoked.extend(self.access.review(applied.auth(), &mut self.hub, &mut out.hub));
+    }
+
+    fn open(&mut self, now_ms: u64, stream: StreamId, out: &mut Effects) {
+        if self.streams.is_empty() {
+            out.subscribe = Some(true);
+            self.just_subscribed = true;
+        }
+        self.streams.insert(stream);
+        let jitter_ms = self.next_jitter_ms();
+        self.hub.handle(HubInput::Open { stream, now_ms, jitter_ms }, &mut out.hub);
+    }
+
+    fn close(&mut self, stream: StreamId, out: &mut Effects) {
+        if self.streams.remove(&stream) && self.streams.is_empty() {
+            out.subscribe = Some(false);
+        }
+        self.barrier.retain(|(_, request)| request.stream != stream);
+        self.access.closed(stream);
+        self.hub.handle(HubInput::Close { stream }, &mut out.hub);
+    }
+
+    /// Removes the oldest waiting request if the hub has reached its revision.
+    fn pop_ready(&mut self) -> Option<(i64, Box<StreamRequest<P>>)> {
+        if failpoint::mutant!("watchBarrierSkipped") {
+            return self.barrier.pop_front();
+        }
+        self.barrier.pop_front_if(|(revision, _)| *revision <= self.hub.revision())
+    }
+
+    fn handle_request(&mut self, request: StreamRequest<P>, applied: &Applied, out: &mut Effects) {
+        let StreamRequest { stream, principal, request, .. } = request;
+        let permitted = match &request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                access::check_watch(&principal, create, applied)
+                    .map(|()| self.access.permitted(stream, &principal))
+            }
+            _ => Ok(()),
+        };
+        self.hub.handle(HubInput::Request { stream, request, permitted }, &mut out.hub);
+    }
+
+    /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do
+    /// not all send progress notifications at once.
+    fn next_jitter_ms(&mut self) -> u64 {
+        self.jitter ^= self.jitter << 13;
+        self.jitter ^= self.jitter >> 7;
+        self.jitter ^= self.jitter << 17;
+        self.jitter % (self.progress_interval_ms / 10).max(1)
+    }
+}
