@@ -18,6 +18,7 @@
 pub mod access;
 mod autocompact;
 pub mod call;
+pub mod coalesce;
 pub mod corruption;
 mod fatal;
 mod ids;

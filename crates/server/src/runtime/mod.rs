@@ -10,7 +10,6 @@
 
 mod apply_thread;
 mod auth;
-mod coalesce;
 pub mod core;
 mod corruption;
 pub mod db_snapshot;

@@ -8,13 +8,14 @@
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
 //! [`super::streams`]).
 
-use super::coalesce::RangeCoalescer;
 use super::queue::{Sender, queue};
 use super::throttle::Throttle;
 use super::{Responder, Shared, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
+use member::coalesce::{self, RangeCoalescer};
 use member::member::Outcome;
-use member::{Principal, Request, Response, access, read};
+use member::{Principal, Request, Response, read};
+use parking_lot::Mutex;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
@@ -68,7 +69,7 @@ pub struct Readers {
     history: Sender<Task>,
     hashes: Sender<Task>,
     snapshots: Sender<Task>,
-    coalescer: Arc<RangeCoalescer<Waiter>>,
+    coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
 impl Readers {
@@ -78,7 +79,7 @@ impl Readers {
     /// # Errors
     /// A thread could not be spawned.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
-        let coalescer = Arc::new(RangeCoalescer::new(QUEUE_MAX));
+        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(QUEUE_MAX)));
         let pool =
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
@@ -98,7 +99,7 @@ impl Readers {
             // flight at a time.
             Job::History { .. } => return drop(self.history.send(Task::Job(job))),
             Job::Read { responder, principal, request: Request::Range(range) }
-                if !range.range_end.is_empty() =>
+                if coalesce::is_list(&range) =>
             {
                 return self.list(range, (responder, principal));
             }
@@ -110,7 +111,8 @@ impl Readers {
     }
 
     fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
-        match self.coalescer.join(range, waiter) {
+        let joined = self.coalescer.lock().join(range, waiter);
+        match joined {
             Ok(Some(range)) => self.queue(&self.lists, Task::List(range)),
             Ok(None) => {}
             Err((responder, _)) => responder.respond(Err(api::Error::RequestTooManyRequests)),
@@ -126,10 +128,10 @@ impl Readers {
         match task {
             Task::Job(job) => job.reject(error),
             Task::List(range) => {
-                self.coalescer
-                    .take(&range)
-                    .into_iter()
-                    .for_each(|(responder, _)| responder.respond(Err(error.clone())));
+                let waiters = self.coalescer.lock().take(&range);
+                for (responder, _) in waiters {
+                    responder.respond(Err(error.clone()));
+                }
             }
         }
     }
@@ -181,7 +183,7 @@ fn pool(
     threads: usize,
     waiting_max: usize,
     shared: &Arc<Shared>,
-    coalescer: &Arc<RangeCoalescer<Waiter>>,
+    coalescer: &Arc<Mutex<RangeCoalescer<Waiter>>>,
 ) -> std::io::Result<Sender<Task>> {
     let (tasks, waiting) = queue(waiting_max);
     for n in 0..threads {
@@ -193,12 +195,11 @@ fn pool(
                 throttle.begin();
                 track_open_read(|| match task {
                     Task::Job(job) => run_job(&shared, job, &throttle),
-                    Task::List(range) => serve_read(
-                        &shared,
-                        coalescer.take(&range),
-                        &Request::Range(range),
-                        &throttle,
-                    ),
+                    Task::List(range) => {
+                        let (waiters, applied) =
+                            coalescer.lock().start(&range, || shared.applied.load_full());
+                        serve_read(&shared, applied, waiters, &Request::Range(range), &throttle);
+                    }
                 });
             }
         })?;
@@ -216,7 +217,8 @@ fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
     let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
     match job {
         Job::Read { responder, principal, request } => {
-            serve_read(shared, vec![(responder, principal)], &request, throttle)
+            let applied = shared.applied.load_full();
+            serve_read(shared, applied, vec![(responder, principal)], &request, throttle)
         }
         Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
@@ -240,10 +242,20 @@ fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
 }
 
 /// Executes `request` once and sends the result to all `waiters`.
-fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle: &Throttle) {
+fn serve_read(
+    shared: &Shared,
+    applied: Arc<Applied>,
+    mut waiters: Vec<Waiter>,
+    request: &Request,
+    throttle: &Throttle,
+) {
     let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
-    let applied = shared.applied.load_full();
-    let responders = permitted(waiters, request, &applied);
+    // Skip canceled reads, so that they do not compete with their own retries.
+    waiters.retain(|(responder, _)| responder.is_awaited());
+    let (responders, denied) = coalesce::authorize(waiters, request, &applied);
+    for (responder, error) in denied {
+        responder.respond(Err(error));
+    }
     if !responders.is_empty() {
         let canceled = Cell::new(0);
         let keep_going: CancelCheck<'_> = &|bytes| {
@@ -274,22 +286,6 @@ fn serve_read(shared: &Shared, waiters: Vec<Waiter>, request: &Request, throttle
         }
     }
     applied.drop_throttled(yield_hook);
-}
-
-/// Returns the responders of the clients that are still waiting and are authorized in `applied`,
-/// which may be newer than the state that admitted them. Canceled reads are skipped so that they do
-/// not compete with their own retries.
-fn permitted(waiters: Vec<Waiter>, request: &Request, applied: &Applied) -> Vec<Responder> {
-    let mut responders = Vec::with_capacity(waiters.len());
-    for (responder, principal) in
-        waiters.into_iter().filter(|(responder, _)| responder.is_awaited())
-    {
-        match access::check_read(&principal, request, applied) {
-            Ok(()) => responders.push(responder),
-            Err(e) => responder.respond(Err(e)),
-        }
-    }
-    responders
 }
 
 /// Records the metrics of a finished read, and logs it if it was slow.

@@ -105,6 +105,11 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("fullSegmentSyncSkipped", "a full WAL segment is not synced before the next one is created"),
     ("watchBarrierSkipped", "a new watch receives the event of a write that has already returned"),
     ("watchAccessNotReviewed", "a watcher keeps receiving events after its access is revoked"),
+    (
+        "listJoinsRunningRead",
+        "a list is served from an identical read that started before it arrived",
+    ),
+    ("sharedReadAuthorizedOnce", "all callers of a shared read get the first caller's permissions"),
     ("outboxUnbounded", "watch events for a slow client are queued without limit"),
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),

@@ -96,7 +96,8 @@ impl World {
             _ if self.plan.auth && self.should_send_auth() => self.send_auth(node),
             _ if self.rng.one_in(40) => self.send_info_request(node),
             0..=59 => self.send_write(node),
-            60..=84 => self.send_read(node),
+            60..=81 => self.send_read(node),
+            82..=84 => self.send_identical_lists(node),
             85..=96 => self.send_lease_request(node),
             _ => self.send_move_leader(node),
         }
@@ -123,7 +124,7 @@ impl World {
         })
     }
 
-    fn random_principal(&mut self, node: u64) -> Principal {
+    pub(super) fn random_principal(&mut self, node: u64) -> Principal {
         if self.plan.auth {
             self.generate(node, |generator| generator.principal())
         } else {
@@ -278,7 +279,7 @@ impl World {
         self.call_as(node, ops::root(), kind, request)
     }
 
-    fn call_as(
+    pub(super) fn call_as(
         &mut self,
         node: u64,
         principal: Principal,

@@ -69,6 +69,8 @@ pub struct Report {
     /// Number of responses from the small-read fast path and from RangeStream that were compared
     /// with the normal read path.
     pub alternate_responses: u64,
+    /// Number of lists that joined an identical queued list.
+    pub shared_lists: u64,
     pub member_lists: u64,
     /// Number of reads that completed after their member had published a newer state.
     pub old_reads: u64,
@@ -378,6 +380,7 @@ impl Report {
             ("refused for an old auth revision", self.old_auth_revisions),
             ("responses to non-root users", self.non_root_responses),
             ("reads after a deletion not yet in the database", self.reads_of_deletions),
+            ("reads that joined an identical queued list", self.shared_lists),
             ("reads with sorting", self.sorted),
             ("reads compared with the fast path or RangeStream", self.alternate_responses),
             ("member list requests", self.member_lists),

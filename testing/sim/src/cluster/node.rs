@@ -12,7 +12,7 @@
 use super::checks::tokens::TokenChecker;
 use super::db_snapshots::DbSnapshotTransfer;
 use super::plan::Plan;
-use super::readers::PendingRead;
+use super::readers::Readers;
 use super::shadow_wal::ShadowWal;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::REQUEST_BYTES_MAX;
@@ -81,8 +81,7 @@ pub struct Process {
     pub job_kind: Option<JobKind>,
     /// Database snapshots being streamed to clients.
     pub db_snapshots: Vec<DbSnapshotTransfer>,
-    /// Reads in progress, by call ID.
-    pub pending_reads: BTreeMap<u64, PendingRead>,
+    pub readers: Readers,
     /// The newest published state.
     pub visible: Arc<Applied>,
     /// Time of the core's next scheduled step.
@@ -212,7 +211,7 @@ impl Node {
             job: None,
             job_kind: None,
             db_snapshots: Vec::new(),
-            pending_reads: BTreeMap::new(),
+            readers: Readers::default(),
             visible,
             wake_us: None,
             started_us: now_us,

@@ -1,13 +1,15 @@
 //! Simulated reader threads. Each read pins its member's latest published state and must be served
 //! from it, even if the member meanwhile applies entries, flushes, compacts, defragments or
-//! installs a database snapshot.
+//! installs a database snapshot. Lists may first wait in the production [`RangeCoalescer`].
 
 use super::clients::{CallKind, PendingCall};
 use super::world::{Event, World};
 use crate::model::{is_filtered, normalize};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
-use member::{Fatal, Principal, Request, Response, access, read};
+use member::coalesce::{self, RangeCoalescer};
+use member::{Fatal, Principal, Request, Response, read};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
 
@@ -15,19 +17,59 @@ use store::Applied;
 const SLOW_ONE_IN: u64 = 8;
 /// Maximum delay of a slow read, in microseconds.
 const SLOW_US: u64 = 2_000_000;
+/// One random list in N waits for a reader. The others start at once, because waiting would hide
+/// reads that were released too early.
+const QUEUED_ONE_IN: u64 = 8;
+/// Maximum time that a list waits for a reader, in microseconds.
+const QUEUED_US: u64 = 100_000;
 
 /// RangeStream chunk size, small enough that the larger test values exceed it.
 const CHUNK_BYTES: usize = 4 << 10;
 
+/// A call, with its ID, and the principal on whose behalf it reads.
+type Waiter = ((u64, PendingCall), Principal);
+
+/// The unfinished reads of one member.
+pub struct Readers {
+    coalescer: RangeCoalescer<Waiter>,
+    /// Reads by the ID of their first call.
+    reads: BTreeMap<u64, Read>,
+}
+
+impl Default for Readers {
+    fn default() -> Readers {
+        Readers { coalescer: RangeCoalescer::new(usize::MAX), reads: BTreeMap::new() }
+    }
+}
+
+enum Read {
+    Queued(pb::RangeRequest),
+    Running(Box<RunningRead>),
+}
+
 /// A read in progress, with the state that it pinned.
-pub struct PendingRead {
-    pending: PendingCall,
-    principal: Principal,
+struct RunningRead {
+    waiters: Vec<Waiter>,
     request: Request,
     state: Arc<Applied>,
 }
 
+/// Returns the list that many clients request throughout a run. It always waits for a reader.
+fn popular_list() -> pb::RangeRequest {
+    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 5, ..Default::default() }
+}
+
 impl World {
+    /// Sends the same list from several clients at once, each with its own credentials.
+    pub(super) fn send_identical_lists(&mut self, id: u64) -> Result<(), String> {
+        for _ in 0..2 + self.rng.below(2) {
+            let (principal, kind) =
+                (self.random_principal(id), CallKind::Read { linearizable: true });
+            self.call_as(id, principal, kind, Request::Range(popular_list()))?;
+        }
+        Ok(())
+    }
+
     /// Starts a read that the member has cleared to run.
     pub(super) fn begin_read(
         &mut self,
@@ -50,58 +92,101 @@ impl World {
                 .check(pending.sent_us, self.plan.members)
                 .map_err(|e| format!("{id:x}: {e}"))?;
         }
-        let pending_read = PendingRead {
-            pending,
-            principal: principal.clone(),
-            request: request.clone(),
-            state: self.visible(id)?,
-        };
-        let node = self.nodes.get_mut(&id).expect("the member is running");
-        let incarnation = node.incarnation;
-        node.process
-            .as_mut()
-            .expect("the member is running")
-            .pending_reads
-            .insert(call, pending_read);
-        if !self.rng.one_in(SLOW_ONE_IN) {
-            return self.finish_read(id, call);
+        let waiter = ((call, pending), principal.clone());
+        if let Request::Range(range) = request
+            && coalesce::is_list(range)
+            && (*range == popular_list() || self.rng.one_in(QUEUED_ONE_IN))
+        {
+            match self.readers(id).coalescer.join(range.clone(), waiter) {
+                Ok(Some(range)) => self.delay_read(id, call, Read::Queued(range), QUEUED_US),
+                Ok(None) => self.report.shared_lists += 1,
+                Err(_) => return Err(format!("list {call} was rejected by an unlimited queue")),
+            }
+            return Ok(());
         }
-        let pause = self.rng.below(SLOW_US);
-        self.queue.schedule(pause, Event::Read(id, incarnation, call));
+        let (waiters, state) = (vec![waiter], self.visible(id)?);
+        self.run_read(id, call, RunningRead { waiters, request: request.clone(), state })
+    }
+
+    fn readers(&mut self, id: u64) -> &mut Readers {
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+        &mut process.expect("the member is running").readers
+    }
+
+    fn delay_read(&mut self, id: u64, call: u64, read: Read, max_us: u64) {
+        self.readers(id).reads.insert(call, read);
+        let pause = self.rng.below(max_us);
+        self.queue.schedule(pause, Event::Read(id, self.nodes[&id].incarnation, call));
+    }
+
+    /// Starts a queued read or completes a running one.
+    pub(super) fn advance_read(&mut self, id: u64, call: u64) -> Result<(), String> {
+        match self.readers(id).reads.remove(&call).expect("the read is pending") {
+            Read::Queued(range) => {
+                let visible = self.visible(id)?;
+                let (waiters, state) = self.readers(id).coalescer.start(&range, || visible);
+                self.run_read(
+                    id,
+                    call,
+                    RunningRead { waiters, request: Request::Range(range), state },
+                )
+            }
+            Read::Running(read) => self.finish_read(id, *read),
+        }
+    }
+
+    fn run_read(&mut self, id: u64, call: u64, read: RunningRead) -> Result<(), String> {
+        if !self.rng.one_in(SLOW_ONE_IN) {
+            return self.finish_read(id, read);
+        }
+        self.delay_read(id, call, Read::Running(Box::new(read)), SLOW_US);
         Ok(())
     }
 
-    /// Runs a pending read on its pinned state and checks the result.
-    pub(super) fn finish_read(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let process = self
-            .nodes
-            .get_mut(&id)
-            .and_then(|node| node.process.as_mut())
-            .expect("the member is running");
-        let PendingRead { pending, principal, request, state } =
-            process.pending_reads.remove(&call).expect("the read is pending");
-        self.report.old_reads += u64::from(process.visible.index() > state.index());
+    /// Executes a read once on its pinned state, and checks the result for each caller.
+    fn finish_read(&mut self, id: u64, read: RunningRead) -> Result<(), String> {
+        let RunningRead { waiters, request, state } = read;
+        let (permitted, denied) = coalesce::authorize(waiters, &request, &state);
+        for (caller, error) in denied {
+            self.on_read_result(id, caller, &request, &state, &Err(error), &[])?;
+        }
+        if permitted.is_empty() {
+            return Ok(());
+        }
+        let (seen, alternate_responses) = match run_read_paths(&state, &request) {
+            Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
+            Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
+            Err(store::Error::Fatal(e)) => return self.on_fatal_error(id, &Fatal::new(e)),
+        };
+        for caller in permitted {
+            self.on_read_result(id, caller, &request, &state, &seen, &alternate_responses)?;
+        }
+        Ok(())
+    }
+
+    fn on_read_result(
+        &mut self,
+        id: u64,
+        (call, pending): (u64, PendingCall),
+        request: &Request,
+        state: &Applied,
+        seen: &Outcome,
+        alternate_responses: &[Response],
+    ) -> Result<(), String> {
+        self.report.old_reads += u64::from(self.visible(id)?.index() > state.index());
         let model = self
             .history
             .model(state.index())
             .ok_or("applied index is beyond the recorded history")?
             .clone();
-        let allowed =
-            access::check_read(&principal, &request, &state).map_err(store::Error::Refused);
-        let (seen, alternate_responses) =
-            match allowed.and_then(|()| run_read_paths(&state, &request)) {
-                Ok((response, alternate_responses)) => (Ok(response), alternate_responses),
-                Err(store::Error::Refused(e)) => (Err(e), Vec::new()),
-                Err(store::Error::Fatal(e)) => return self.on_fatal_error(id, &Fatal::new(e)),
-            };
-        self.trace.mix_debug(&(call, &seen));
+        self.trace.mix_debug(&(call, seen));
         self.log_event(|| format!("{id:x}: read {call} at {}: {seen:?}", state.index()));
         let unflushed = state.index() > self.nodes[&id].flushed_index;
         let deleted = model.events(model.revision).iter().any(|event| event.delete);
         self.report.reads_of_deletions += u64::from(unflushed && deleted);
-        self.count_read(&request, &seen, alternate_responses.len());
-        let index = state.index();
-        self.check_read(&pending, &request, &model, index, &seen, &alternate_responses)
+        self.count_read(request, seen, alternate_responses.len());
+        let (index, principal) = (state.index(), &pending.principal);
+        self.check_read(&pending, request, &model, index, seen, alternate_responses)
             .map_err(|e| format!("read {call} {request:?} at {index} as {principal:?}: {e}"))
     }
 

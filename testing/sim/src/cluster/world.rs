@@ -45,7 +45,7 @@ pub enum Event {
     FlushDone(u64, u64, Box<FlushDone>),
     /// The next chunk of a database snapshot is sent to a client.
     DbSnapshotChunk(u64, u64),
-    /// A delayed read completes. The third field is the call ID.
+    /// A queued read starts, or a slow one completes. The third field is the call ID.
     Read(u64, u64, u64),
     Arrive(u64, Box<Packet>),
     /// A machine boots. The `Crash` mode determines which unsynced data was lost.
@@ -227,7 +227,7 @@ impl World {
                 self.send_chunk(id)
             }
             Event::Read(id, incarnation, call) if self.is_running(id, incarnation) => {
-                self.finish_read(id, call)
+                self.advance_read(id, call)
             }
             Event::Watch(id, incarnation) if self.is_running(id, incarnation) => self.watch(id),
             Event::Apply(id, incarnation) if self.is_running(id, incarnation) => self.run_apply(id),

@@ -1,0 +1,133 @@
+//! Coalesces identical range requests that are waiting for a reader thread.
+//!
+//! After a restart, or when a compaction cancels their watches, many clients list the same keys at
+//! once. Identical queued requests share one read, so they cost the time and memory of one.
+//!
+//! Invariants:
+//! * No request joins a read that has started, because that read's state may be too old for it.
+//! * Each caller is [authorized](authorize) separately, against the state that is read.
+
+use crate::{Principal, Request, access};
+use api::pb::etcdserverpb::RangeRequest;
+use std::sync::{Arc, Weak};
+use store::Applied;
+
+/// Returns whether `request` is a list. Reads of a single key are too cheap to be worth sharing.
+pub fn is_list(request: &RangeRequest) -> bool {
+    !request.range_end.is_empty()
+}
+
+/// Waiting clients, grouped by identical range request. Each distinct request is queued for a
+/// reader once.
+#[derive(Debug)]
+pub struct RangeCoalescer<A> {
+    #[allow(clippy::disallowed_types, reason = "never iterated, and requests have no ordering")]
+    by_request: std::collections::HashMap<RangeRequest, Vec<A>>,
+    waiters: usize,
+    max_waiters: usize,
+    /// The read that started last. Only the mutant `listJoinsRunningRead` sets it.
+    running: Option<(RangeRequest, Weak<Applied>)>,
+}
+
+impl<A> RangeCoalescer<A> {
+    /// Creates a coalescer that holds at most `max_waiters` waiters over all requests.
+    pub fn new(max_waiters: usize) -> RangeCoalescer<A> {
+        RangeCoalescer { by_request: Default::default(), waiters: 0, max_waiters, running: None }
+    }
+
+    /// Adds a waiter. Returns the request if this is its first waiter, in which case the caller
+    /// must queue it.
+    ///
+    /// # Errors
+    /// Returns the waiter if too many are already waiting.
+    pub fn join(&mut self, request: RangeRequest, waiter: A) -> Result<Option<RangeRequest>, A> {
+        if self.waiters >= self.max_waiters {
+            return Err(waiter);
+        }
+        self.waiters += 1;
+        let waiters = self.by_request.entry(request.clone()).or_default();
+        waiters.push(waiter);
+        Ok((waiters.len() == 1).then_some(request))
+    }
+
+    /// Starts the read for a queued request, and returns its waiters and the state to read.
+    /// `published` loads the latest state. It is called only once no more waiters can join, so the
+    /// state is recent enough for all of them.
+    pub fn start(
+        &mut self,
+        request: &RangeRequest,
+        published: impl FnOnce() -> Arc<Applied>,
+    ) -> (Vec<A>, Arc<Applied>) {
+        let waiters = self.take(request);
+        let mut applied = published();
+        if failpoint::mutant!("listJoinsRunningRead") {
+            let running = self.running.take().filter(|(running, _)| running == request);
+            applied = running.and_then(|(_, state)| state.upgrade()).unwrap_or(applied);
+            self.running = Some((request.clone(), Arc::downgrade(&applied)));
+        }
+        (waiters, applied)
+    }
+
+    /// Removes and returns all waiters for `request`, in arrival order.
+    pub fn take(&mut self, request: &RangeRequest) -> Vec<A> {
+        let waiters = self.by_request.remove(request).unwrap_or_default();
+        self.waiters -= waiters.len();
+        waiters
+    }
+}
+
+/// Splits the callers of one read into those that may see its result and those that are denied.
+/// `applied` is the state that is read, which may be newer than the one that admitted them.
+pub fn authorize<R>(
+    callers: Vec<(R, Principal)>,
+    request: &Request,
+    applied: &Applied,
+) -> (Vec<R>, Vec<(R, api::Error)>) {
+    let (mut permitted, mut denied) = (Vec::with_capacity(callers.len()), Vec::new());
+    for (responder, principal) in callers {
+        let mut result = access::check_read(&principal, request, applied);
+        if failpoint::mutant!("sharedReadAuthorizedOnce") {
+            result = if permitted.is_empty() { result } else { Ok(()) };
+        }
+        match result {
+            Ok(()) => permitted.push(responder),
+            Err(error) => denied.push((responder, error)),
+        }
+    }
+    (permitted, denied)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(limit: i64) -> RangeRequest {
+        RangeRequest { key: "a".into(), range_end: "b".into(), limit, ..Default::default() }
+    }
+
+    #[test]
+    fn identical_requests_coalesce_until_taken() {
+        let mut coalescer = RangeCoalescer::new(10);
+        assert_eq!(coalescer.join(list(0), 'a'), Ok(Some(list(0))));
+        assert_eq!(coalescer.join(list(5), 'b'), Ok(Some(list(5))));
+        assert_eq!(coalescer.join(list(0), 'c'), Ok(None));
+        assert_eq!(coalescer.take(&list(0)), ['a', 'c']);
+        assert_eq!(
+            coalescer.join(list(0), 'd'),
+            Ok(Some(list(0))),
+            "a later request needs a new read to see newer writes"
+        );
+        assert_eq!((coalescer.take(&list(5)), coalescer.take(&list(0))), (vec!['b'], vec!['d']));
+    }
+
+    #[test]
+    fn coalesced_requests_count_against_limit() {
+        let mut coalescer = RangeCoalescer::new(2);
+        assert_eq!(
+            ['a', 'b', 'c'].map(|waiter| coalescer.join(list(0), waiter).map(drop)),
+            [Ok(()), Ok(()), Err('c')]
+        );
+        coalescer.take(&list(0));
+        assert!(coalescer.join(list(0), 'c').is_ok());
+    }
+}
