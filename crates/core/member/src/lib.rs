@@ -22,6 +22,7 @@ pub mod coalesce;
 pub mod corruption;
 mod fatal;
 mod ids;
+pub mod incoming;
 mod layout;
 pub mod member;
 pub mod read;

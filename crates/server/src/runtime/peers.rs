@@ -1,9 +1,9 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this
 //! member.
 
-use super::heartbeats::HeartbeatMonitor;
 use super::inbox::Message as CoreMessage;
-use super::incoming::IncomingSnapshot;
+use super::heartbeats::HeartbeatMonitor;
+use super::incoming;
 use super::readers::{Job, Readers};
 use super::{Inbox, Responder, Shared};
 use crate::config::Url;
@@ -11,6 +11,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
+use member::incoming::SnapshotReceiver;
 use member::member::{Outcome, db_snapshot_name};
 use member::{Call, Input};
 use member::{Principal, Request, Response};
@@ -75,7 +76,7 @@ pub struct PeerHandler {
     shared: Arc<Shared>,
     readers: Readers,
     identity: Identity,
-    snap_dir: PathBuf,
+    snapshots: SnapshotReceiver,
     /// The member list that this member fetched when it joined the cluster.
     remotes: Arc<[MemberInfo]>,
 }
@@ -117,7 +118,7 @@ pub fn channel(
         shared: shared.clone(),
         readers,
         identity,
-        snap_dir,
+        snapshots: incoming::receiver(snap_dir),
         remotes: remotes.into(),
     };
     let validator = handler.clone();
@@ -480,7 +481,7 @@ impl LocalMember for PeerHandler {
             .snapshot
             .as_ref()
             .ok_or_else(|| io::Error::other("no snapshot in the message"))?;
-        Ok(Box::new(IncomingSnapshot::create(&self.snap_dir, snapshot.metadata.index)?))
+        self.snapshots.begin(snapshot.metadata.index).map(incoming::sink)
     }
 }
 

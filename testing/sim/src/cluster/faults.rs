@@ -154,7 +154,7 @@ impl World {
         self.nodes.values().filter(leads).max_by_key(|node| term(node)).map(|node| node.id)
     }
 
-    fn random_crash_mode(&mut self) -> Crash {
+    pub(super) fn random_crash_mode(&mut self) -> Crash {
         [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize]
     }
 

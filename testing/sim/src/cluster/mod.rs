@@ -16,6 +16,7 @@
 //! | `checks` | safety invariants |
 //! | `readers` | reads that run concurrently with the member |
 //! | `db_snapshots` | database snapshots streamed to clients |
+//! | `incoming` | database snapshots received from the leader |
 //! | `scenarios` | configurations that trigger known etcd bugs |
 //! | `liveness` | the liveness phase and final checks |
 //! | `repro` | shrinking a failing seed to a small reproducer |
@@ -25,6 +26,7 @@ mod clients;
 mod db_snapshots;
 mod faults;
 mod history;
+mod incoming;
 mod liveness;
 mod net;
 mod node;
@@ -131,6 +133,10 @@ pub struct Report {
     pub interrupted_jobs: u64,
     pub crashes_in_defrag: u64,
     pub crashes_in_install: u64,
+    /// Number of crashes while a database snapshot was being received.
+    pub crashes_in_transfer: u64,
+    /// Number of database snapshots rejected because of a wrong index or a disk fault.
+    pub rejected_db_snapshots: u64,
     /// Number of crashes while committed entries were not yet applied.
     pub crashes_before_apply: u64,
     pub crashes_before_sync: u64,
@@ -329,6 +335,8 @@ impl Report {
             ("flushes, failed on a full disk", self.flushes_refused),
             ("database snapshots sent", self.db_snapshots),
             ("steps that left an entry partially applied", self.partial_applies),
+            ("database snapshot transfers interrupted by a crash", self.crashes_in_transfer),
+            ("database snapshots rejected", self.rejected_db_snapshots),
             ("database snapshots installed", self.installed),
             ("database snapshot installs interrupted by a crash", self.crashes_in_install),
             (

@@ -82,6 +82,7 @@ pub struct Process {
     /// Database snapshots being streamed to clients.
     pub db_snapshots: Vec<DbSnapshotTransfer>,
     pub readers: Readers,
+    pub receiver: member::incoming::SnapshotReceiver,
     /// The newest published state.
     pub visible: Arc<Applied>,
     /// Time of the core's next scheduled step.
@@ -212,6 +213,7 @@ impl Node {
             job_kind: None,
             db_snapshots: Vec::new(),
             readers: Readers::default(),
+            receiver: super::incoming::receiver(&self.disk),
             visible,
             wake_us: None,
             started_us: now_us,

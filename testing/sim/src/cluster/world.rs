@@ -1,11 +1,14 @@
 //! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
 
+use member::Call;
+use member::member::{ApplyJob, ForwardAttempt};
 use super::checks::leases::LeaseChecker;
 use super::checks::{
     index, raft::RaftChecker, read_index::Confirmations, state, writes::is_ambiguous,
 };
 use super::clients::PendingCall;
 use super::history::History;
+use super::incoming::Transfer;
 use super::liveness::Probes;
 use super::net::Net;
 use super::node::Process;
@@ -19,13 +22,10 @@ use crate::streams::{Client, PublishedState, Streams};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
-use disk::{Crash, OpenOptions};
-use member::Call;
-use member::member::{ApplyJob, ForwardAttempt};
-use member::member::{FlushDone, JobKind, db_snapshot_name};
+use disk::Crash;
+use member::member::{FlushDone, JobKind};
 use member::{Fatal, Output, Principal, Request, WalTask};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use store::Applied;
 
@@ -47,6 +47,8 @@ pub enum Event {
     DbSnapshotChunk(u64, u64),
     /// A queued read starts, or a slow one completes. The third field is the call ID.
     Read(u64, u64, u64),
+    /// A member takes the next step in receiving the leader's database snapshot.
+    Transfer(u64, u64, Box<Transfer>),
     Arrive(u64, Box<Packet>),
     /// A machine boots. The `Crash` mode determines which unsynced data was lost.
     Restart(u64, Crash),
@@ -240,6 +242,9 @@ impl World {
             | Event::DbSnapshotChunk(..)
             | Event::Read(..)
             | Event::Watch(..) => Ok(()),
+            Event::Transfer(id, incarnation, transfer) => {
+                self.advance_transfer(id, incarnation, transfer)
+            }
             Event::Arrive(id, packet) => self.arrive(id, *packet),
             Event::Restart(id, crash) => self.restart(id, crash),
             Event::ClientRequest if self.liveness_phase => Ok(()),
@@ -498,7 +503,7 @@ impl World {
             }
             Packet::Local(..) => {}
             Packet::DbSnapshot(message, db_snapshot) => {
-                return self.receive_db_snapshot(id, message, &db_snapshot);
+                return self.receive_db_snapshot(id, message, db_snapshot.into());
             }
         }
         Ok(())
@@ -516,45 +521,7 @@ impl World {
         Ok(())
     }
 
-    /// Saves a received database snapshot next to the current database, then passes the message to
-    /// raft, as the production transport does.
-    fn receive_db_snapshot(
-        &mut self,
-        id: u64,
-        message: Message,
-        db_snapshot: &[u8],
-    ) -> Result<(), String> {
-        let index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
-        let disk = self.nodes[&id].disk.shared();
-        let dir = Path::new("/data/member/snap");
-        let store = || {
-            let file = disk.open(&dir.join(db_snapshot_name(index)), OpenOptions::create())?;
-            file.set_len(0)?;
-            file.write_at(db_snapshot, 0)?;
-            // Mirrors the sync in the `rpc` crate's transport, which the simulator does not run.
-            if !failpoint::mutant!("imageSyncSkipped") {
-                file.sync_all()?;
-            }
-            disk.sync_dir(dir)
-        };
-        let stored = store();
-        self.log_event(|| {
-            format!("{id:x}: received database snapshot at index {index}: {stored:?}")
-        });
-        self.report_snapshot_status(&message, stored.is_ok());
-        if stored.is_ok() {
-            self.report.db_snapshots += 1;
-            let before = std::mem::replace(
-                &mut self.nodes.get_mut(&id).expect("the node exists").install_pending,
-                true,
-            );
-            self.report.overlapping_db_snapshots += u64::from(before);
-            self.enqueue(id, Input::raft(message));
-        }
-        Ok(())
-    }
-
-    fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
+    pub(super) fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
         let (from, to) = (message.from, message.to);
         let delay = 1 + self.rng.below(5000);
         self.schedule_arrival(delay, from, Packet::Local(0, Input::SnapshotStatus { to, arrived }));

@@ -1,0 +1,145 @@
+//! Receives the leader's database snapshot with the production [`SnapshotReceiver`], one step per
+//! event, so that faults and other transfers can occur in between.
+
+use super::node::Input;
+use super::plan::Fault;
+use super::world::{Event, World};
+use api::raft::Message;
+use bytes::Bytes;
+use disk::SimDisk;
+use member::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
+use std::io;
+
+/// Bytes between syncs. Some simulated databases are larger than this, and some are smaller.
+const SYNC_BYTES: u64 = 128 << 10;
+/// Number of chunks in which a database arrives.
+const CHUNKS: usize = 3;
+/// Maximum time between two steps of a transfer, in microseconds.
+const STEP_US: u64 = 10_000;
+/// In runs with power losses, one step in N ends in a crash.
+const CRASH_ONE_IN: u64 = 40;
+/// One database in N is ahead of its raft snapshot, as if a Go etcd leader had sent it.
+const AHEAD_ONE_IN: u64 = 16;
+
+/// Creates the snapshot receiver of a process that runs on `disk`.
+pub fn receiver(disk: &SimDisk) -> SnapshotReceiver {
+    SnapshotReceiver::new(disk.shared(), "/data/member/snap".into(), SYNC_BYTES)
+}
+
+/// A database snapshot that a member is receiving.
+#[derive(Debug)]
+pub struct Transfer {
+    message: Message,
+    index: u64,
+    database: Bytes,
+    /// Whether the database may be rejected even though the receiver's disk is healthy.
+    may_be_invalid: bool,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Connected,
+    Writing(IncomingSnapshot),
+    Synced(SyncedSnapshot),
+    Done,
+}
+
+impl Transfer {
+    fn step(&mut self, receiver: &SnapshotReceiver) -> io::Result<()> {
+        self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
+            Stage::Connected => Stage::Writing(receiver.begin(self.index)?),
+            Stage::Writing(mut file) => {
+                let rest = &self.database[file.written() as usize..];
+                let chunk = rest.chunks(self.database.len().div_ceil(CHUNKS)).next();
+                match chunk.map(|chunk| file.write(chunk)) {
+                    Some(Ok(())) => Stage::Writing(file),
+                    Some(Err(e)) => {
+                        file.abandon();
+                        return Err(e);
+                    }
+                    None => Stage::Synced(file.sync()?),
+                }
+            }
+            Stage::Synced(file) => file.commit().map(|_| Stage::Done)?,
+            Stage::Done => unreachable!("a finished transfer is not scheduled"),
+        };
+        Ok(())
+    }
+}
+
+impl World {
+    /// Starts receiving a database snapshot. Raft gets `message` once the database is durable.
+    pub(super) fn receive_db_snapshot(
+        &mut self,
+        id: u64,
+        mut message: Message,
+        database: Bytes,
+    ) -> Result<(), String> {
+        let is_ahead = !self.liveness_phase && self.rng.one_in(AHEAD_ONE_IN);
+        let metadata = &mut message.snapshot.as_mut().ok_or("MsgSnap has no snapshot")?.metadata;
+        metadata.index -= u64::from(is_ahead);
+        let index = metadata.index;
+        let may_be_invalid =
+            is_ahead || self.nodes.get(&message.from).is_none_or(|sender| sender.corrupted);
+        let transfer =
+            Transfer { message, index, database, may_be_invalid, stage: Stage::Connected };
+        self.advance_transfer(id, self.nodes[&id].incarnation, Box::new(transfer))
+    }
+
+    /// Runs the next step of a transfer, and reports the outcome to the sender after the last.
+    pub(super) fn advance_transfer(
+        &mut self,
+        id: u64,
+        incarnation: u64,
+        mut transfer: Box<Transfer>,
+    ) -> Result<(), String> {
+        if !self.is_running(id, incarnation) {
+            self.report.crashes_in_transfer += 1;
+            self.report_snapshot_status(&transfer.message, false);
+            return Ok(());
+        }
+        let node = &self.nodes[&id];
+        let crashes = !self.liveness_phase
+            && self.plan.faults.contains(&Fault::Power)
+            && self.rng.one_in(CRASH_ONE_IN);
+        if crashes {
+            // A step changes the disk at most twice. Crash before, between or after the changes.
+            node.disk.crash_after(self.rng.below(3));
+        }
+        let result = transfer.step(&node.process.as_ref().expect("the member is running").receiver);
+        let may_fail = transfer.may_be_invalid || node.armed || node.disk.crashed();
+        let index = transfer.index;
+        match result {
+            _ if crashes => {
+                let mode = self.random_crash_mode();
+                self.crash(id, mode);
+                return self.advance_transfer(id, incarnation, transfer);
+            }
+            Ok(()) if matches!(transfer.stage, Stage::Done) => {
+                self.log_event(|| format!("{id:x}: received database snapshot {index}"));
+                self.finish_transfer(id, transfer.message);
+            }
+            Ok(()) => {
+                let pause = self.rng.below(STEP_US);
+                self.queue.schedule(pause, Event::Transfer(id, incarnation, transfer));
+            }
+            Err(e) if may_fail => {
+                self.log_event(|| format!("{id:x}: rejected database snapshot {index}: {e}"));
+                self.report.rejected_db_snapshots += 1;
+                self.report_snapshot_status(&transfer.message, false);
+            }
+            Err(e) => return Err(format!("{id:x} rejected a valid database snapshot: {e}")),
+        }
+        Ok(())
+    }
+
+    fn finish_transfer(&mut self, id: u64, message: Message) {
+        self.report_snapshot_status(&message, true);
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        self.report.db_snapshots += 1;
+        self.report.overlapping_db_snapshots += u64::from(node.install_pending);
+        node.install_pending = true;
+        self.enqueue(id, Input::raft(message));
+    }
+}
