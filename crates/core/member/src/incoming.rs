@@ -94,7 +94,7 @@ impl IncomingSnapshot {
     /// # Errors
     /// The disk failed. The temporary file is removed.
     pub fn sync(self) -> io::Result<SyncedSnapshot> {
-        if failpoint::mutant!("imageSyncSkipped") {
+        if failpoint::mutant!("dbSnapshotSyncSkipped") {
             return Ok(SyncedSnapshot(self));
         }
         let synced = self.file.sync_all().map_err(failed("sync", &self.temporary));

@@ -88,7 +88,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "defragmentNameSyncSkipped",
         "the directory is not synced after renaming a defragmented database",
     ),
-    ("imageSyncSkipped", "a received database snapshot is not synced"),
+    ("dbSnapshotSyncSkipped", "a received database snapshot is not synced"),
     ("newLogSyncSkipped", "the header of a new WAL is not synced"),
     ("newLogNameSyncSkipped", "the directory is not synced after creating the first WAL segment"),
     ("snapshotRecordSyncSkipped", "the WAL's snapshot record is not synced"),

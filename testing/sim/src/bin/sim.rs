@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 const USAGE: &str = "\
 usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] \
-                     [--shorten S]
+                     [--shrink S]
                      [--users]
-       sim --story 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
+       sim --repro 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
-       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (requires the cargo \
+       sim --mutants [--seeds FROM..TO] [--only NAME] [--shrink S]      (requires the cargo \
                      feature mutants)
        sim --sweep SEED|FROM..TO [--steps N] [--stride N] [--seconds S] [--at-least N]
        sim --crash-at OPERATION:lose|random|keep --seeds SEED..SEED+1 [--steps N] [--verbose]
@@ -25,10 +25,10 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --mutants          enable each deliberate bug in turn; fail if no cluster seed detects it
   --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a \
                      trigger never occurs
-  --shorten S        spend up to S seconds shrinking a failure, then print the reproducer and its \
+  --shrink S         spend up to S seconds shrinking a failure, then print the reproducer and its \
                      last events
                      (default 60; 0 with --mutants)
-  --story REPRO      replay a reproducer printed by --shorten
+  --repro REPRO      replay a reproducer printed by --shrink
   --only NAME        run only this mutant or scenario
   --sweep SEED       perform a short run without random faults, then repeat it with a crash at \
                      each disk
@@ -311,7 +311,7 @@ fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
         "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run \
-         -p oxetcd-sim --bin sim -- --story '{}' --verbose",
+         -p oxetcd-sim --bin sim -- --repro '{}' --verbose",
         shrunk.error,
         shrunk.lines.1,
         shrunk.lines.0,
@@ -423,8 +423,8 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             "--verbose" => parsed.verbose = true,
             "--keep-going" => parsed.keep_going = true,
             "--users" => parsed.users = true,
-            "--shorten" => parsed.shrink_timeout = Some(Duration::from_secs(number(&value()?)?)),
-            "--story" => parsed.repro = Some(value()?.parse()?),
+            "--shrink" => parsed.shrink_timeout = Some(Duration::from_secs(number(&value()?)?)),
+            "--repro" => parsed.repro = Some(value()?.parse()?),
             other => return Err(format!("unknown flag {other}")),
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Any change to the plan alters all later random choices, so each simplification is tried with the
 //! failing run seed and then with a few others. The result consists of the plan seed, a run seed
-//! and a list of overrides. It is printed as one line that `--story` replays.
+//! and a list of overrides. It is printed as one line that `--repro` replays.
 
 use super::plan::{FAULTS, Fault, Plan};
 use super::{SCENARIOS, Scenario, Tail, Trace, run_traced};
@@ -30,20 +30,20 @@ type Simplification = (&'static str, fn(&mut Plan));
 
 const SIMPLIFICATIONS: [Simplification; 17] = [
     ("same-members", |plan| plan.reconfigure = false),
-    ("room-for-changes", |plan| plan.unflushed_bytes = usize::MAX),
-    ("leaders-stay", |plan| plan.move_leader = false),
+    ("no-unflushed-limit", |plan| plan.unflushed_bytes = usize::MAX),
+    ("no-leader-transfers", |plan| plan.move_leader = false),
     ("no-defragment", |plan| plan.defragments = 0),
-    ("no-images", |plan| plan.db_snapshots = 0),
-    ("nothing-lost", |plan| (plan.lost, plan.duplicated, plan.misdelivered) = (0, 0, 0)),
+    ("no-client-snapshots", |plan| plan.db_snapshots = 0),
+    ("reliable-network", |plan| (plan.lost, plan.duplicated, plan.misdelivered) = (0, 0, 0)),
     ("in-order", |plan| (plan.reorder, plan.late) = (false, 0)),
-    ("clocks-agree", |plan| plan.drift_ppm = 0),
-    ("time-of-day-known", |plan| plan.wall_clock_skew_ms = 0),
+    ("no-clock-drift", |plan| plan.drift_ppm = 0),
+    ("no-clock-skew", |plan| plan.wall_clock_skew_ms = 0),
     ("no-watches", |plan| plan.streams = 0),
     ("small-values", |plan| plan.big_values = false),
     ("no-quota", |plan| plan.quota = 0),
     ("same-addresses", |plan| plan.update_peer_urls = false),
-    ("usual-pages", |plan| plan.page_size = 4096),
-    ("room-for-events", |plan| plan.outbox = crate::streams::OUTBOX_MAX),
+    ("default-page-size", |plan| plan.page_size = 4096),
+    ("large-outboxes", |plan| plan.outbox = crate::streams::OUTBOX_MAX),
     ("fast-links", |plan| (plan.delay_us, plan.slow_link) = ((50, 200), 1)),
     ("fast-disks", |plan| (plan.sync_us, plan.job_delay_us) = ((50, 300), 10_000)),
 ];
@@ -67,7 +67,7 @@ impl Override {
 
     fn parse(text: &str) -> Result<Override, String> {
         let number = |text: &str| text.parse().map_err(|e| format!("{text}: {e}"));
-        if let Some(requests) = text.strip_prefix("asks=") {
+        if let Some(requests) = text.strip_prefix("requests=") {
             return Ok(Override::Requests(number(requests)?));
         }
         if let Some(members) = text.strip_prefix("members=") {
@@ -83,14 +83,14 @@ impl Override {
         let known = SIMPLIFICATIONS.iter().find(|(name, _)| *name == text);
         known
             .map(|(name, _)| Override::Simplify(name))
-            .ok_or(format!("unknown override {text} in --story"))
+            .ok_or(format!("unknown override {text} in --repro"))
     }
 }
 
 impl std::fmt::Display for Override {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Override::Requests(requests) => write!(f, "asks={requests}"),
+            Override::Requests(requests) => write!(f, "requests={requests}"),
             Override::Members(members) => write!(f, "members={members}"),
             Override::Without(fault) => write!(f, "without={fault:?}"),
             Override::Scenario(name) | Override::Simplify(name) => f.write_str(name),
@@ -112,7 +112,7 @@ impl std::str::FromStr for Repro {
     fn from_str(text: &str) -> Result<Repro, String> {
         let mut words = text.split_whitespace();
         let mut number = |expected: &str| {
-            let word = words.next().ok_or(format!("--story must begin with {expected}"))?;
+            let word = words.next().ok_or(format!("--repro must begin with {expected}"))?;
             word.parse().map_err(|e| format!("{word}: {e}"))
         };
         let (seed, run_seed) = (number("a plan seed")?, number("a plan seed and a run seed")?);
@@ -282,13 +282,13 @@ mod tests {
 
     #[test]
     fn repro_round_trips_through_text() {
-        let text = "42 1000045 asks=31 members=3 without=Kill in-order";
+        let text = "42 1000045 requests=31 members=3 without=Kill in-order";
         let repro: Repro = text.parse().unwrap();
         assert_eq!(repro.to_string(), text);
         let plan = repro.plan();
         assert_eq!((plan.requests, plan.members, plan.reorder), (31, 3, false));
         assert!(!plan.faults.contains(&Fault::Kill));
-        for bad in ["", "42", "x 1", "1 1 asks=x", "1 1 without=Rain", "1 1 loud"] {
+        for bad in ["", "42", "x 1", "1 1 requests=x", "1 1 without=Rain", "1 1 loud"] {
             assert!(bad.parse::<Repro>().is_err(), "{bad}");
         }
     }

@@ -77,7 +77,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.crashes_before_apply,
     },
     Scenario {
-        name: "t02_crashed_while_a_database_is_installed",
+        name: "t02_crash_during_snapshot_install",
         bug: "the snapshot's consistent index was overwritten by the old one",
         configure: |plan| {
             lagging_followers(plan);
@@ -88,7 +88,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.crashes_in_install,
     },
     Scenario {
-        name: "t03_crashed_while_defragmenting",
+        name: "t03_crash_during_defrag",
         bug: "3.5: the commit hook ran against the wrong backend",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power, Fault::BadDisk]);
@@ -98,7 +98,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.crashes_in_defrag,
     },
     Scenario {
-        name: "t04_a_database_comes_while_defragmenting",
+        name: "t04_snapshot_arrives_during_defrag",
         bug: "≤ 3.6.4: the backend was swapped while it was rewritten",
         configure: |plan| {
             lagging_followers(plan);
@@ -109,13 +109,13 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.installed_after_defragmenting,
     },
     Scenario {
-        name: "t05_a_transaction_fails_at_one_of_its_operations",
+        name: "t05_txn_fails_midway",
         bug: "a write transaction was applied in part",
         configure: baseline,
         trigger_count: |report| report.failed_txns,
     },
     Scenario {
-        name: "t06_a_transaction_reads_a_compacted_revision",
+        name: "t06_txn_reads_compacted_revision",
         bug: "< 3.7: members other than the proposer skipped the range and its revision check",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill]);
@@ -124,7 +124,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.compacted_txns,
     },
     Scenario {
-        name: "t07_users_change_while_databases_come",
+        name: "t07_auth_changes_during_snapshot_install",
         bug: "auth revisions differed after a snapshot or a restart",
         configure: |plan| {
             lagging_followers(plan);
@@ -133,7 +133,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.installs_changing_auth,
     },
     Scenario {
-        name: "t08_permissions_change_while_requests_are_under_way",
+        name: "t08_permissions_change_with_requests_in_flight",
         bug: "revocations were checked by some members, not by others",
         configure: |plan| {
             with_faults(plan, &[Fault::Isolate, Fault::Pause, Fault::Kill]);
@@ -150,7 +150,7 @@ pub const SCENARIOS: &[Scenario] = &[
         },
     },
     Scenario {
-        name: "b01_the_newest_meta_page_rots",
+        name: "b01_newest_meta_page_corrupted",
         bug: "bbolt: falling back to the previous meta page reads pages that were overwritten",
         configure: |plan| {
             with_faults(plan, &[Fault::Rot, Fault::Kill, Fault::Power]);
@@ -180,7 +180,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.crashes_after_unconfirmed_flush,
     },
     Scenario {
-        name: "b03_power_goes_while_disks_are_full",
+        name: "b03_power_loss_with_full_disks",
         bug: "a member exits on a full disk, and again at every restart",
         configure: |plan| {
             with_faults(plan, &[Fault::FullDisk, Fault::FullDisk, Fault::Power, Fault::Blackout]);
@@ -212,7 +212,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.elected_with_uncommitted,
     },
     Scenario {
-        name: "r09_old_answers_reach_a_leader_that_is_cut_off",
+        name: "r09_stale_responses_reach_partitioned_leader",
         bug: "a heartbeat response for an older read confirms a newer read, which misses the next \
               leader's writes",
         configure: |plan| {
@@ -263,7 +263,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.lossy_blackouts,
     },
     Scenario {
-        name: "t11_logs_are_torn_and_rot",
+        name: "t11_torn_and_corrupted_wal",
         bug: "WAL recovery mishandled segment renames, record lengths and torn records",
         configure: |plan| {
             with_faults(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
@@ -313,7 +313,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.progress_notifications.min(report.gaps),
     },
     Scenario {
-        name: "t16_watchers_at_a_member_that_gets_a_database",
+        name: "t16_watchers_during_snapshot_install",
         bug: "restoring a database snapshot rewound watchers, which received old events again",
         configure: |plan| {
             lagging_followers(plan);
@@ -322,7 +322,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.installs_with_watchers,
     },
     Scenario {
-        name: "t17_watchers_come_go_and_fall_behind",
+        name: "t17_watcher_churn_with_unsynced_watchers",
         bug: "watchers were canceled twice or lost",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill]);
@@ -331,7 +331,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.moved_watchers.min(report.compacted_watches),
     },
     Scenario {
-        name: "t18_clients_do_not_take_their_events",
+        name: "t18_watch_clients_stop_reading",
         bug: "events for slow watchers filled the memory",
         configure: |plan| {
             baseline(plan);
@@ -340,7 +340,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.full_outboxes,
     },
     Scenario {
-        name: "t19_reads_while_leaders_stand_still_and_change",
+        name: "t19_reads_during_leader_pauses_and_elections",
         bug: "stale linearizable reads: a ReadIndex response raced with a leader change",
         configure: |plan| {
             with_faults(plan, &[Fault::Pause, Fault::OneWay]);
@@ -351,7 +351,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.paused_leaders.min(report.leaders - 1),
     },
     Scenario {
-        name: "t20_a_leader_stands_still_longer_than_leases_last",
+        name: "t20_leader_paused_beyond_lease_ttl",
         bug: "a deposed leader revoked leases that its successor had renewed",
         configure: |plan| {
             with_faults(plan, &[Fault::Pause]);
@@ -363,7 +363,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.deposed_while_paused.min(report.renewed),
     },
     Scenario {
-        name: "t21_members_come_go_and_crash",
+        name: "t21_membership_changes_with_crashes",
         bug: "promotions were lost in crashes and snapshots; the two membership stores diverged",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power, Fault::Isolate]);
@@ -376,7 +376,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.joined.min(report.promoted).min(report.crashes),
     },
     Scenario {
-        name: "t22_messages_come_to_the_wrong_member",
+        name: "t22_misdelivered_messages",
         bug: "a member accepted messages meant for the previous owner of its address",
         configure: |plan| {
             with_faults(plan, &[Fault::Isolate, Fault::Kill]);
@@ -385,7 +385,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.misdelivered,
     },
     Scenario {
-        name: "t23_two_databases_one_after_the_other",
+        name: "t23_back_to_back_snapshots",
         bug: "the first of two database snapshot files was deleted before it was installed",
         configure: |plan| {
             lagging_followers(plan);
@@ -415,7 +415,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.crashes_with_alarm,
     },
     Scenario {
-        name: "t25_requests_while_data_are_said_to_be_corrupt",
+        name: "t25_requests_during_corrupt_alarm",
         bug: "an alarm blocked reads and prevented a member from starting",
         configure: |plan| {
             with_faults(plan, &[Fault::Power, Fault::Kill]);
@@ -425,7 +425,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.refused_as_corrupt.min(report.crashes_with_alarm),
     },
     Scenario {
-        name: "t26_one_member_holds_something_else",
+        name: "t26_one_member_diverges",
         bug: "the corruption check passed when the hashes were not comparable",
         configure: |plan| {
             with_faults(plan, &[Fault::Kill]);
@@ -433,7 +433,7 @@ pub const SCENARIOS: &[Scenario] = &[
         trigger_count: |report| report.corrupted_db_checks,
     },
     Scenario {
-        name: "t27_hashes_across_compactions_and_databases",
+        name: "t27_hashes_across_compactions_and_snapshots",
         bug: "HashKV differed between members with identical data",
         configure: |plan| {
             lagging_followers(plan);
