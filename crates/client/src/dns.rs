@@ -527,7 +527,7 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().map(|address| (silent, address)).unwrap();
         let timeout = Duration::from_millis(50);
-        let resolver = Resolver { servers: vec![silent.1], timeout: timeout, ..resolver };
+        let resolver = Resolver { servers: vec![silent.1], timeout, ..resolver };
         assert_eq!(
             resolver.srv("x.org").unwrap_err(),
             format!("lookup x.org on {}: i/o timeout", silent.1)

@@ -8,8 +8,7 @@
 
 use crate::cluster::permissions;
 use crate::model::{Auth, KeyEvent, Model, covers};
-use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb;
+use api::pb::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 use pb::watch_create_request::FilterType;
 use std::rc::Rc;

@@ -19,9 +19,7 @@ use crate::streams::{PublishedState, Streams};
 use crate::verify::PendingOp;
 use db_snapshots::{DbSnapshotTransfer, Pin};
 use disk::{Crash, Fault, SimDisk, SimOptions};
-use member::Input;
-use member::member::{FlushDone, FlushJob};
-use member::{Fatal, Member, WalWriter};
+use member::{Fatal, FlushDone, FlushJob, Input, Member, WalWriter};
 use requests::Call;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -451,7 +449,7 @@ impl World {
                 self.streams.as_mut().expect("the job came from these streams").history(result);
                 Ok(())
             }
-            Err(e) => self.on_fatal_error(&Fatal::new(e.to_string())),
+            Err(e) => self.on_fatal_error(&Fatal::Io(e.to_string())),
         }
     }
 

@@ -4,7 +4,7 @@
     deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
 )]
 
-use member::member::Verify;
+use member::Verify;
 use proxy::commands;
 use server::arch;
 use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
@@ -136,7 +136,8 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
         return report_load_error(failure);
     }
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
-    match server::runtime::run(&config, verify) {
+    match server::runtime::run(config, verify) {
+        Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
         Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
         // Exit successfully so that a supervisor does not restart a member that was removed from
         // its cluster.

@@ -4,7 +4,7 @@
 use cli::Exit;
 use disk::RealDisk;
 use member::Layout;
-use member::member::Verify;
+use member::Verify;
 use std::path::Path;
 
 /// Returns the verifications that `ETCD_VERIFY` enables.

@@ -1,19 +1,32 @@
-//! Unrecoverable errors: disk failure, corruption or a violated invariant. They stop the member and
-//! are never retried.
+//! Unrecoverable errors. They stop the member, or keep it from starting, and are never retried.
 
 /// An error that stops the member. The message gives the cause and, if there is one, the remedy.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fatal(String);
-
-impl Fatal {
-    pub fn new(text: impl Into<String>) -> Fatal {
-        Fatal(text.into())
-    }
+#[derive(Debug)]
+pub enum Fatal {
+    /// The flags are invalid, name unusable files, or do not fit the data directory.
+    Config(String),
+    /// The data is incomplete, or contradicts itself or the peers' data.
+    Corrupt(String),
+    /// The operating system refused a file, socket, thread or memory.
+    Io(String),
+    /// Reading or writing the WAL or a `.snap` file failed.
+    Wal(wal::WalError),
+    /// Reading or writing the backend failed, or a committed entry cannot be applied.
+    Store(store::Error),
+    /// A bug in the server, such as a thread that exited unexpectedly.
+    Internal(String),
 }
 
 impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+        match self {
+            Fatal::Config(text)
+            | Fatal::Corrupt(text)
+            | Fatal::Io(text)
+            | Fatal::Internal(text) => f.write_str(text),
+            Fatal::Wal(e) => e.fmt(f),
+            Fatal::Store(e) => e.fmt(f),
+        }
     }
 }
 
@@ -21,18 +34,12 @@ impl std::error::Error for Fatal {}
 
 impl From<store::Error> for Fatal {
     fn from(e: store::Error) -> Fatal {
-        Fatal(e.to_string())
+        Fatal::Store(e)
     }
 }
 
 impl From<wal::WalError> for Fatal {
     fn from(e: wal::WalError) -> Fatal {
-        Fatal(e.to_string())
-    }
-}
-
-impl From<bolt::Error> for Fatal {
-    fn from(e: bolt::Error) -> Fatal {
-        Fatal(format!("backend: {e}"))
+        Fatal::Wal(e)
     }
 }

@@ -41,7 +41,7 @@ impl Layout {
             .exists(&self.data.join("proxy"))
             .map_err(|e| access_error("data", &self.data, &e))?
         {
-            return Err(Fatal::new(format!(
+            return Err(Fatal::Config(format!(
                 "{} holds data of the v2 http proxy, which has already been deprecated in 3.6: \
                  remove the directory 'proxy' or choose another --data-dir",
                 self.data.display()
@@ -66,7 +66,7 @@ impl Layout {
 }
 
 fn access_error(which: &str, dir: &Path, e: &io::Error) -> Fatal {
-    Fatal::new(format!("cannot access {which} directory: {}: {e}", dir.display()))
+    Fatal::Io(format!("cannot access {which} directory: {}: {e}", dir.display()))
 }
 
 /// Creates the directory if needed, and checks that it is writable by creating and removing a file.

@@ -2,18 +2,17 @@
 //! requests, the current time and the disk are inputs, and replies and jobs are outputs.
 //!
 //! ```text
-//! Call ─► Member ── WalTask ──────────► WalWriter ─► wal
-//!           │ ◄──── WalSynced ───────────┘
-//!           ├── committed entries ────► apply ─► store ─► Applied   (published, immutable)
-//!           └── Output: Reply · Read · Published · Flush · Snapshot …
+//! Input ─► Member::handle, Member::step ─► Effects ─┬─► raft messages, replies, published state
+//!   ▲                                               ├─► WalTask ──► WalWriter ─┐
+//!   │                                               ├─► ApplyJob ──────────────┤
+//!   │                                               └─► FlushJob ──────────────┤
+//!   └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! The caller that supplies the inputs and carries out the outputs is the *runtime*: the production
-//! runtime or the simulator.
-//!
-//! In a single-member cluster, `Member`, `WalWriter` and apply run on one thread, and all requests
-//! that arrive during one WAL sync share the next one. Reads, backend flushes and watches run on
-//! other threads, against an immutable [`store::Applied`].
+//! The *runtime* supplies the inputs and carries out the effects. It is either the production
+//! server or a simulator. The stages that run on other threads are here too: request validation
+//! ([`call`]), reads ([`read`], [`coalesce`]), watches ([`watch`]) and the receipt of database
+//! snapshots ([`incoming`]).
 
 pub mod access;
 mod autocompact;
@@ -24,7 +23,7 @@ mod fatal;
 mod ids;
 pub mod incoming;
 mod layout;
-pub mod member;
+mod member;
 pub mod read;
 mod request;
 mod tokens;
@@ -39,7 +38,7 @@ pub use call::{Call, Responder};
 pub use fatal::Fatal;
 pub use ids::IdGenerator;
 pub use layout::Layout;
-pub use member::{Effects, Input, Member, Output, PeerMessage};
+pub use member::*;
 pub use request::{Request, Response};
 pub use tokens::{TokenChange, TokenStatus, Tokens, index as token_index};
 pub use wal_writer::{WalSynced, WalTask, WalWriter};

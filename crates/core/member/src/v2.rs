@@ -68,7 +68,7 @@ pub(crate) fn check(
         tracing::warn!(found = problem, "discarding v2 data because of --v2-deprecation");
         return Ok(());
     }
-    Err(Fatal::new(format!(
+    Err(Fatal::Config(format!(
         "detected disallowed custom content in v2store: {problem}. This version has no v2 API, \
          and starting would destroy that data. No file was changed. {HINT}"
     )))

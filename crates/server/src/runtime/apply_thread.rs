@@ -1,25 +1,24 @@
 //! The apply thread, which applies committed entries while the core thread keeps running raft.
 
-use super::core::die;
+use super::fatal::FatalSender;
 use super::inbox::{Inbox, Message};
 use super::queue::{Sender, queue};
-use super::spawn;
-use member::Fatal;
-use member::member::ApplyJob;
+use super::threads::spawn;
+use member::{ApplyJob, Fatal};
 use std::time::Instant;
 
 /// Starts the thread and returns its queue. The member runs at most one job at a time.
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(inbox: Inbox) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+pub fn start(inbox: Inbox, fatal: FatalSender) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
     spawn("apply", move || {
         for job in jobs.iter() {
             let started = Instant::now();
             match job.run() {
                 Ok(done) => drop(inbox.send(Message::Applied(Box::new(done), started.elapsed()))),
-                Err(e) => die(&e),
+                Err(e) => fatal.raise(e),
             }
         }
     })?;

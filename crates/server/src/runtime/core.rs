@@ -2,21 +2,24 @@
 //! to other threads; the member makes all decisions. Requests that arrive during one WAL sync share
 //! the next one.
 
+use super::clock::Clock;
 use super::forward::Forwarder;
-use super::inbox::Message;
+use super::inbox::{Inbox, Message};
 use super::peers::{PeerEvent, Peers};
+use super::queue;
 use super::readers::{Job, Readers};
 use super::reply_batcher::ReplyBatcher;
+use super::responder::Responder;
+use super::shared::Shared;
 use super::stats::MetricsRecorder;
 use super::throttle::{ActivityObserver, Throttle};
 use super::wal_thread::WalHandle;
-use super::{Clock, Inbox, Responder, Shared, queue};
 use crate::logging::{Level, LogRecord};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
-use member::member::{JobKind, Verify};
-use member::{Effects, Input};
-use member::{Fatal, Member, Output, Principal, Request, WalSynced};
+use member::{
+    Effects, Fatal, Input, JobKind, Member, Output, Principal, Request, Verify, WalSynced,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,8 +52,8 @@ pub struct Core {
     pub readers: Readers,
     pub replies: ReplyBatcher,
     pub hub: super::hub::Feed,
-    pub flush_jobs: crossbeam_channel::Sender<Box<member::member::FlushJob>>,
-    pub apply_jobs: queue::Sender<Box<member::member::ApplyJob>>,
+    pub flush_jobs: crossbeam_channel::Sender<Box<member::FlushJob>>,
+    pub apply_jobs: queue::Sender<Box<member::ApplyJob>>,
     pub clock: Clock,
     pub recorder: MetricsRecorder,
     /// Tracks request activity in order to throttle key index compaction.
@@ -66,14 +69,17 @@ pub struct Core {
 }
 
 impl Core {
-    /// Runs the event loop until a shutdown completes.
-    ///
-    /// # Errors
-    /// The member hit a fatal error. No response is sent after it.
-    pub fn run(mut self) -> Result<(), Fatal> {
+    /// Runs the member until a shutdown completes. No response is sent after a fatal error.
+    pub fn run(mut self) {
+        let fatal = self.shared.fatal.clone();
+        self.event_loop().unwrap_or_else(|e| fatal.raise(e));
+        self.close().unwrap_or_else(|e| fatal.raise(e));
+    }
+
+    fn event_loop(&mut self) -> Result<(), Fatal> {
         // Publish metrics before announcing readiness, because reads can be served before the first
         // step.
-        self.recorder.publish_status(&self.member, &self.shared);
+        self.recorder.publish_status(&self.member, &self.shared.stats);
         let startup = self.member.take_effects();
         self.dispatch(self.clock.now_ms(), startup)?;
         while !self.member.is_stopped() {
@@ -81,6 +87,11 @@ impl Core {
             while self.step(now)? {}
             self.publish_status();
         }
+        Ok(())
+    }
+
+    /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
+    fn close(self) -> Result<(), Fatal> {
         self.peers.stop();
         // Drop the inbox, so that further requests fail immediately.
         let Core { member, wal, shared, readers, inbox, verify, .. } = self;
@@ -96,7 +107,7 @@ impl Core {
             info!("verification of state and data files successful at shutdown");
         }
         drop(readers);
-        shared.leader.send_replace(false);
+        shared.status.set_leader(0);
         Ok(())
     }
 
@@ -111,9 +122,9 @@ impl Core {
         };
         // Let reads bypass the core only while it is idle. A core that is blocked on its disk must
         // not appear to be serving.
-        self.shared.can_read_locally.store(self.member.can_skip_read_index(), Ordering::SeqCst);
+        self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
         let first = self.inbox.recv_timeout(wait).ok();
-        self.shared.can_read_locally.store(false, Ordering::SeqCst);
+        self.shared.status.set_can_read_locally(false);
         if first.is_some() {
             self.shared.activity.record();
         }
@@ -133,7 +144,7 @@ impl Core {
                 Message::Input(input) => self.member.handle(now, input)?,
                 Message::Applied(done, took) => {
                     self.member.handle(now, Input::ApplyDone(done))?;
-                    self.recorder.record_apply(&self.member, took, self.shared.slow_apply);
+                    self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
                 }
                 Message::Peers => {}
             }
@@ -161,22 +172,25 @@ impl Core {
     /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short
     /// delay lets its last messages reach the peers.
     fn on_removed(&self) {
-        if self.shared.removed.swap(true, Ordering::AcqRel) {
+        if !self.shared.status.mark_removed() {
             return;
         }
         warn!(error = "the member has been permanently removed from the cluster", "server error");
         warn!("data-dir used by this member must be removed");
-        let stop = || {
+        let fatal = self.shared.fatal.clone();
+        let stop = move || {
             std::thread::sleep(REMOVED_WAIT);
             if let Err(e) = rustix::process::kill_process(
                 rustix::process::getpid(),
                 rustix::process::Signal::TERM,
             ) {
-                die(&Fatal::new(format!("failed to send SIGTERM to stop the removed member: {e}")));
+                fatal.raise(Fatal::Io(format!(
+                    "failed to send SIGTERM to stop the removed member: {e}"
+                )));
             }
         };
-        if let Err(e) = super::spawn("removed", stop) {
-            die(&e);
+        if let Err(e) = super::threads::spawn("removed", stop) {
+            self.shared.fatal.raise(e);
         }
     }
 
@@ -185,11 +199,11 @@ impl Core {
     fn on_members_changed(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
-        self.shared.learner.store(self.member.is_learner(), Ordering::Relaxed);
+        self.shared.status.set_learner(self.member.is_learner());
         if self.member.has_peers()
-            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender)
+            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.fatal)
         {
-            die(&e);
+            self.shared.fatal.raise(e);
         }
     }
 
@@ -201,7 +215,7 @@ impl Core {
         let effects = self.member.step(now)?;
         let took = started.elapsed();
         if applies_inline {
-            self.recorder.record_apply(&self.member, took, self.shared.slow_apply);
+            self.recorder.record_apply(&self.member, took, self.shared.limits.slow_apply);
         }
         if compacts {
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
@@ -225,10 +239,8 @@ impl Core {
     /// Makes the member's current status visible to the other threads.
     fn publish_status(&mut self) {
         self.hub.resync_if_needed(self.member.applied());
-        self.recorder.publish_status(&self.member, &self.shared);
-        let known = self.member.leader() != 0;
-        self.shared.leader_id.store(self.member.leader(), Ordering::Relaxed);
-        self.shared.leader.send_if_modified(|leader| std::mem::replace(leader, known) != known);
+        self.recorder.publish_status(&self.member, &self.shared.stats);
+        self.shared.status.set_leader(self.member.leader());
         self.update_flush_backlog();
     }
 
@@ -242,14 +254,14 @@ impl Core {
         } else {
             frozen > 0 && new > FLUSH_LAG_BYTES
         };
-        self.shared.flush_lagging.store(is_behind, Ordering::Relaxed);
+        self.shared.status.set_flush_lagging(is_behind);
     }
 
     /// Updates the overall gRPC health status.
     fn update_health(&self) {
         let defragmenting = self.stop_grpc_on_defrag && self.member.is_defragmenting();
         let healthy = !defragmenting;
-        if self.shared.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy) {
+        if self.shared.status.set_healthy(healthy) {
             super::events::grpc_status_changed(defragmenting.then_some("defrag is active"));
         }
     }
@@ -273,7 +285,9 @@ impl Core {
                 Output::Tokens(change) => self.shared.auth.apply_token_change(change),
                 Output::Apply(job) => {
                     if self.apply_jobs.send(job).is_err() {
-                        die(&Fatal::new("the apply thread exited unexpectedly"));
+                        self.shared
+                            .fatal
+                            .raise(Fatal::Internal("the apply thread exited unexpectedly".into()));
                     }
                 }
                 Output::Snapshot { responder: Responder::Snapshot(out) } => {
@@ -288,17 +302,19 @@ impl Core {
                     responder.respond(Err(api::Error::Other("not a snapshot stream".into())))
                 }
                 Output::Published { applied, changes } => {
-                    self.shared.publish(applied.clone());
+                    self.shared.applied.publish(applied.clone());
                     published.push((applied, changes));
                 }
                 Output::Flush(job) => {
                     if self.flush_jobs.send(job).is_err() {
-                        die(&Fatal::new("the backend flush thread exited unexpectedly"));
+                        self.shared.fatal.raise(Fatal::Internal(
+                            "the backend flush thread exited unexpectedly".into(),
+                        ));
                     }
                 }
                 Output::Serving => {
-                    if !self.shared.caught_up.swap(true, Ordering::AcqRel) {
-                        super::notify_ready();
+                    if self.shared.status.mark_caught_up() {
+                        super::events::notify_ready();
                     }
                 }
                 Output::Note(text) => info!("{text}"),
@@ -308,7 +324,7 @@ impl Core {
                     self.peers.send_snapshot(message, &applied)
                 }
                 Output::Replaced { applied } => {
-                    self.shared.publish(applied);
+                    self.shared.applied.publish(applied);
                     self.hub.mark_gap();
                 }
                 Output::FetchVersions => self.forwarder.fetch_versions(),
@@ -324,15 +340,4 @@ impl Core {
             self.on_members_changed();
         }
     }
-}
-
-/// Logs a disk failure or corruption and exits the process, without responding to clients or
-/// retrying.
-pub fn die(e: &Fatal) -> ! {
-    super::events::with_backend_path(
-        LogRecord::new(Level::Fatal, "stopping member after a fatal error")
-            .with_str("error", &e.to_string()),
-    )
-    .log();
-    std::process::exit(1);
 }

@@ -6,15 +6,18 @@
 //! check reports success only for the peers that it compared, and names the others. Periodic checks
 //! run on their own thread because hashing reads the whole database.
 
+use super::inbox::Inbox;
+use super::responder::Responder;
+use super::shared::Shared;
+use super::threads::background;
 use super::throttle::Throttle;
-use super::{Inbox, Responder, Shared, background};
-use crate::config::{Config, gates::Gate};
+use crate::config::Config;
+use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
 use member::corruption::{
     HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
 };
-use member::{Call, Input};
-use member::{Fatal, Principal, Request};
+use member::{Call, Fatal, Input, Principal, Request};
 use rafthttp::{Connector, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,9 +55,9 @@ impl Checker {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| Fatal::new(format!("cannot start the corruption checker: {e}")))?;
+            .map_err(|e| Fatal::Io(format!("cannot start the corruption checker: {e}")))?;
         let client = PeerClient::new(connector, timeout, timeout);
-        Ok(Checker { member_id, cluster_id, client, runtime, timeout: timeout })
+        Ok(Checker { member_id, cluster_id, client, runtime, timeout })
     }
 
     /// Compares this member's data with its peers' before it starts serving.
@@ -102,7 +105,7 @@ impl Checker {
         let mismatched = mismatched_peers(local, &peer_hashes);
         if !mismatched.is_empty() {
             let ids: Vec<String> = mismatched.into_iter().map(hex).collect();
-            return Err(Fatal::new(format!(
+            return Err(Fatal::Corrupt(format!(
                 "{} found data inconsistency with peers (at revision {}, with {}): determine \
                  which member is corrupt, then remove it, clear its data directory and add it \
                  again",
@@ -199,7 +202,7 @@ fn log_fetch_failure(member_id: u64, url: &Url, revision: i64, e: &PeerError) {
 fn hash(applied: &Applied, yield_hook: &dyn Fn(usize)) -> Result<KvHash, Fatal> {
     applied
         .hash_kv(0, yield_hook)
-        .map_err(|e| Fatal::new(format!("cannot hash the member's data: {e}")))
+        .map_err(|e| Fatal::Io(format!("cannot hash the member's data: {e}")))
 }
 
 fn hex(id: u64) -> String {
@@ -242,13 +245,13 @@ pub fn start(
     }
     let (shared, core) = (shared.clone(), core.clone());
     let run = move || {
-        let throttle = Throttle::new(shared.clone());
+        let throttle = Throttle::new(shared.activity.clone());
         Monitor { checker, shared, core, throttle, checked: 0 }.run(data, compactions);
     };
     // The thread is detached and runs until the process exits.
     background("corruption".into(), run)
         .map(drop)
-        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
+        .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))
 }
 
 impl Monitor {
@@ -271,7 +274,7 @@ impl Monitor {
     }
 
     fn run_if_leader(&mut self, check: fn(&mut Monitor) -> Result<(), Fatal>) {
-        if self.shared.leader_id.load(Ordering::Relaxed) != self.checker.member_id {
+        if self.shared.status.leader() != self.checker.member_id {
             return;
         }
         if let Err(e) = check(self) {
@@ -331,14 +334,14 @@ impl Monitor {
         let (out, done) = oneshot::channel();
         let responder = Responder::callback(move |outcome| drop(out.send(outcome.map(drop))));
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
-        let failed = |e: String| Fatal::new(format!("linearizable read failed: {e}"));
+        let failed = |e: String| Fatal::Io(format!("linearizable read failed: {e}"));
         self.core
             .send(
                 Input::Call(Call::new(
                     responder,
                     Principal::Member,
                     request,
-                    self.shared.max_txn_ops,
+                    self.shared.limits.max_txn_ops,
                 ))
                 .into(),
             )

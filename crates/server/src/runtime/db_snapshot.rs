@@ -10,7 +10,7 @@
 //!   being read never is.
 //! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
 
-use super::Shared;
+use super::shared::Shared;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use disk::RealDisk;
 use parking_lot::Mutex;
@@ -100,14 +100,13 @@ impl fmt::Display for ReadError {
 }
 
 /// Runs the spooler for the life of the process.
-pub fn run_spooler(shared: &Shared) {
-    let snapshots = &shared.db_snapshots;
+pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> i64) {
     loop {
         let timeout = if snapshots.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
         // A timeout leads to the same check as a wake-up.
         let _ = snapshots.woken.recv_timeout(timeout);
-        let quota = u64::try_from(shared.quota).unwrap_or(u64::MAX);
-        let in_use = shared.status.lock().db_in_use.unsigned_abs();
+        let quota = u64::try_from(quota).unwrap_or(u64::MAX);
+        let in_use = db_in_use().unsigned_abs();
         // Twice the quota, so that a snapshot of a full database fits beside another.
         let limits = Limits {
             pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR,

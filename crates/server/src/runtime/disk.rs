@@ -25,7 +25,7 @@ struct MeasuredDisk {
 /// The thread that frees deleted files could not be spawned.
 pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
     let reclaimer =
-        Reclaimer::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+        Reclaimer::start().map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
     Ok(Arc::new(MeasuredDisk { disk, reclaimer, syncs }))
 }

@@ -64,8 +64,7 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
         current_rev = member.applied().revision(),
         "starting etcd server"
     );
-    let interval =
-        gocompat::format_duration(Duration::from_millis(member::member::PURGE_INTERVAL_MS));
+    let interval = gocompat::format_duration(Duration::from_millis(member::PURGE_INTERVAL_MS));
     for (dir, suffix, max) in
         [(&layout.snap, "snap", config.max_snapshots), (&layout.wal, "wal", config.max_wals)]
     {
@@ -208,5 +207,13 @@ impl Drop for SnapshotSave {
                 warn!(total_bytes, size, took, "failed to send database snapshot to client")
             }
         }
+    }
+}
+
+/// Announces readiness to systemd and with the log line that scripts wait for.
+pub fn notify_ready() {
+    tracing::info!("ready to serve client requests");
+    if let Err(e) = crate::systemd::ready() {
+        tracing::warn!(error = %e, "failed to notify systemd for readiness");
     }
 }

@@ -1,11 +1,9 @@
 //! The flush thread, which writes applied changes to the backend and defragments it.
 
-use super::Shared;
-use super::core::die;
 use super::inbox::Inbox;
+use super::shared::Shared;
 use super::throttle::Throttle;
-use member::Input;
-use member::member::JobKind;
+use member::{Input, JobKind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -16,12 +14,12 @@ const LOW_PRIORITY_WEIGHT: u32 = 2;
 
 /// Runs the flush thread, which executes flush jobs one at a time.
 pub fn run(
-    jobs: &crossbeam_channel::Receiver<Box<member::member::FlushJob>>,
+    jobs: &crossbeam_channel::Receiver<Box<member::FlushJob>>,
     inbox: &Inbox,
     shared: Arc<Shared>,
 ) {
     super::memory::use_background_arena();
-    let throttle = Throttle::new(shared.clone());
+    let throttle = Throttle::new(shared.activity.clone());
     for job in jobs {
         throttle.begin();
         if job.is_low_priority() {
@@ -32,7 +30,7 @@ pub fn run(
         metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
         metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
         let yield_hook = |bytes| {
-            if !shared.flush_lagging.load(Ordering::Relaxed) {
+            if !shared.status.is_flush_lagging() {
                 throttle.step(bytes);
             }
         };
@@ -55,7 +53,7 @@ pub fn run(
                     return;
                 }
             }
-            Err(e) => die(&e),
+            Err(e) => shared.fatal.raise(e),
         }
     }
 }

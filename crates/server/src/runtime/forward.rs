@@ -1,12 +1,12 @@
 //! Sends the member's requests to other members' peer ports: attempts to forward a client request
 //! to the leader, and version queries. The member decides on retries and limits.
 
-use super::{Inbox, Responder, Shared, spawn};
+use super::inbox::Inbox;
+use super::responder::Responder;
+use super::shared::Shared;
+use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
-use member::Input;
-use member::member::ForwardAttempt;
-use member::member::Outcome;
-use member::{Fatal, Principal, Request, Response, access};
+use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response, access};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Forwarder {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| Fatal::new(format!("cannot start the forwarder: {e}")))?;
+            .map_err(|e| Fatal::Io(format!("cannot start the forwarder: {e}")))?;
         let client = new_client(connector);
         spawn("forwarder", move || {
             runtime.block_on(async move {

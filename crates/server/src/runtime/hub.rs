@@ -5,8 +5,9 @@
 //! publishes and then loads `subscribed`. A fence on each side preserves that order, on which
 //! [`member::watch`] depends.
 
+use super::clock::Clock;
 use super::queue::{Receiver, Sender, queue};
-use super::{Clock, Shared};
+use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use grpc::{Caller, WatchOutput};
 use member::Principal;
@@ -148,7 +149,7 @@ impl Client {
     /// Authenticates the client. This runs for each watch request, because a token can expire while
     /// the stream is open.
     async fn principal(&self) -> Principal {
-        while !self.shared.catch_up().await {}
+        while !self.shared.status.catch_up().await {}
         match self.caller == Caller::default() {
             true => Principal::Anonymous,
             false => {

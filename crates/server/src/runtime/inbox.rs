@@ -1,8 +1,8 @@
 //! The queue through which all other threads reach the core thread.
 
-use super::{Responder, queue};
-use member::Input;
-use member::member::ApplyDone;
+use super::queue;
+use super::responder::Responder;
+use member::{ApplyDone, Input};
 use std::time::Duration;
 
 /// The sending end of the core thread's queue.

@@ -21,7 +21,7 @@ pub mod decoders {
 use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::{cluster_id, member_id};
 use client::dns;
-use member::member::{InitialCluster, InitialMember};
+use member::{InitialCluster, InitialMember};
 use rafthttp::{Connector, MemberInfo};
 use remote_peers::RemotePeers;
 use std::sync::Arc;
@@ -162,4 +162,9 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
         remotes: cluster.members,
     })
+}
+
+/// Converts URLs to strings.
+pub fn url_strings(urls: &[crate::config::Url]) -> Vec<String> {
+    urls.iter().map(crate::config::Url::to_string).collect()
 }

@@ -32,7 +32,7 @@ pub fn lock() -> Result<(), Fatal> {
         return Ok(());
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
-        .map_err(|e| Fatal::new(format!("cannot lock memory: {e}; {HINT}")))
+        .map_err(|e| Fatal::Io(format!("cannot lock memory: {e}; {HINT}")))
 }
 
 /// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.

@@ -1,7 +1,8 @@
 //! The member's listening sockets, network threads and shutdown signal handling.
 
 use super::handler::Handler;
-use super::reply_batcher::{self, Deliveries, WorkerId};
+use super::reply_batcher::{self, Deliveries};
+use super::responder::WorkerId;
 use super::security::Credentials;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
@@ -55,7 +56,7 @@ pub fn connections_allowed() -> Result<usize, Fatal> {
     }
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     match descriptors.checked_sub(RESERVED_DESCRIPTORS) {
-        None | Some(0) => Err(Fatal::new(format!(
+        None | Some(0) => Err(Fatal::Config(format!(
             "file descriptor limit of etcd process is too low; please set higher (it is \
              {descriptors}, more than {RESERVED_DESCRIPTORS} are needed: see ulimit -n)"
         ))),
@@ -72,12 +73,12 @@ pub fn connections_allowed() -> Result<usize, Fatal> {
 /// An address cannot be bound, or a TLS URL has no certificate.
 pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners, Fatal> {
     let runtime =
-        single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+        single_threaded().map_err(|e| Fatal::Io(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
     let is_duplicate =
         |url: &&Url| config.listen_client_urls.iter().any(|other| same_address(url, other));
     if let Some(url) = config.listen_client_http_urls.iter().find(is_duplicate) {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Config(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
              {url}"
         )));
@@ -176,7 +177,7 @@ enum PeerSocket {
 /// An address cannot be bound.
 pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> {
     let runtime =
-        single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
+        single_threaded().map_err(|e| Fatal::Io(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
     let listen = |url: &Url| match url.socket_path() {
         None => {
@@ -208,7 +209,7 @@ pub fn close_connections_during<T>(
     listeners: &[PeerListener<'_>],
     work: impl FnOnce() -> T,
 ) -> Result<T, Fatal> {
-    let failed = |e: io::Error| Fatal::new(format!("cannot start the network: {e}"));
+    let failed = |e: io::Error| Fatal::Io(format!("cannot start the network: {e}"));
     let runtime = single_threaded().map_err(failed)?;
     for listener in listeners {
         let _entered = runtime.enter();
@@ -227,7 +228,7 @@ pub fn close_connections_during<T>(
         };
     }
     let (working, done) = tokio::sync::oneshot::channel::<()>();
-    let closer = super::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
+    let closer = super::threads::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
     let result = work();
     drop(working);
     // A panic in that thread has already been logged.
@@ -245,7 +246,7 @@ pub fn serve_peers(
     listeners: Vec<PeerListener<'_>>,
     local: Arc<dyn rafthttp::LocalMember>,
 ) -> Result<rafthttp::Transport, Fatal> {
-    let failed = |e: io::Error| Fatal::new(format!("cannot serve peers: {e}"));
+    let failed = |e: io::Error| Fatal::Io(format!("cannot serve peers: {e}"));
     let transport =
         rafthttp::Transport::start(peer_settings(config, credentials), local).map_err(failed)?;
     for PeerListener { url, socket } in listeners {
@@ -301,7 +302,7 @@ fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => e.to_string(),
     };
-    Fatal::new(format!("listen {network} {address}: bind: {reason}"))
+    Fatal::Io(format!("listen {network} {address}: bind: {reason}"))
 }
 
 fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
@@ -395,7 +396,7 @@ pub fn serve(
     handler: impl Fn(WorkerId) -> Handler,
     (reply_receivers, spans): (Vec<Deliveries>, Option<Arc<dyn CallTracer>>),
 ) -> Result<i32, Fatal> {
-    let failed = |e: io::Error| Fatal::new(format!("cannot serve clients: {e}"));
+    let failed = |e: io::Error| Fatal::Io(format!("cannot serve clients: {e}"));
     let limits = Limits {
         max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
         max_concurrent_streams: config.max_concurrent_streams,
@@ -428,7 +429,7 @@ pub fn serve(
         let diagnostics = diagnostics.clone();
         let (stopped, web, runtime) =
             (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
-        let thread = super::thread(format!("network-{}", worker.0));
+        let thread = super::threads::thread(format!("network-{}", worker.0));
         let work = move || {
             runtime.spawn(reply_batcher::deliver(
                 deliveries,
@@ -485,7 +486,7 @@ pub fn serve(
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     sockets.iter().for_each(|path| remove_socket(path));
     for thread in threads {
-        thread.join().map_err(|_| Fatal::new("a network thread panicked"))?;
+        thread.join().map_err(|_| Fatal::Internal("a network thread panicked".into()))?;
     }
     signal.map_err(failed)
 }

@@ -1,20 +1,19 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this
 //! member.
 
-use super::inbox::Message as CoreMessage;
 use super::heartbeats::HeartbeatMonitor;
+use super::inbox::{Inbox, Message as CoreMessage};
 use super::incoming;
 use super::readers::{Job, Readers};
-use super::{Inbox, Responder, Shared};
+use super::responder::Responder;
+use super::shared::Shared;
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
 use member::incoming::SnapshotReceiver;
-use member::member::{Outcome, db_snapshot_name};
-use member::{Call, Input};
-use member::{Principal, Request, Response};
+use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
 use rafthttp::{
     DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
     ReplyReceiver, Transport,
@@ -76,7 +75,8 @@ pub struct PeerHandler {
     shared: Arc<Shared>,
     readers: Readers,
     identity: Identity,
-    snapshots: SnapshotReceiver,
+    snap_dir: PathBuf,
+    snapshots: Arc<SnapshotReceiver>,
     /// The member list that this member fetched when it joined the cluster.
     remotes: Arc<[MemberInfo]>,
 }
@@ -118,11 +118,12 @@ pub fn channel(
         shared: shared.clone(),
         readers,
         identity,
-        snapshots: incoming::receiver(snap_dir),
+        snapshots: Arc::new(incoming::receiver(snap_dir.clone())),
+        snap_dir,
         remotes: remotes.into(),
     };
     let validator = handler.clone();
-    super::spawn("peer-validate", move || {
+    super::threads::spawn("peer-validate", move || {
         for (message, ack) in unvalidated {
             validator.validate_and_send(message, ack);
             validator.validating.fetch_sub(1, Ordering::SeqCst);
@@ -307,7 +308,7 @@ impl PeerHandler {
         let (out, receiver) = oneshot::channel();
         // Ignore the send error if the peer has disconnected.
         let responder = Responder::callback(move |outcome| drop(out.send(convert(outcome))));
-        let call = Call::new(responder, principal, request, self.shared.max_txn_ops);
+        let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
         match self.inbox.try_send(Input::Call(call).into()) {
             Ok(()) => {}
             Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
@@ -483,9 +484,4 @@ impl LocalMember for PeerHandler {
             .ok_or_else(|| io::Error::other("no snapshot in the message"))?;
         self.snapshots.begin(snapshot.metadata.index).map(incoming::sink)
     }
-}
-
-/// Converts URLs to strings.
-pub fn url_strings(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(Url::to_string).collect()
 }

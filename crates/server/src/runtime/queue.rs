@@ -3,7 +3,7 @@
 //!
 //! [`Sender::try_send`] is for new requests and fails when the queue is full. [`Sender::send`] is
 //! for completions of admitted work and ignores the limit, because blocking a completion would
-//! stall everything that waits for it (docs/ARCHITECTURE.md, queues).
+//! stall everything that waits for it.
 //!
 //! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first,
 //! which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken

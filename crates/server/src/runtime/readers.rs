@@ -9,12 +9,14 @@
 //! [`super::streams`]).
 
 use super::queue::{Sender, queue};
+use super::responder::Responder;
+use super::shared::Shared;
+use super::slow;
+use super::threads::background;
 use super::throttle::Throttle;
-use super::{Responder, Shared, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
 use member::coalesce::{self, RangeCoalescer};
-use member::member::Outcome;
-use member::{Principal, Request, Response, read};
+use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::sync::Arc;
@@ -190,7 +192,7 @@ fn pool(
         let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
         background(format!("{name}-{n}"), move || {
             super::memory::use_background_arena();
-            let throttle = Throttle::new(shared.clone());
+            let throttle = Throttle::new(shared.activity.clone());
             for task in waiting.iter() {
                 throttle.begin();
                 track_open_read(|| match task {
@@ -228,7 +230,7 @@ fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
             let result: HistoryResult =
                 match job.run_throttled(&*applied, yield_hook, &current_revision) {
                     Ok(result) => result,
-                    Err(e) => die(&member::Fatal::new(e.to_string())),
+                    Err(e) => shared.fatal.raise(e.into()),
                 };
             let until = result.throttle_until();
             reply(result);
@@ -273,7 +275,7 @@ fn serve_read(
         let outcome =
             read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
                 Error::Refused(e) => e,
-                Error::Fatal(text) => die(&member::Fatal::new(text)),
+                e @ Error::Fatal(_) => shared.fatal.raise(e.into()),
             });
         for (n, (outcome, responder)) in
             std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate()
@@ -281,7 +283,7 @@ fn serve_read(
             if n > 0 {
                 yield_hook(RESPONSE_COST_BYTES);
             }
-            observe(request, &outcome, (responder.started(), started), shared.slow_apply);
+            observe(request, &outcome, (responder.started(), started), shared.limits.slow_apply);
             responder.respond(outcome);
         }
     }
@@ -323,22 +325,4 @@ fn count_ranges(txn: &pb::TxnResponse) -> u64 {
         _ => 0,
     };
     txn.responses.iter().map(count).sum()
-}
-
-impl Responder {
-    /// Returns `false` if this is a unary call that the client has canceled.
-    fn is_awaited(&self) -> bool {
-        !matches!(self, Responder::Unary { out, .. } if out.is_closed())
-    }
-
-    /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
-    pub fn respond(self, result: Result<Response, api::Error>) {
-        match (self, result) {
-            (Responder::Unary { out, .. }, result) => drop(out.send(result)),
-            (Responder::Callback(then), result) => (then.0)(result),
-            (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
-            (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
-            (Responder::RangeStream { .. } | Responder::Snapshot(_), Ok(_)) => {}
-        }
-    }
 }

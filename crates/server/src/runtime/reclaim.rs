@@ -43,7 +43,7 @@ impl Reclaimer {
     /// The thread could not be spawned.
     pub fn start() -> io::Result<Reclaimer> {
         let (thread, files) = channel();
-        super::background("release".into(), move || run(&files))?;
+        super::threads::background("release".into(), move || run(&files))?;
         Ok(Reclaimer { thread, unsynced: Mutex::default() })
     }
 

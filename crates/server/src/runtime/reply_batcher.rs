@@ -9,9 +9,10 @@
 //! stream limits bound.
 
 use super::readers::{Job, Readers, observe};
-use super::{Responder, Shared, trace};
-use member::member::Outcome;
-use member::{Principal, Request, access, read};
+use super::responder::{Responder, WorkerId};
+use super::shared::Shared;
+use super::trace;
+use member::{Outcome, Principal, Request, access, read};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
@@ -19,10 +20,6 @@ use tokio::sync::{mpsc, oneshot};
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
 /// before polling sockets and timers.
 const BATCH_MAX: usize = 64;
-
-/// The index of a network thread.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WorkerId(pub u8);
 
 /// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
@@ -143,10 +140,10 @@ pub fn run_read(
     let outcome = match read::try_inline(&applied, &request) {
         Some(Ok(response)) => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
-        Some(Err(store::Error::Fatal(text))) => super::core::die(&member::Fatal::new(text)),
+        Some(Err(e @ store::Error::Fatal(_))) => shared.fatal.raise(e.into()),
         None => return readers.run(Job::Read { responder, principal, request }),
     };
-    observe(&request, &outcome, (responder.started(), started), shared.slow_apply);
+    observe(&request, &outcome, (responder.started(), started), shared.limits.slow_apply);
     responder.respond(outcome);
 }
 

@@ -2,7 +2,8 @@
 //! Error messages match Go etcd's.
 
 use super::join::reverse_resolver;
-use crate::config::{Config, Url, gates::Gate, join_urls, tls_version};
+use crate::config::gates::Gate;
+use crate::config::{Config, Url, join_urls, tls_version};
 use grpc::TlsPolicy;
 use member::Fatal;
 use metrics::KeyFileStats;
@@ -44,9 +45,9 @@ impl Credentials {
                 warn!(error, "ignoring unusable client TLS files because no client URL uses TLS");
                 None
             }
-            opened => opened.map_err(Fatal::new)?,
+            opened => opened.map_err(Fatal::Config)?,
         };
-        let peers = CertStore::open(peers).map_err(Fatal::new)?;
+        let peers = CertStore::open(peers).map_err(Fatal::Config)?;
         let connector =
             Arc::new(rafthttp::PeerConnector::new(peers.clone(), local_address(config)));
         Ok(Credentials { clients, peers, connector })
@@ -72,13 +73,13 @@ impl Credentials {
     /// The server certificate or a required trusted CA is missing.
     pub fn client_acceptor(&self, config: &Config, url: &Url) -> Result<TlsPolicy, Fatal> {
         let missing = || {
-            Fatal::new(format!(
+            Fatal::Config(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} \
                  with HTTPS scheme"
             ))
         };
         let live = self.clients.clone().ok_or_else(missing)?;
-        let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?;
+        let server = tls::Server::new(live, PROTOCOLS).map_err(Fatal::Config)?;
         Ok(TlsPolicy {
             server: Arc::new(server),
             client_cert_auth: config.client_cert_auth,
@@ -93,13 +94,14 @@ impl Credentials {
     /// The server certificate or a required trusted CA is missing.
     pub fn metrics_acceptor(&self, config: &Config) -> Result<TlsPolicy, Fatal> {
         let missing = || {
-            Fatal::new(
+            Fatal::Config(
                 "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
-                 secure url",
+                 secure url"
+                    .into(),
             )
         };
         let live = self.clients.clone().ok_or_else(missing)?;
-        let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::new)?);
+        let server = Arc::new(tls::Server::new(live, PROTOCOLS).map_err(Fatal::Config)?);
         let addresses = metrics_san_resolver(config);
         Ok(TlsPolicy { server, client_cert_auth: false, addresses })
     }
@@ -114,8 +116,9 @@ impl Credentials {
         url: &Url,
     ) -> Result<rafthttp::TlsAcceptor, Fatal> {
         let addresses = peer_san_resolver(config);
-        let failed =
-            |reason| Fatal::new(format!("cannot listen on TLS for {}: {reason}", url.authority()));
+        let failed = |reason| {
+            Fatal::Config(format!("cannot listen on TLS for {}: {reason}", url.authority()))
+        };
         rafthttp::TlsAcceptor::new(self.peers.clone(), addresses).map_err(failed)
     }
 }
@@ -257,7 +260,7 @@ fn with_self_signed(
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
     let dir = config.data_path().join("fixtures").join(dir);
     let generated =
-        self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::new)?;
+        self_signed_cert(&dir, &hosts, config.self_signed_cert_validity).map_err(Fatal::Config)?;
     let (cert, key) = (generated.cert.display().to_string(), generated.key.display().to_string());
     Ok(Settings { cert, key, skip_verify: true, ..settings })
 }

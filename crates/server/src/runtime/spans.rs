@@ -64,7 +64,7 @@ impl Collector {
         }
         let address = &config.distributed_tracing_address;
         let failed = |reason: String| {
-            Fatal::new(format!("--distributed-tracing-address={address}: {reason}"))
+            Fatal::Config(format!("--distributed-tracing-address={address}: {reason}"))
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
@@ -84,8 +84,9 @@ impl Collector {
         };
         let (shutdown, shutdown_rx) = oneshot::channel::<()>();
         // The thread exits when the shutdown sender is dropped.
-        let thread =
-            super::spawn("spans", move || runtime.block_on(async { drop(shutdown_rx.await) }))?;
+        let thread = super::threads::spawn("spans", move || {
+            runtime.block_on(async { drop(shutdown_rx.await) })
+        })?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_sampler(Sampler::ParentBased(Box::new(sampler(

@@ -1,24 +1,29 @@
 //! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
 use super::auth::Auth;
+use super::clock::Clock;
 use super::corruption::{self, Checker};
 use super::disk::measured;
+use super::fatal::{ExitReason, FatalSender};
+use super::forward::Forwarder;
+use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
 use super::queue::queue;
-use super::readers::Job;
+use super::readers::{Job, Readers};
+use super::security::Credentials;
+use super::shared::{AppliedState, Limits, Shared};
+use super::spans::Collector;
 use super::stats::MetricsRecorder;
+use super::status::Status;
+use super::threads::{background, spawn};
 use super::throttle::{Activity, ActivityObserver};
-use super::{
-    Clock, Shared, background, core, db_snapshot, handler::Handler, hub, join, net, peers,
-    readers::Readers, reply_batcher, spawn,
-};
-use super::{
-    events, forward::Forwarder, security::Credentials, spans::Collector, wal_thread::WalHandle,
-};
-use crate::config::{Config, Url, gates::Gate};
+use super::wal_thread::WalHandle;
+use super::{core, db_snapshot, events, hub, join, net, peers, reply_batcher};
+use crate::config::gates::Gate;
+use crate::config::{Config, Url};
+use crate::logging::{Level, LogRecord};
 use crossbeam_channel::bounded;
-use member::member::{BootConfig, InitialCluster, Tuning, Verify};
-use member::{Fatal, Member};
+use member::{BootConfig, Fatal, InitialCluster, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use rafthttp::Identity;
 use std::sync::Arc;
@@ -50,20 +55,26 @@ const PAGE_CACHE_BYTES: usize = 96 << 20;
 /// CPU.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
-/// The reason for a clean shutdown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExitReason {
-    /// The process received SIGINT or SIGTERM. Holds the signal number.
-    Signal(i32),
-    /// The member was removed from the cluster.
-    Removed,
-}
-
-/// Runs the member until SIGINT or SIGTERM, or until it is removed from its cluster.
+/// Runs the member until SIGINT or SIGTERM, until it is removed from its cluster, or until it hits
+/// a fatal error.
 ///
 /// # Errors
 /// The member failed to start or to stop cleanly, or a check enabled in `verify` failed.
-pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
+pub fn run(config: Config, verify: Verify) -> Result<ExitReason, Fatal> {
+    let (sender, exits) = std::sync::mpsc::channel();
+    let fatal = FatalSender(sender.clone());
+    // This thread only waits, so that it notices a fatal error even during a shutdown.
+    spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal))))?;
+    let exit = exits.recv().map_err(|_| Fatal::Internal("the boot thread panicked".into()))??;
+    if let ExitReason::Failed(e) = &exit {
+        let record = LogRecord::new(Level::Fatal, "stopping member after a fatal error");
+        events::with_backend_path(record.with_str("error", &e.to_string())).log();
+    }
+    Ok(exit)
+}
+
+/// Starts all threads, accepts clients until a signal arrives, and stops the threads again.
+fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReason, Fatal> {
     let clock = Clock::start();
     if config.memory_mlock {
         super::memory::lock()?;
@@ -86,9 +97,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     super::summary::log(config, had_wal);
     let boot = boot_config(config, initial, clock)?;
     let booting = Instant::now();
-    // Replaying the WAL can need more stack than the main thread has.
-    let booted = spawn("boot", move || Member::boot(boot))?.join();
-    let (member, wal, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
+    let (member, wal, warnings) = Member::boot(boot)?;
     for warning in warnings {
         warn!("{warning}");
     }
@@ -108,66 +117,66 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let snap_dir = config.data_path().join("member/snap");
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let shared = Arc::new(Shared {
-        applied: Published::new(member.applied().clone()),
-        leader: watch::Sender::new(member.leader() != 0),
-        leader_id: AtomicU64::new(member.leader()),
-        learner: AtomicBool::new(member.is_learner()),
-        healthy: watch::Sender::new(true),
-        caught_up: AtomicBool::new(false),
-        started: Instant::now(),
-        timeout,
-        removed: AtomicBool::new(false),
-        can_read_locally: AtomicBool::new(false),
-        flush_lagging: AtomicBool::new(false),
-        activity: Activity::new(cpus),
+        applied: AppliedState::new(member.applied().clone()),
+        status: Status::new(&member, timeout),
+        fatal,
+        activity: Arc::new(Activity::new(cpus)),
         auth: Auth::new(config, clock, timeout)?,
-        auth_changed: watch::Sender::new(()),
+
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
         credentials: credentials.clone(),
-        status: Mutex::default(),
+        stats: Mutex::default(),
         features: config.feature_gates.all().collect(),
-        quota: config.quota_bytes(),
-        slow_apply: config.warning_apply_duration,
-        max_request_bytes,
-        max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
-        progress_interval_ms: millis(config.progress_interval()),
+        limits: Limits {
+            timeout,
+            quota: config.quota_bytes(),
+            slow_apply: config.warning_apply_duration,
+            max_request_bytes,
+            max_txn_ops: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
+            progress_interval_ms: millis(config.progress_interval()),
+        },
     });
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
     let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
     let readers = Readers::start(threads, &shared)
-        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+        .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let hub_config = store::watch::Config {
         member_id: identity.0,
         cluster_id: identity.1,
         revision: member.applied().revision(),
         term: member.applied().term(),
         max_request_bytes,
-        progress_interval_ms: shared.progress_interval_ms,
+        progress_interval_ms: shared.limits.progress_interval_ms,
         outbox_max: hub::OUTBOX_MAX,
     };
     let (hub_readers, hub_inbox) = (readers.clone(), inbox.clone());
     let hooks = hub::Hooks {
         read_history: Box::new(move |job, reply| hub_readers.run(Job::History { job, reply })),
-        capture_prev: Box::new(move |on| drop(hub_inbox.send(member::Input::CapturePrev(on).into()))),
+        capture_prev: Box::new(move |on| {
+            drop(hub_inbox.send(member::Input::CapturePrev(on).into()))
+        }),
     };
     let runner =
         hub::Runner::new(hub_config, hub_queue, hooks, feed.clone(), shared.clone(), clock);
     let spooler = shared.clone();
-    background("spooler".into(), move || db_snapshot::run_spooler(&spooler))
-        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    background("spooler".into(), move || {
+        let in_use = || spooler.stats.lock().db_in_use;
+        db_snapshot::run_spooler(&spooler.db_snapshots, spooler.limits.quota, in_use)
+    })
+    .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     spawn("watch-hub", move || runner.run())?;
     let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
     background("backend-writer".into(), move || {
         super::flusher::run(&job_queue, &flusher_inbox, flusher_shared)
     })
-    .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+    .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
     let peer_identity = Identity {
         member: identity.0,
         cluster: identity.1,
-        urls: peers::url_strings(&config.initial_advertise_peer_urls),
+        urls: join::url_strings(&config.initial_advertise_peer_urls),
     };
     let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
     let (peer_handler, mut peers) = peers::channel(
@@ -181,12 +190,12 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     )?;
     let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
     for remote in remotes.iter().filter(|m| m.id != identity.0) {
-        transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::new)?;
+        transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::Config)?;
     }
     peers.attach(transport.clone(), member.applied());
     let mut wal = WalHandle::new(wal);
     if member.has_peers() {
-        wal.spawn_thread(&inbox)?;
+        wal.spawn_thread(&inbox, &shared.fatal)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
@@ -194,7 +203,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         wal,
         peers,
         forwarder: Forwarder::start(shared.clone(), connector.clone(), inbox.clone())?,
-        apply_jobs: super::apply_thread::start(inbox.clone())?,
+        apply_jobs: super::apply_thread::start(inbox.clone(), shared.fatal.clone())?,
         inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
@@ -210,7 +219,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
         verify,
     };
     events::serving(config, identity.0);
-    let core = spawn("core", move || core.run().unwrap_or_else(|e| core::die(&e)))?;
+    let core = spawn("core", move || core.run())?;
 
     let handler = |worker| Handler {
         inbox: inbox.clone(),
@@ -227,15 +236,11 @@ pub fn run(config: &Config, verify: Verify) -> Result<ExitReason, Fatal> {
     drop(collector);
     // The core may be gone already; then there is nothing left to stop.
     drop(inbox.send(member::Input::Shutdown.into()));
-    core.join().map_err(|_| Fatal::new("the core thread panicked"))?;
+    core.join().map_err(|_| Fatal::Internal("the core thread panicked".into()))?;
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
     events::closed(config);
-    Ok(if shared.removed.load(Ordering::Acquire) {
-        ExitReason::Removed
-    } else {
-        ExitReason::Signal(signal)
-    })
+    Ok(if shared.status.is_removed() { ExitReason::Removed } else { ExitReason::Signal(signal) })
 }
 
 fn log_socket_options(config: &Config) {
@@ -256,7 +261,7 @@ fn boot_config(
     let data_dir = config.data_path();
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let wall_ms =
-        millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
+        millis(wall.map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))?);
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
     // As in etcd, 0 selects the default for both snapshot settings.
     let defaults = Config::default();
@@ -264,7 +269,7 @@ fn boot_config(
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
     let mut seed = [0; 8];
     getrandom::fill(&mut seed)
-        .map_err(|e| Fatal::new(format!("failed to get a random seed from the OS: {e}")))?;
+        .map_err(|e| Fatal::Io(format!("failed to get a random seed from the OS: {e}")))?;
     Ok(BootConfig {
         disk: measured(!config.unsafe_no_fsync)?,
         data_dir,
@@ -279,7 +284,7 @@ fn boot_config(
             max_learners: usize::try_from(config.max_learners).unwrap_or(0),
             lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
         },
-        member: member::member::Config {
+        member: member::Config {
             name: config.name.clone(),
             client_urls: config.advertise_client_urls.iter().map(ToString::to_string).collect(),
             tick_ms: config.heartbeat_interval,
@@ -292,14 +297,14 @@ fn boot_config(
                 defaults.snapshot_catchup_entries,
             ),
             // etcd also compacts the in-memory log with every snapshot that it writes to disk.
-            release_entries: member::member::RELEASE_ENTRIES.min(snapshot_count),
-            release_delay_ms: member::member::RELEASE_DELAY_MS,
+            release_entries: member::RELEASE_ENTRIES.min(snapshot_count),
+            release_delay_ms: member::RELEASE_DELAY_MS,
             max_snapshots: size(config.max_snapshots),
             max_wals: size(config.max_wals),
             max_request_bytes: size(config.max_request_bytes),
             max_txn_ops: size(config.max_txn_ops),
             quota_bytes: config.quota_bytes(),
-            auto_compaction: config.auto_compaction().map_err(Fatal::new)?,
+            auto_compaction: config.auto_compaction().map_err(Fatal::Config)?,
             compaction_batch: config.compaction_batch(),
             compaction_sleep_ms: millis(config.compaction_sleep()),
             strict_reconfig_check: config.strict_reconfig_check,
@@ -314,7 +319,7 @@ fn boot_config(
         initial,
         force_new_cluster: config
             .force_new_cluster
-            .then(|| peers::url_strings(&config.initial_advertise_peer_urls)),
+            .then(|| join::url_strings(&config.initial_advertise_peer_urls)),
         now_ms: clock.now_ms(),
         wall_ms,
     })

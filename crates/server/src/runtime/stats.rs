@@ -3,10 +3,11 @@
 //! briefly held lock.
 
 use super::events::size_text;
-use super::{Shared, slow};
-use member::Member;
-use member::member::MemberStats;
+use super::shared::Shared;
+use super::slow;
+use member::{Member, MemberStats};
 use metrics::{Progress, RaftStats};
+use parking_lot::Mutex;
 use raft::progress::ProgressState;
 use std::time::{Duration, Instant, SystemTime};
 use store::{Counts, Kind, TTL_BOUNDS};
@@ -134,7 +135,7 @@ impl MetricsRecorder {
     }
 
     /// Publishes the member's counters and status at the end of an event loop iteration.
-    pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Shared) {
+    pub fn publish_status<T>(&mut self, member: &Member<T>, shared: &Mutex<MemberStatus>) {
         let stats = member.stats();
         let counters = stats.counters;
         metrics::LEASE_EXPIRED.set(counters.leases_expired);
@@ -152,7 +153,7 @@ impl MetricsRecorder {
             metrics::LEADER_CHANGES.inc();
         }
         self.leader = status.leader;
-        let mut shared_status = shared.status.lock();
+        let mut shared_status = shared.lock();
         (shared_status.db_size, shared_status.db_in_use) = (stats.db_size, stats.db_in_use);
         shared_status.pending = stats.pending;
         let raft = &mut shared_status.raft;

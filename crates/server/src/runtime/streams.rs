@@ -7,11 +7,10 @@
 //!
 //! Every step checks the caller's current permissions, so revoking them ends the stream.
 
-use super::Shared;
-use super::core::die;
 use super::db_snapshot::{OutgoingSnapshot, ReadError};
 use super::events::SnapshotSave;
 use super::readers::Readers;
+use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
@@ -45,12 +44,16 @@ pub fn range(
     let start = async move {
         let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
         let applied = shared.applied.load();
-        let mut cursor =
-            applied.range_stream(&request, shared.max_request_bytes).map_err(client_error)?;
+        let mut cursor = applied
+            .range_stream(&request, shared.limits.max_request_bytes)
+            .map_err(|e| client_error(&shared, e))?;
         let request = Request::Range(request);
         access::check_read(&principal, &request, &applied)?;
         failpoint::point!("beforeRangeStreamChunk");
-        let first = cursor.try_next_chunk_inline(&applied).transpose().map_err(client_error)?;
+        let first = cursor
+            .try_next_chunk_inline(&applied)
+            .transpose()
+            .map_err(|e| client_error(&shared, e))?;
         let rest = (!cursor.is_done()).then(|| RangeReader {
             shared,
             principal: principal.long_lived(),
@@ -115,7 +118,10 @@ impl RangeReader {
             failpoint::point!("beforeRangeStreamChunk");
             let applied = self.shared.applied.load_full();
             access::check_read(&self.principal, &self.request, &applied)?;
-            let chunk = self.cursor.next_chunk(&applied, yield_hook).map_err(client_error)?;
+            let chunk = self
+                .cursor
+                .next_chunk(&applied, yield_hook)
+                .map_err(|e| client_error(&self.shared, e))?;
             applied.drop_throttled(yield_hook);
             bytes += chunk.as_ref().map_or(0, pb::RangeResponse::encoded_len);
             chunks.extend(chunk);
@@ -124,11 +130,11 @@ impl RangeReader {
     }
 }
 
-/// Returns the error for the client, or exits if the backend has failed.
-fn client_error(error: store::Error) -> api::Error {
+/// Returns the error for the client, or stops the member if the backend has failed.
+fn client_error(shared: &Shared, error: store::Error) -> api::Error {
     match error {
         store::Error::Refused(error) => error,
-        store::Error::Fatal(text) => die(&Fatal::new(text)),
+        e @ store::Error::Fatal(_) => shared.fatal.raise(e.into()),
     }
 }
 
@@ -190,7 +196,7 @@ impl SnapshotReader {
             ReadError::Aborted => {
                 api::Error::Coded(api::Code::Unavailable, error.to_string().into())
             }
-            ReadError::Disk(e) => client_error(e),
+            ReadError::Disk(e) => client_error(&self.shared, e),
         })?;
         let (mut buffer, mut messages) = (Bytes::from(buffer), Vec::new());
         let message = |blob, remaining_bytes| {

@@ -16,7 +16,7 @@
 //! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and
 //! sleeping for that time too would starve it.
 
-use super::Shared;
+use super::shared::Shared;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -154,7 +154,7 @@ impl ActivityObserver {
 
 /// Throttles the background work of one thread.
 pub struct Throttle {
-    shared: Arc<Shared>,
+    activity: Arc<Activity>,
     bytes: Cell<usize>,
     /// The thread's CPU time at the start of the current time slice.
     slice_start: Cell<Duration>,
@@ -165,10 +165,10 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    pub fn new(shared: Arc<Shared>) -> Throttle {
-        let observer = Cell::new(ActivityObserver::new(&shared.activity));
+    pub fn new(activity: Arc<Activity>) -> Throttle {
+        let observer = Cell::new(ActivityObserver::new(&activity));
         Throttle {
-            shared,
+            activity,
             bytes: Cell::new(0),
             slice_start: Cell::new(thread_cpu_time()),
             slice: Cell::new(SLICE),
@@ -205,7 +205,7 @@ impl Throttle {
         }
         self.slice_start.set(total);
         let (mut observer, now) = (self.observer.get(), Instant::now());
-        let sleep = observer.sleep_time(slice, self.weight.get(), now, &self.shared.activity);
+        let sleep = observer.sleep_time(slice, self.weight.get(), now, &self.activity);
         self.observer.set(observer);
         std::thread::sleep(sleep);
         self.slice.set(next_slice(slice, sleep, now.elapsed()));

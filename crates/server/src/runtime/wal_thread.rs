@@ -2,11 +2,11 @@
 //! there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them,
 //! a thread hop would only add latency.
 
-use super::core::die;
+use super::fatal::FatalSender;
+use super::inbox::Inbox;
 use super::queue::{Receiver, Sender, queue};
-use super::{Inbox, spawn};
-use member::Input;
-use member::{Fatal, WalSynced, WalTask, WalWriter};
+use super::threads::spawn;
+use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
 use std::thread::JoinHandle;
 
 /// A handle to the WAL writer, which runs either inline or on its own thread.
@@ -33,11 +33,11 @@ impl WalHandle {
     ///
     /// # Errors
     /// The thread could not be spawned.
-    pub fn spawn_thread(&mut self, inbox: &Inbox) -> Result<(), Fatal> {
+    pub fn spawn_thread(&mut self, inbox: &Inbox, fatal: &FatalSender) -> Result<(), Fatal> {
         let Some(writer) = self.inline.take() else { return Ok(()) };
         let (tasks, queue) = queue(usize::MAX);
-        let inbox = inbox.clone();
-        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox))?;
+        let (inbox, fatal) = (inbox.clone(), fatal.clone());
+        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox, &fatal))?;
         self.thread = Some(WalThread { tasks, thread });
         Ok(())
     }
@@ -52,11 +52,16 @@ impl WalHandle {
             return Ok(None);
         }
         if let Some(thread) = &self.thread {
-            thread.submit(tasks);
+            thread
+                .tasks
+                .send(tasks)
+                .map_err(|_| Fatal::Internal("the WAL thread exited unexpectedly".into()))?;
             return Ok(None);
         }
-        let writer =
-            self.inline.as_mut().ok_or_else(|| Fatal::new("the WAL writer is not running"))?;
+        let writer = self
+            .inline
+            .as_mut()
+            .ok_or_else(|| Fatal::Internal("the WAL writer is not running".into()))?;
         tasks.into_iter().try_for_each(|task| writer.execute(task))?;
         writer.sync().map(Some)
     }
@@ -70,30 +75,27 @@ impl WalHandle {
             (Some(writer), _) => Ok(*writer),
             (None, Some(WalThread { tasks, thread })) => {
                 drop(tasks);
-                thread.join().map_err(|_| Fatal::new("the WAL thread panicked"))
+                thread.join().map_err(|_| Fatal::Internal("the WAL thread panicked".into()))
             }
-            (None, None) => Err(Fatal::new("the WAL writer is not running")),
-        }
-    }
-}
-
-impl WalThread {
-    fn submit(&self, tasks: Vec<WalTask>) {
-        if self.tasks.send(tasks).is_err() {
-            die(&Fatal::new("the WAL thread exited unexpectedly"));
+            (None, None) => Err(Fatal::Internal("the WAL writer is not running".into())),
         }
     }
 }
 
 /// Runs the WAL thread. All tasks that arrive during one sync share the next one.
-fn run(mut writer: WalWriter, tasks: &Receiver<Vec<WalTask>>, inbox: &Inbox) -> WalWriter {
+fn run(
+    mut writer: WalWriter,
+    tasks: &Receiver<Vec<WalTask>>,
+    inbox: &Inbox,
+    fatal: &FatalSender,
+) -> WalWriter {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
         let done = batch.try_for_each(|task| writer.execute(task)).and_then(|()| writer.sync());
         match done {
             // If the core has stopped, discard the result but keep writing the queued tasks.
             Ok(done) => drop(inbox.send(Input::WalSynced(Box::new(done)).into())),
-            Err(e) => die(&e),
+            Err(e) => fatal.raise(e),
         }
     }
     writer

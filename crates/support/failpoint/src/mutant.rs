@@ -41,7 +41,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "olderSnapshotRecorded",
         "a local raft snapshot is recorded after a newer one from the leader",
     ),
-    ("databaseWaitsForCheckpoint", "installing a database snapshot deadlocks with a backend flush"),
+    ("installWaitsForFlush", "installing a database snapshot deadlocks with a backend flush"),
     (
         "databaseNotWaitedFor",
         "entries that follow a database snapshot are applied to the old database",
@@ -69,7 +69,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "forwardedKeysUnchecked",
         "lease keys returned by the leader are authorized only against the locally known keys",
     ),
-    ("downgradeJudgedAtOnce", "a downgrade is validated without consulting the leader"),
+    ("downgradeValidatedEarly", "a downgrade is validated without consulting the leader"),
     (
         "countedWhenSent",
         "entries count as replicated once sent, so writes are acknowledged before a quorum has \
@@ -115,7 +115,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
     (
-        "readAtRestWithPeers",
+        "fastPathWithPeers",
         "an idle leader serves linearizable reads without a quorum, as if it were the only member",
     ),
     (

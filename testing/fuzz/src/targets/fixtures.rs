@@ -2,7 +2,7 @@
 
 use api::raft::{Entry, EntryKind};
 use disk::{OpenOptions, SharedDisk, SimDisk, SimOptions};
-use member::member::{
+use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
 };
 use member::{Fatal, Member, WalWriter};

@@ -361,8 +361,8 @@ fn steps(input: &[u8]) -> bool {
     let disk = disk();
     let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
     // Write the database snapshot first, as the transport does before it delivers `MsgSnap`.
-    let db_snapshot_path = Path::new("/data/member/snap")
-        .join(member::member::db_snapshot_name(requests().len() as u64 + 1));
+    let db_snapshot_path =
+        Path::new("/data/member/snap").join(member::db_snapshot_name(requests().len() as u64 + 1));
     write(&disk, &db_snapshot_path, populated_db());
     let mut now_ms = 100;
     let mut accepted = false;

@@ -14,8 +14,7 @@ use crate::ops::{self, Generator, Op};
 use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use member::call::can_read_directly;
-use member::{Call, Input};
-use member::{Principal, Request};
+use member::{Call, Input, Principal, Request};
 
 /// The kind of a client request, with the data needed to check its response.
 #[derive(Clone, Debug)]

@@ -56,7 +56,7 @@ impl World {
             match transfer.snapshot.spill_to(&*disk, &path, at, &|_| ()) {
                 Ok(()) => self.report.copied_db_snapshots += 1,
                 Err(e) if node.disk.crashed() => {
-                    return self.on_fatal_error(id, &Fatal::new(e.to_string()));
+                    return self.on_fatal_error(id, &Fatal::Io(e.to_string()));
                 }
                 // There is no space for the copy, so keep reading from the database file.
                 Err(_) => {}
@@ -64,7 +64,7 @@ impl World {
         }
         let mut chunk = vec![0; (len / 3 + 1).min(len - at) as usize];
         if let Err(e) = transfer.snapshot.read_at(&mut chunk, at) {
-            return self.on_fatal_error(id, &Fatal::new(e.to_string()));
+            return self.on_fatal_error(id, &Fatal::Io(e.to_string()));
         }
         transfer.bytes.extend(chunk);
         match transfer.bytes.len() as u64 == len {

@@ -6,8 +6,7 @@ use super::plan::Fault;
 use super::world::{Event, World};
 use crate::files;
 use disk::Crash;
-use member::Fatal;
-use member::member::JobKind;
+use member::{Fatal, JobKind};
 use std::path::Path;
 
 /// Controls crashes during startup: with disk faults enabled, only one start in N has no crash

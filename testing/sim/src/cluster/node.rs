@@ -15,16 +15,14 @@ use super::plan::Plan;
 use super::readers::Readers;
 use super::shadow_wal::ShadowWal;
 use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
-use crate::ops::REQUEST_BYTES_MAX;
-use crate::ops::TXN_OPS_MAX;
+use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::rng::Rng;
 use crate::streams::Streams;
 use disk::{SimDisk, SimOptions};
-use member::member::ApplyJob;
-use member::member::{
-    BootConfig, Config, FlushJob, InitialCluster, InitialMember, JobKind, Tuning,
+use member::{
+    ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember, JobKind, Member,
+    Output, Policy, Tuning, WalTask, WalWriter,
 };
-use member::{Fatal, Member, Output, Policy, WalTask, WalWriter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use store::Applied;

@@ -1,30 +1,28 @@
 //! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
 
-use member::Call;
-use member::member::{ApplyJob, ForwardAttempt};
 use super::checks::leases::LeaseChecker;
-use super::checks::{
-    index, raft::RaftChecker, read_index::Confirmations, state, writes::is_ambiguous,
-};
+use super::checks::raft::RaftChecker;
+use super::checks::read_index::Confirmations;
+use super::checks::writes::is_ambiguous;
+use super::checks::{index, state};
 use super::clients::PendingCall;
 use super::history::History;
 use super::incoming::Transfer;
 use super::liveness::Probes;
 use super::net::Net;
-use super::node::Process;
-use super::node::{Effects, Input, Node, Responder, initial_member, peer_url};
+use super::node::{Effects, Input, Node, Process, Responder, initial_member, peer_url};
 use super::plan::Plan;
 use super::queue::Queue;
 use super::{Report, Trace};
 use crate::ops::TXN_OPS_MAX;
 use crate::rng::Rng;
 use crate::streams::{Client, PublishedState, Streams};
-use crate::verify::Outcome;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::Crash;
-use member::member::{FlushDone, JobKind};
-use member::{Fatal, Output, Principal, Request, WalTask};
+use member::{
+    ApplyJob, Call, Fatal, FlushDone, ForwardAttempt, JobKind, Output, Principal, Request, WalTask,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use store::Applied;
@@ -326,7 +324,7 @@ impl World {
             return Ok(());
         }
         if crashed {
-            return self.on_fatal_error(id, &Fatal::new("simulated power loss"));
+            return self.on_fatal_error(id, &Fatal::Io("simulated power loss".into()));
         }
         match process.step(now_ms, active) {
             Ok(effects) => {
@@ -726,12 +724,12 @@ impl World {
     /// failure, and fails the run otherwise.
     pub(super) fn on_state_error(&mut self, id: u64, e: String) -> Result<(), String> {
         match self.nodes[&id].disk.crashed() || e.contains(disk::BAD_SECTOR) {
-            true => self.on_fatal_error(id, &Fatal::new(e)),
+            true => self.on_fatal_error(id, &Fatal::Io(e)),
             false => Err(format!("{id:x}: {e}")),
         }
     }
 
-    fn begin_flush(&mut self, id: u64, job: Box<member::member::FlushJob>) -> Result<(), String> {
+    fn begin_flush(&mut self, id: u64, job: Box<member::FlushJob>) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let incarnation = node.incarnation;
@@ -786,7 +784,7 @@ impl World {
         let mut bytes =
             vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
         if let Err(e) = db_snapshot.read_at(&mut bytes, 0) {
-            return self.on_fatal_error(message.from, &Fatal::new(e.to_string()));
+            return self.on_fatal_error(message.from, &Fatal::Io(e.to_string()));
         }
         let (now_us, link) = (self.queue.now_us(), (message.from, message.to));
         let pause = self.rng.below(300_000);
@@ -921,7 +919,7 @@ impl World {
                 streams.history(result);
                 Ok(())
             }
-            Err(e) => self.on_fatal_error(id, &Fatal::new(e.to_string())),
+            Err(e) => self.on_fatal_error(id, &Fatal::Io(e.to_string())),
         }
     }
 

@@ -4,7 +4,8 @@
 use super::{Model, covers};
 use crate::ops::Op;
 use api::Error;
-use api::pb::authpb::{Permission, permission::Type};
+use api::pb::authpb::Permission;
+use api::pb::authpb::permission::Type;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use member::{Principal, Request, Response};

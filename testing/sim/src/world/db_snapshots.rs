@@ -65,7 +65,7 @@ impl World {
     pub(super) fn poll_snapshots_and_pins(&mut self) -> Result<(), String> {
         if let Some(mut transfer) = self.db_snapshots.pop() {
             match self.stream(&mut transfer) {
-                Err(e) => return self.on_fatal_error(&Fatal::new(e)),
+                Err(e) => return self.on_fatal_error(&Fatal::Io(e)),
                 Ok(false) => self.db_snapshots.push(transfer),
                 Ok(true) => self.check_db_snapshot(transfer)?,
             }
@@ -79,7 +79,7 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&Fatal::new(e)),
+            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&Fatal::Io(e)),
         };
         let expected = pin.model.range(&range).map(Response::Range);
         match seen == expected {
@@ -119,7 +119,7 @@ impl World {
         let member = self.member.as_ref().ok_or("the member is not running")?;
         let hash = match member.applied().hash_kv(0, &|_| ()) {
             Ok(hash) => hash,
-            Err(e) => return self.on_fatal_error(&Fatal::new(e.to_string())),
+            Err(e) => return self.on_fatal_error(&Fatal::Io(e.to_string())),
         };
         if hash.revision != self.model.revision || hash.compact_revision > self.model.compacted {
             return Err(format!(

@@ -6,16 +6,14 @@ use super::{
 };
 use crate::files;
 use crate::model::MIN_LEASE_TTL;
-use crate::ops::REQUEST_BYTES_MAX;
-use crate::ops::TXN_OPS_MAX;
-use crate::streams::OUTBOX_MAX;
-use crate::streams::Streams;
+use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
+use crate::streams::{OUTBOX_MAX, Streams};
 use crate::verify::{self, Observation};
 use disk::{Crash, Fault};
-use member::member::{
-    BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
+use member::{
+    BootConfig, Config, InitialCluster, InitialMember, Member, Output, RELEASE_DELAY_MS,
+    RELEASE_ENTRIES, Tuning,
 };
-use member::{Member, Output};
 use store::History as _;
 use store::lessor::CHECKPOINT_MS;
 
@@ -118,7 +116,7 @@ impl World {
         let changes = match applied.changes_since(first) {
             Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
             // The disk crashed again.
-            Err(e) => return self.on_fatal_error(&member::Fatal::new(e.to_string())),
+            Err(e) => return self.on_fatal_error(&member::Fatal::Io(e.to_string())),
         };
         let observed = Observation {
             applied: &applied,
@@ -138,7 +136,7 @@ impl World {
             // The disk crashed again before the state could be read.
             Err(e) if self.disk.crashed() => {
                 self.pending = pending.into();
-                return self.on_fatal_error(&member::Fatal::new(e));
+                return self.on_fatal_error(&member::Fatal::Io(e));
             }
             Err(e) => {
                 let (acknowledged, n) = (self.model.revision, pending.len());

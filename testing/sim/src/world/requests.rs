@@ -3,13 +3,11 @@
 
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::model::normalize;
-use crate::ops::Op;
-use crate::ops::TXN_OPS_MAX;
+use crate::ops::{Op, TXN_OPS_MAX};
 use crate::verify::{Outcome, PendingOp};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use member::{Input, Principal};
-use member::{Request, Response, read};
+use member::{Input, Principal, Request, Response, read};
 
 /// A request that awaits its response, with the model data captured when it was sent.
 #[derive(Clone, Debug)]
@@ -168,7 +166,7 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&member::Fatal::new(e)),
+            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&member::Fatal::Io(e)),
         };
         self.report.reads += 1;
         self.log_event(|| format!("read {call_id}: {seen:?}"));

@@ -4,8 +4,7 @@ use super::requests::Call;
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::ops::Op;
 use crate::verify::{self, Observation, Outcome};
-use member::{Fatal, Output, Response};
-use member::{Input, Member, WalWriter};
+use member::{Fatal, Input, Member, Output, Response, WalWriter};
 use std::collections::BTreeMap;
 use store::Change;
 
@@ -16,7 +15,7 @@ impl World {
         if self.disk.crashed() {
             // Stop the member explicitly, because it may have treated the power loss as a nonfatal
             // defragmentation error.
-            return self.on_fatal_error(&Fatal::new("simulated power loss"));
+            return self.on_fatal_error(&Fatal::Io("simulated power loss".into()));
         }
         let now = self.now_ms;
         let (Some(member), Some(wal)) = (&mut self.member, &mut self.wal) else {
@@ -52,7 +51,7 @@ impl World {
             // recovered after the restart.
             Err(e) if self.disk.crashed() => {
                 self.pending = pending.into();
-                return self.on_fatal_error(&Fatal::new(e));
+                return self.on_fatal_error(&Fatal::Io(e));
             }
             Err(e) => return Err(e),
         };

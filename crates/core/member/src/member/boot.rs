@@ -119,20 +119,20 @@ fn snapshotter(
 }
 
 fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
-    boot.initial.as_ref().map_err(|reason| Fatal::new(reason.clone()))
+    boot.initial.as_ref().map_err(|reason| Fatal::Config(reason.clone()))
 }
 
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let initial = initial(boot)?;
     if initial.id == 0 {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "{} contains WAL files but no usable WAL; remove them",
             layout.wal.display()
         )));
     }
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     if store.consistent_index() > 0 {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "WAL directory {} is missing, but {} already has data (consistent index {}). Restore \
              the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
             layout.wal.display(),
@@ -180,7 +180,7 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
         return Ok(());
     }
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Config(format!(
             "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but \
              the flags describe member {:x} of new cluster {:x}; remove the data directory, or \
              start with the original flags",
@@ -193,7 +193,7 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
 /// Decodes the member ID and cluster ID from the WAL metadata record.
 fn identity(metadata: &Bytes) -> Result<(u64, u64), Fatal> {
     let metadata = Metadata::decode(metadata.clone())
-        .map_err(|e| Fatal::new(format!("failed to decode the WAL metadata record: {e}")))?;
+        .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
@@ -218,7 +218,7 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
     };
     let Some(snapshot) = newest.cloned() else {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "cannot replay the WAL in {} because it has no snapshot record; restore it from a \
              backup",
             layout.wal.display()
@@ -227,9 +227,9 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     if !boot
         .disk
         .exists(&layout.db)
-        .map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))?
+        .map_err(|e| Fatal::Io(format!("{}: {e}", layout.db.display())))?
     {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "database file ({}) of the backend is missing",
             layout.db.display()
         )));
@@ -292,7 +292,7 @@ fn is_install_pending(
     let exists = boot
         .disk
         .exists(&db_snapshot)
-        .map_err(|e| Fatal::new(format!("{}: {e}", db_snapshot.display())))?;
+        .map_err(|e| Fatal::Io(format!("{}: {e}", db_snapshot.display())))?;
     Ok(exists && store.consistent_index() < snapshot.index)
 }
 
@@ -332,7 +332,7 @@ pub(super) fn check_indexes(
 ) -> Result<(), Fatal> {
     let index = store.consistent_index();
     if index < snapshot.index {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "failed to find database snapshot file (snap: snapshot file doesn't exist): database \
              file ({} index {index}) does not match with snapshot (index {}). Restore the \
              database file that belongs to this WAL, or restore a backup",
@@ -342,7 +342,7 @@ pub(super) fn check_indexes(
     }
     let last = replay.entries.last().map_or(snapshot.index, |e| e.index);
     if index > last {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: \
              applied entries are missing from the WAL. Restore the matching WAL, or restore a \
              snapshot",
@@ -393,7 +393,7 @@ fn check_torn(
             .is_ok_and(|initial| initial.members.iter().map(|f| f.id).eq([local_id])),
     };
     match opening.torn_record()? {
-        Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::new(format!(
+        Some(tail) if is_sole_voter && tail.commit > last => Err(Fatal::Corrupt(format!(
             "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, \
              because later records commit entries up to {} but the readable entries end at \
              {last}. Restore a backup of the data directory, or restore a snapshot",
@@ -473,18 +473,19 @@ fn assemble<T>(
     storage.append(&replay.entries);
     let files = files(&boot, layout);
     let config = boot.member;
+    // The WAL's commit index can be stale because it is not synced on its own. Everything in the
+    // backend is known to be committed.
+    let mut committed = applied.index().max(implied_commit_index(&replay));
+    if failpoint::mutant!("commitNotRaised") {
+        committed = 0;
+    }
     let raft_config = raft::Config {
         id: member_id,
         election_tick: config.election_ticks as usize,
         heartbeat_tick: 1,
         applied: snapshot.index,
-        // The WAL's commit index can be stale because it is not synced on its own. Everything in
-        // the backend is known to be committed.
-        committed: if failpoint::mutant!("commitNotRaised") {
-            0
-        } else {
-            applied.index().max(implied_commit_index(&replay))
-        },
+
+        committed,
         max_size_per_msg: 1 << 20,
         seed: config.seed,
         pre_vote: config.pre_vote,
@@ -492,7 +493,7 @@ fn assemble<T>(
         ..raft::Config::default()
     };
     let raft = RawNode::new(raft_config, storage)
-        .map_err(|e| Fatal::new(format!("failed to start raft: {e}")))?;
+        .map_err(|e| Fatal::Config(format!("failed to start raft: {e}")))?;
 
     let mut wal_writer =
         WalWriter::new(wal, replay.hard_state, config.max_wals, snapshotter.clone());

@@ -71,7 +71,7 @@ pub(super) fn new_cluster(
 fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry>), Fatal> {
     let last = replay.entries.last().map_or(local.index, |entry| entry.index);
     if replay.hard_state.commit > last {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "--force-new-cluster: commit index {} is past the end of the WAL at {last}; use \
              another member, or restore a snapshot (etcdutl snapshot restore)",
             replay.hard_state.commit
@@ -91,7 +91,7 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
         commit = commit.max(entry.index);
     }
     if local.removed || member_set.removed.contains(&local.member_id) {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Config(format!(
             "--force-new-cluster: member {:x} was removed from its cluster; use a member that was \
              not removed, or restore a snapshot (etcdutl snapshot restore)",
             local.member_id

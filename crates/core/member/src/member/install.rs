@@ -16,13 +16,11 @@
 
 use super::flush::FlushJob;
 use super::{Member, Output};
-use crate::WalSynced;
-use crate::{Fatal, Layout, TokenChange};
+use crate::{Fatal, Layout, TokenChange, WalSynced};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
 use disk::SharedDisk;
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use store::Store;
 
@@ -190,7 +188,7 @@ pub fn replace_backend(files: &Files, index: u64) -> Result<(), Fatal> {
     let Files { disk, layout, .. } = files;
     let path = files.db_snapshot_path(index);
     let failed = |e: std::io::Error| {
-        Fatal::new(format!(
+        Fatal::Corrupt(format!(
             "failed to find database snapshot file (snap: snapshot file doesn't exist): {}: {e}",
             path.display()
         ))
@@ -230,7 +228,7 @@ impl Install {
         let mut store = Store::open(files.disk.clone(), &files.layout.db, files.store)?;
         let index = store.consistent_index();
         if index != metadata.index {
-            return Err(Fatal::new(format!(
+            return Err(Fatal::Corrupt(format!(
                 "the leader's database snapshot has consistent index {index}, but its raft \
                  snapshot has index {}; remove this member, clear its data directory and add it \
                  again",
@@ -305,7 +303,7 @@ impl<T> Member<T> {
             // Passing the snapshot index is not enough: a follower that is still installing appends
             // later entries only up to its memory limit.
             if progress.match_index >= sent.index
-                && progress.match_index + self.config.catchup_entries >= last
+                && progress.match_index.saturating_add(self.config.catchup_entries) >= last
             {
                 sent.until_ms = Some(now_ms);
             } else if progress.recent_active {

@@ -34,7 +34,10 @@ impl MemberSet {
             return Ok(());
         }
         let change = ConfChange::decode(entry.data.clone()).map_err(|e| {
-            Fatal::new(format!("WAL entry {} contains an invalid conf change: {e}", entry.index))
+            Fatal::Corrupt(format!(
+                "WAL entry {} contains an invalid conf change: {e}",
+                entry.index
+            ))
         })?;
         let id = change.node_id;
         let promotes = serde_json::from_slice::<ChangeContext>(&change.context)
@@ -107,7 +110,7 @@ pub(super) fn reconcile_members(
         .iter()
         .find(|id| member_set.members.get(id) == Some(&false) && !store.is_member(**id));
     if let Some(id) = missing {
-        return Err(Fatal::new(format!(
+        return Err(Fatal::Corrupt(format!(
             "the WAL and the database do not match: voting member {id:x} is missing from the \
              database. Restore a backup of the data directory, or restore a snapshot"
         )));

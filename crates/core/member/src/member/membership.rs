@@ -369,7 +369,7 @@ impl<T> Member<T> {
         };
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
         let leader = matched(self.member_id).unwrap_or(0);
-        match learner * 100 < leader * READY_PERCENT {
+        match u128::from(learner) * 100 < u128::from(leader) * u128::from(READY_PERCENT) {
             true => Err(api::Error::LearnerNotReady),
             false => Ok(()),
         }

@@ -247,7 +247,7 @@ impl<T> Member<T> {
         let is_current_leader = self.leader_term.is_some()
             && self.phase != Phase::Stopping
             && self.applied.index() == self.raft.last_index();
-        if failpoint::mutant!("readAtRestWithPeers") {
+        if failpoint::mutant!("fastPathWithPeers") {
             return is_current_leader;
         }
         is_current_leader && self.is_single_member()

@@ -14,8 +14,7 @@
 use crate::{Principal, Response};
 use api::raft::{ConfChange, Message};
 use bytes::Bytes;
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 /// Maximum total size of peer proposals held while there is no leader, in bytes. Further ones are

@@ -8,8 +8,7 @@
 use super::apply::{AppliedBatch, ApplyDone, ApplyJob};
 use super::read_index::PendingRead;
 use super::{Member, Output};
-use crate::TokenChange;
-use crate::{Fatal, Request, WalSynced, WalTask, WalWriter, wal_writer};
+use crate::{Fatal, Request, TokenChange, WalSynced, WalTask, WalWriter, wal_writer};
 use api::raft::{Entry, EntryKind, MessageType};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
@@ -38,7 +37,7 @@ impl<T> Member<T> {
     /// leader without them. Go etcd panics in this case.
     fn check_log(&self) -> Result<(), Fatal> {
         let Some(commit) = self.lost_commit else { return Ok(()) };
-        Err(Fatal::new(format!(
+        Err(Fatal::Corrupt(format!(
             "tocommit({commit}) is out of range [lastIndex({})]: the raft log is missing entries \
              that this member acknowledged. Its data directory may be corrupted or restored from \
              an older copy. Remove the member from the cluster (etcdctl member remove {:x}), \
@@ -140,7 +139,7 @@ impl<T> Member<T> {
 
     /// Handles the result of a WAL sync.
     pub fn on_wal_synced(&mut self, mut done: WalSynced) {
-        if failpoint::mutant!("databaseWaitsForCheckpoint")
+        if failpoint::mutant!("installWaitsForFlush")
             && (done.received_snapshot.is_some() || self.install.pending().is_some())
         {
             (done.all_synced, done.recorded_snapshot) = (false, None);
@@ -237,7 +236,7 @@ impl<T> Member<T> {
 
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), Fatal> {
         if entry.kind == EntryKind::ConfChangeV2 {
-            return Err(Fatal::new(format!(
+            return Err(Fatal::Corrupt(format!(
                 "log entry {} is a ConfChangeV2, which etcd never writes",
                 entry.index
             )));
@@ -248,7 +247,7 @@ impl<T> Member<T> {
         if let Some(change) = &done.change
             && self.raft.term(entry.index).is_some()
         {
-            let state = self.raft.apply_conf_change(change).map_err(Fatal::new)?;
+            let state = self.raft.apply_conf_change(change).map_err(Fatal::Corrupt)?;
             self.apply.store_mut().set_conf_state(&state);
         }
         self.publish();

@@ -6,8 +6,7 @@ use super::{Internal, Member, Waiter, events};
 use crate::Response;
 use api::pb::etcdserverpb as pb;
 use api::version::Version;
-use store::ApplyResult;
-use store::{Effect, Reply};
+use store::{ApplyResult, Effect, Reply};
 
 impl<T> Member<T> {
     /// Carries out the side effects of an applied entry, and completes its pending proposal.

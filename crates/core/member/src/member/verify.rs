@@ -61,7 +61,7 @@ impl Verify {
         options: store::Options,
     ) -> Result<(), Fatal> {
         let exists = |path| {
-            disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))
+            disk.exists(path).map_err(|e| Fatal::Io(format!("{}: {e}", layout.db.display())))
         };
         if !self.any() || !exists(&layout.db)? {
             return Ok(());
@@ -81,7 +81,7 @@ impl Verify {
 
 /// Wraps a verification failure in an error with recovery instructions.
 fn failed(reason: impl std::fmt::Display) -> Fatal {
-    Fatal::new(format!(
+    Fatal::Corrupt(format!(
         "verification failed (enabled by {}): {reason}. The files were not modified. Keep a copy \
          for a bug report, then re-add this member with an empty data directory, or restore a \
          backup",

@@ -274,7 +274,7 @@ impl<T> Member<T> {
             Ok(DowngradeAction::Cancel) => {
                 self.set_downgrade(responder, principal, false, String::new())
             }
-            Ok(_) if failpoint::mutant!("downgradeJudgedAtOnce") => {
+            Ok(_) if failpoint::mutant!("downgradeValidatedEarly") => {
                 self.process_downgrade(responder, principal, &request);
                 Ok(())
             }
@@ -353,7 +353,8 @@ fn own_version() -> Version {
 
 /// Returns whether the downgrade target is exactly one minor version below `from`.
 fn is_valid_downgrade(downgrade_target: Version, from: Version) -> bool {
-    downgrade_target.major == from.major && downgrade_target.minor + 1 == from.minor
+    downgrade_target.major == from.major
+        && from.minor.checked_sub(1) == Some(downgrade_target.minor)
 }
 
 /// Clears the patch level, which cluster versions ignore.

@@ -4,7 +4,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
 use member::PeerMessage;
-use member::member::{
+use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
 };
 use member::{Member, Output, Request, WalWriter};
@@ -380,9 +380,11 @@ fn later_conf_change_implies_earlier_one_is_committed() {
 fn peer_cannot_mark_entries_as_durable() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
-    member
-        .receive(append_after_bootstrap(3, vec![Entry { term: 2, index: 4, ..Entry::default() }]));
-    member.receive(Message {
+    member.receive(PeerMessage::new(append_after_bootstrap(
+        3,
+        vec![Entry { term: 2, index: 4, ..Entry::default() }],
+    )));
+    member.receive(PeerMessage::new(Message {
         kind: MessageType::MsgStorageAppendResp,
         from: raft::LOCAL_APPEND_THREAD,
         to: 1,
@@ -390,8 +392,8 @@ fn peer_cannot_mark_entries_as_durable() {
         index: 4,
         log_term: 2,
         ..Message::default()
-    });
-    member.step_with(&mut wal_writer).unwrap();
+    }));
+    member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
     assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), 4);

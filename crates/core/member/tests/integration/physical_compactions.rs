@@ -3,7 +3,7 @@
 
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
-use member::member::{
+use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };

@@ -1,8 +1,8 @@
-//! Tests the effect of each setting in `member::member::Tuning`.
+//! Tests the effect of each setting in `member::Tuning`.
 
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
-use member::member::{
+use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };

@@ -2,7 +2,7 @@
 
 use api::pb::etcdserverpb as pb;
 use disk::{Crash, SimDisk, SimOptions};
-use member::member::{
+use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
     Verify,
 };

@@ -92,7 +92,7 @@ impl World {
         match self.store.compaction_phase() {
             Some(CompactionPhase::Index) => self.store.compact_index(batch),
             Some(CompactionPhase::Records) => {
-                drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX }))
+                self.sweep(SweepLimit { records: batch, bytes: usize::MAX });
             }
             None => {}
         }

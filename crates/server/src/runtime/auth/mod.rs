@@ -10,22 +10,19 @@
 //! logins.
 
 mod jwt;
-mod login;
 mod passwords;
 mod provider;
 mod signing;
 
-pub use login::{login, may_change_users, new_password, with_hash};
 pub use passwords::{PasswordPool, check_length};
 pub use provider::Provider;
 
-use super::Clock;
+use super::clock::Clock;
 use crate::config::Config;
 use api::pb::etcdserverpb as pb;
 use grpc::Caller;
-use member::TokenStatus;
 use member::access::{Client, User};
-use member::{Fatal, Principal, TokenChange};
+use member::{Fatal, Principal, TokenChange, TokenStatus};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +60,7 @@ impl Auth {
     /// The `--auth-token` options or key files are invalid.
     pub fn new(config: &Config, clock: Clock, timeout: Duration) -> Result<Auth, Fatal> {
         let provider =
-            Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::new)?;
+            Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::Config)?;
         Ok(Auth { provider, passwords: PasswordPool::start(config.bcrypt_cost)?, clock, timeout })
     }
 

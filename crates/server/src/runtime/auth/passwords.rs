@@ -4,7 +4,7 @@
 //! would also yield the CPU to unrelated processes on the host. Callers wait for a thread in their
 //! own tasks, so a canceled call leaves nothing queued.
 
-use super::super::spawn;
+use super::super::threads::spawn;
 use crossbeam_channel::{Sender, unbounded};
 use member::Fatal;
 use std::sync::Arc;

@@ -3,9 +3,8 @@
 
 use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
-use member::TokenStatus;
 use member::access::User;
-use member::{TokenChange, Tokens, token_index};
+use member::{TokenChange, TokenStatus, Tokens, token_index};
 use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -143,13 +142,5 @@ mod tests {
         assert!(
             prefixes.iter().all(|p| p.len() == 16 && p.bytes().all(|b| b.is_ascii_alphabetic()))
         );
-    }
-
-    #[test]
-    fn only_simple_tokens_wait_for_apply() {
-        let simple = Provider::new("simple", 0).unwrap();
-        assert!(simple.may_be_unapplied("a.7", 7) && simple.may_be_unapplied("a.8", 7));
-        assert!(!simple.may_be_unapplied("a.6", 7) && !simple.may_be_unapplied("a", 7));
-        assert!(!Provider::new("", 0).unwrap().may_be_unapplied("a.8", 7));
     }
 }

@@ -8,7 +8,8 @@
 
 use crate::config::Config;
 use api::pb::etcdserverpb as pb;
-use api::pb::mvccpb::{KeyValue, event::EventType};
+use api::pb::mvccpb::KeyValue;
+use api::pb::mvccpb::event::EventType;
 use client::{Client, Error};
 use std::fmt;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Validates the bootstrap flags against the cluster that a peer reports, and suggests commands
 //! that fix a mismatch.
 
-use super::super::peers::url_strings;
+use super::super::join::url_strings;
 use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::member_id;
-use member::member::InitialCluster;
+use member::InitialCluster;
 use rafthttp::MemberInfo;
 use std::time::Instant;
 

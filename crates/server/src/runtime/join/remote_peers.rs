@@ -4,7 +4,7 @@
 use super::remote_cluster::RemoteCluster;
 use crate::config::{Config, Url, UrlsMap};
 use api::version::{self, Version};
-use member::member::InitialCluster;
+use member::InitialCluster;
 use rafthttp::{Connector, MemberInfo, PeerClient};
 use std::future::Future;
 use std::sync::Arc;
@@ -295,7 +295,7 @@ mod tests {
         };
         std::thread::spawn(move || serve_versions(&listener, &["not_decided", "3.7.0"]));
         let (config, urls) = (Config::default(), UrlsMap::new());
-        let peers = RemotePeers::new(&config, &urls, Arc::new(peer::Plain)).unwrap();
+        let peers = RemotePeers::new(&config, &urls, Arc::new(rafthttp::Plain)).unwrap();
         let cluster = RemoteCluster { id: 9, members: vec![member] };
         assert_eq!(peers.check_versions(&cluster, 1), Ok(()));
     }

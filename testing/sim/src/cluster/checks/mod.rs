@@ -1,6 +1,5 @@
 //! Safety invariants of the cluster simulation, one property per module.
 
-pub mod answers;
 pub mod conf_state;
 pub mod corruption;
 pub mod downgrades;
@@ -13,6 +12,7 @@ pub mod permissions;
 pub mod raft;
 pub mod read_index;
 pub mod reads;
+pub mod responses;
 pub mod state;
 pub mod tokens;
 pub mod writes;

@@ -4,7 +4,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use disk::{SimDisk, SimOptions};
 use member::PeerMessage;
-use member::member::{
+use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };
@@ -409,9 +409,8 @@ pub fn save_db_snapshot(disk: &SimDisk, message: &Message, applied: &store::Appl
     let mut bytes = vec![0; usize::try_from(snapshot.len()).unwrap()];
     snapshot.read_at(&mut bytes, 0).unwrap();
     let (disk, dir) = (disk.shared(), std::path::Path::new("/data/member/snap"));
-    let file = disk
-        .open(&dir.join(member::member::db_snapshot_name(index)), disk::OpenOptions::create())
-        .unwrap();
+    let file =
+        disk.open(&dir.join(member::db_snapshot_name(index)), disk::OpenOptions::create()).unwrap();
     file.write_at(&bytes, 0).unwrap();
     file.sync_all().unwrap();
     disk.sync_dir(dir).unwrap();

@@ -11,7 +11,7 @@ use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, Message, MessageType};
 use disk::{SimDisk, SimOptions};
 use harness::*;
-use member::member::Tuning;
+use member::Tuning;
 use member::{Request, Response};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -2,8 +2,8 @@
 
 use super::harness::*;
 use api::pb::etcdserverpb as pb;
+use member::RELEASE_DELAY_MS;
 use member::Request;
-use member::member::RELEASE_DELAY_MS;
 
 #[test]
 fn lagging_follower_receives_db_snapshot() {
@@ -317,7 +317,7 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
         })
         .expect("a database snapshot is sent");
     let index = message.snapshot.as_ref().unwrap().metadata.index;
-    let name = member::member::db_snapshot_name(index);
+    let name = member::db_snapshot_name(index);
     let file_exists = |cluster: &mut Cluster| {
         cluster.node(lagging).disk.list().iter().any(|path| path.ends_with(&name))
     };

@@ -1,18 +1,22 @@
 //! Implements `grpc::MemberApi`, the interface through which the gRPC and HTTP services reach the
 //! member.
 
+mod login;
+
 use super::auth::{self, AuthOutcome};
+use super::inbox::Inbox;
 use super::readers::Readers;
-use super::reply_batcher::{self, WorkerId};
-use super::{Inbox, Responder, Shared, core, hub, streams};
+use super::reply_batcher::{self};
+use super::responder::{Responder, WorkerId};
+use super::shared::Shared;
+use super::{core, hub, streams};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
 use member::call::{can_read_directly, reads_local_state};
-use member::{Call, Input};
-use member::{Principal, Request, Response};
+use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
 use rafthttp::Transport;
 use std::sync::Arc;
@@ -55,7 +59,7 @@ impl Handler {
 
     /// Validates a request on this thread and queues it for the core thread.
     fn send(&self, responder: Responder, principal: Principal, request: Request) {
-        let call = Call::new(responder, principal, request, self.shared.max_txn_ops);
+        let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
         match self.inbox.try_send_without_wake(Input::Call(call).into()) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
@@ -67,12 +71,13 @@ impl Handler {
     /// Admits a client request. One that is served from local state first waits until the member
     /// has caught up after startup.
     fn admit(&self, caller: Caller, mut responder: Responder, request: Request) {
-        if self.shared.caught_up.load(Ordering::Acquire) || !reads_local_state(&request) {
+        if self.shared.status.is_caught_up() || !reads_local_state(&request) {
             return self.authenticate_and_dispatch(caller, responder, request);
         }
         let this = self.clone();
         tokio::spawn(async move {
-            let Some(caught_up) = responder.unless_abandoned(this.shared.catch_up()).await else {
+            let Some(caught_up) = responder.unless_abandoned(this.shared.status.catch_up()).await
+            else {
                 return;
             };
             match caught_up {
@@ -106,7 +111,7 @@ impl Handler {
     }
 
     fn dispatch(&self, responder: Responder, principal: Principal, request: Request) {
-        let can_skip_read_index = self.shared.can_read_locally.load(Ordering::SeqCst);
+        let can_skip_read_index = self.shared.status.can_read_locally();
         if can_read_directly(&principal, &request, can_skip_read_index) {
             return reply_batcher::run_read(
                 &self.shared,
@@ -134,20 +139,20 @@ impl Handler {
         principal: Principal,
         request: Request,
     ) {
-        let Some(password) = auth::new_password(&request).map(str::to_owned) else {
-            return self.send(responder, principal, auth::with_hash(request, None));
+        let Some(password) = login::new_password(&request).map(str::to_owned) else {
+            return self.send(responder, principal, login::with_hash(request, None));
         };
         let handler = self.clone();
         tokio::spawn(async move {
             let hashed = async {
                 auth::check_length(&password)?;
-                auth::may_change_users(&handler, &principal).await?;
+                login::may_change_users(&handler, &principal).await?;
                 handler.shared.auth.passwords.hash(password).await
             };
             let Some(hashed) = responder.unless_abandoned(hashed).await else { return };
             match hashed {
                 Ok(hashed) => {
-                    let request = auth::with_hash(request, Some(hashed));
+                    let request = login::with_hash(request, Some(hashed));
                     handler.send(responder, principal, request);
                 }
                 Err(e) => responder.respond(Err(e)),
@@ -188,7 +193,7 @@ impl Handler {
             });
         }
         let (out, response) = oneshot::channel();
-        let renewed = tokio::time::timeout(self.shared.timeout + KEEP_ALIVE_GRACE, renewed);
+        let renewed = tokio::time::timeout(self.shared.limits.timeout + KEEP_ALIVE_GRACE, renewed);
         tokio::spawn(async move {
             let outcome = match renewed.await {
                 Ok(outcome) => outcome.unwrap_or(Err(api::Error::Stopped)),
@@ -204,7 +209,7 @@ impl Handler {
         let handler = self.clone();
         tokio::spawn(async move {
             tokio::select! {
-                outcome = auth::login(&handler, request) => drop(out.send(outcome)),
+                outcome = login::login(&handler, request) => drop(out.send(outcome)),
                 // The client canceled the request.
                 () = out.closed() => {}
             }
@@ -244,7 +249,7 @@ impl grpc::MemberApi for Handler {
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {
         let this = self.clone();
         streams::snapshot(self.shared.clone(), self.readers.clone(), async move {
-            if !this.shared.catch_up().await {
+            if !this.shared.status.catch_up().await {
                 return Err(api::Error::Timeout);
             }
             let principal = this.authenticate(caller).await;
@@ -268,7 +273,7 @@ impl grpc::MemberApi for Handler {
 
     fn write_revoked(&self, principal: Principal, key: Bytes) -> BoxFuture<'static, api::Error> {
         let shared = self.shared.clone();
-        let mut changes = shared.auth_changed.subscribe();
+        let mut changes = shared.applied.watch_auth();
         let check = move || {
             let applied = shared.applied.load();
             applied.auth().check(&principal.claim(applied.auth())?, &key, &[], AccessType::Write)
@@ -290,16 +295,15 @@ impl grpc::MemberApi for Handler {
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {
-        self.shared.leader.subscribe()
+        self.shared.status.watch_leader()
     }
 
     fn is_starting(&self) -> bool {
-        !self.shared.caught_up.load(Ordering::Acquire)
-            && self.shared.started.elapsed() < self.shared.timeout
+        self.shared.status.is_starting()
     }
 
     fn serving(&self) -> watch::Receiver<bool> {
-        self.shared.healthy.subscribe()
+        self.shared.status.watch_health()
     }
 
     fn is_auth_enabled(&self) -> bool {
@@ -308,7 +312,7 @@ impl grpc::MemberApi for Handler {
 
     fn is_learner(&self) -> bool {
         failpoint::point!("afterIsMemberExist");
-        self.shared.learner.load(Ordering::Relaxed)
+        self.shared.status.is_learner()
     }
 
     fn versions(&self) -> (String, String) {
@@ -335,7 +339,7 @@ impl grpc::MemberApi for Handler {
 
     fn stats(&self) -> MemberStats {
         let applied = self.shared.applied.load();
-        let status = self.shared.status.lock().clone();
+        let status = self.shared.stats.lock().clone();
         // Counting all keys is cheap because the key index stores subtree counts.
         let all = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
@@ -347,8 +351,8 @@ impl grpc::MemberApi for Handler {
         MemberStats {
             cluster_version: applied.cluster_version().map(str::to_owned),
             auth_revision: applied.auth().revision(),
-            is_learner: self.shared.learner.load(Ordering::Relaxed),
-            quota: self.shared.quota,
+            is_learner: self.shared.status.is_learner(),
+            quota: self.shared.limits.quota,
             db_size: status.db_size,
             db_in_use: status.db_in_use,
             features: self.shared.features.clone(),

@@ -2,7 +2,7 @@
 //! `UserChangePassword`). Plaintext passwords never reach the core thread, so they cannot appear in
 //! the raft log or in log messages.
 
-use super::super::handler::Handler;
+use super::Handler;
 use api::Error;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;

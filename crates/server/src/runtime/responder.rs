@@ -1,0 +1,104 @@
+//! Delivers the result of a request to the network thread or task that waits for it.
+
+use super::db_snapshot;
+use member::Outcome;
+use member::{Principal, Response};
+use std::time::Instant;
+use tokio::sync::oneshot;
+
+/// The index of a network thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WorkerId(pub u8);
+
+/// Delivers the result of a request to its caller.
+#[derive(Debug)]
+pub enum Responder {
+    Unary {
+        out: oneshot::Sender<Outcome>,
+        worker: WorkerId,
+        /// When the request was received.
+        started: Instant,
+    },
+    /// A RangeStream. Receives its principal once the published state is new enough to read from.
+    RangeStream { out: oneshot::Sender<Result<Principal, api::Error>>, worker: WorkerId },
+    /// A Snapshot stream. Receives the database snapshot and its storage version.
+    Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
+    /// An internal or peer request. The callback runs on the thread that produces the result.
+    Callback(Callback),
+}
+
+/// A function that receives the result of a request. It must not block.
+pub struct Callback(Box<dyn FnOnce(Outcome) + Send>);
+
+impl std::fmt::Debug for Callback {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Callback")
+    }
+}
+
+impl Responder {
+    /// Creates the responder for a unary call that network thread `worker` has just received.
+    pub fn unary(out: oneshot::Sender<Outcome>, worker: WorkerId) -> Responder {
+        Responder::Unary { out, worker, started: Instant::now() }
+    }
+
+    /// Returns when a unary call was received, or `None` for other requests, which are not traced.
+    pub fn started(&self) -> Option<Instant> {
+        match self {
+            Responder::Unary { started, .. } => Some(*started),
+            Responder::RangeStream { .. } | Responder::Snapshot(_) | Responder::Callback(_) => None,
+        }
+    }
+
+    /// Returns whether the client has canceled its call, or the call's deadline has passed.
+    pub fn is_abandoned(&self) -> bool {
+        match self {
+            Responder::Unary { out, .. } => out.is_closed(),
+            Responder::RangeStream { out, .. } => out.is_closed(),
+            Responder::Snapshot(out) => out.is_closed(),
+            Responder::Callback(_) => false,
+        }
+    }
+
+    /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request
+    /// that waits outside of a bounded queue must use this, because a client can send and cancel
+    /// any number of them.
+    pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
+        let Responder::Unary { out, .. } = self else { return Some(wait.await) };
+        tokio::select! {
+            result = wait => Some(result),
+            () = out.closed() => None,
+        }
+    }
+
+    /// Creates a responder that passes the result to `callback`.
+    pub fn callback(callback: impl FnOnce(Outcome) + Send + 'static) -> Responder {
+        Responder::Callback(Callback(Box::new(callback)))
+    }
+
+    /// Returns `false` if this is a unary call that the client has canceled.
+    pub fn is_awaited(&self) -> bool {
+        !matches!(self, Responder::Unary { out, .. } if out.is_closed())
+    }
+
+    /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
+    pub fn respond(self, result: Result<Response, api::Error>) {
+        match (self, result) {
+            (Responder::Unary { out, .. }, result) => drop(out.send(result)),
+            (Responder::Callback(then), result) => (then.0)(result),
+            (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
+            (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
+            (Responder::RangeStream { .. } | Responder::Snapshot(_), Ok(_)) => {}
+        }
+    }
+}
+
+impl member::Responder for Responder {
+    fn is_canceled(&self) -> bool {
+        self.is_abandoned()
+    }
+
+    fn is_forwarded(&self) -> bool {
+        matches!(self, Responder::Callback(_))
+    }
+}

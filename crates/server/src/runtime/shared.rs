@@ -1,0 +1,87 @@
+//! The state that the threads of a member share.
+
+use super::fatal::FatalSender;
+use super::status::Status;
+use super::{auth, db_snapshot, security, stats, throttle};
+use parking_lot::Mutex;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+use store::{Applied, Published};
+use tokio::sync::watch;
+
+/// Handles to the components that several threads use.
+pub struct Shared {
+    /// The latest applied state that the core thread has published.
+    pub applied: AppliedState,
+    pub status: Status,
+    pub limits: Limits,
+    pub fatal: FatalSender,
+    /// Tracks request activity, so that background work knows when to yield the CPU.
+    pub activity: Arc<throttle::Activity>,
+    /// The token provider and the password hashing pool.
+    pub auth: auth::Auth,
+    /// The database snapshots that are being sent.
+    pub db_snapshots: db_snapshot::DbSnapshots,
+    /// The TLS certificates in use, for expiry and reload metrics.
+    pub credentials: security::Credentials,
+    /// The member's latest raft and backend status, for metrics.
+    pub stats: Mutex<stats::MemberStatus>,
+    /// Feature gates: name, stage, and whether it is on.
+    pub features: Vec<(String, &'static str, bool)>,
+}
+
+/// Limits and intervals from the configuration.
+pub struct Limits {
+    /// The server-side request timeout (etcd `ReqTimeout`).
+    pub timeout: Duration,
+    /// The backend size quota in bytes.
+    pub quota: i64,
+    /// An apply that takes longer counts as slow.
+    pub slow_apply: Duration,
+    /// Maximum request size in bytes. It also sets the chunk size of RangeStream.
+    pub max_request_bytes: usize,
+    /// Maximum number of operations in a transaction. Nested transactions count against their
+    /// parent's limit.
+    pub max_txn_ops: usize,
+    /// Interval between watch progress notifications.
+    pub progress_interval_ms: u64,
+}
+
+/// The applied state that readers see.
+pub struct AppliedState {
+    state: Published,
+    /// Signaled after publishing a state in which users, roles or the auth switch have changed.
+    auth_changed: watch::Sender<()>,
+}
+
+impl AppliedState {
+    pub fn new(applied: Arc<Applied>) -> AppliedState {
+        AppliedState { state: Published::new(applied), auth_changed: watch::Sender::new(()) }
+    }
+
+    /// Borrows the latest state for a short read.
+    pub fn load(&self) -> impl Deref<Target = Arc<Applied>> + use<> {
+        self.state.load()
+    }
+
+    /// Returns the latest state for a read that may take long.
+    pub fn load_full(&self) -> Arc<Applied> {
+        self.state.load_full()
+    }
+
+    /// Subscribes to changes of users, roles and the auth switch.
+    pub fn watch_auth(&self) -> watch::Receiver<()> {
+        self.auth_changed.subscribe()
+    }
+
+    /// Makes `applied` the state that all threads read.
+    pub fn publish(&self, applied: Arc<Applied>) {
+        let version = |applied: &Applied| (applied.auth().is_enabled(), applied.auth().revision());
+        let auth_changed = version(&self.state.load()) != version(&applied);
+        self.state.store(applied);
+        if auth_changed {
+            self.auth_changed.send_replace(());
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The member's role and health. The core thread writes them, and all threads read them.
+
+use super::auth;
+use member::Member;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// What other threads know about the member without asking the core thread.
+pub struct Status {
+    /// Whether a leader is known.
+    leader: watch::Sender<bool>,
+    /// The leader's ID, or 0 if no leader is known.
+    leader_id: AtomicU64,
+    /// Whether this member is a learner.
+    learner: AtomicBool,
+    /// The overall gRPC health status, reported for the empty service name.
+    healthy: watch::Sender<bool>,
+    /// Whether the member has applied the attributes entry that it proposes at startup, and
+    /// therefore everything that was committed while it was down.
+    caught_up: AtomicBool,
+    started: Instant,
+    /// Whether this member has been removed from the cluster.
+    removed: AtomicBool,
+    /// Whether the core thread is idle and `applied` can serve linearizable reads directly
+    /// ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
+    can_read_locally: AtomicBool,
+    /// Whether backend flushes are falling behind writes, in which case they are not throttled.
+    flush_lagging: AtomicBool,
+    /// The server-side request timeout.
+    timeout: Duration,
+}
+
+impl Status {
+    pub fn new<T>(member: &Member<T>, timeout: Duration) -> Status {
+        Status {
+            leader: watch::Sender::new(member.leader() != 0),
+            leader_id: AtomicU64::new(member.leader()),
+            learner: AtomicBool::new(member.is_learner()),
+            healthy: watch::Sender::new(true),
+            caught_up: AtomicBool::new(false),
+            started: Instant::now(),
+            removed: AtomicBool::new(false),
+            can_read_locally: AtomicBool::new(false),
+            flush_lagging: AtomicBool::new(false),
+            timeout,
+        }
+    }
+
+    /// Returns the leader's ID, or 0 if no leader is known.
+    pub fn leader(&self) -> u64 {
+        self.leader_id.load(Ordering::Relaxed)
+    }
+
+    /// Subscribes to whether a leader is known.
+    pub fn watch_leader(&self) -> watch::Receiver<bool> {
+        self.leader.subscribe()
+    }
+
+    pub fn set_leader(&self, id: u64) {
+        self.leader_id.store(id, Ordering::Relaxed);
+        self.leader.send_if_modified(|known| std::mem::replace(known, id != 0) != (id != 0));
+    }
+
+    /// Subscribes to the overall gRPC health status.
+    pub fn watch_health(&self) -> watch::Receiver<bool> {
+        self.healthy.subscribe()
+    }
+
+    /// Sets the overall gRPC health status, and returns whether it changed.
+    pub fn set_healthy(&self, healthy: bool) -> bool {
+        self.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy)
+    }
+
+    pub fn is_learner(&self) -> bool {
+        self.learner.load(Ordering::Relaxed)
+    }
+
+    pub fn set_learner(&self, value: bool) {
+        self.learner.store(value, Ordering::Relaxed);
+    }
+
+    pub fn can_read_locally(&self) -> bool {
+        self.can_read_locally.load(Ordering::SeqCst)
+    }
+
+    pub fn set_can_read_locally(&self, value: bool) {
+        self.can_read_locally.store(value, Ordering::SeqCst);
+    }
+
+    pub fn is_flush_lagging(&self) -> bool {
+        self.flush_lagging.load(Ordering::Relaxed)
+    }
+
+    pub fn set_flush_lagging(&self, value: bool) {
+        self.flush_lagging.store(value, Ordering::Relaxed);
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Acquire)
+    }
+
+    /// Records that the member was removed from the cluster. Returns `true` the first time.
+    pub fn mark_removed(&self) -> bool {
+        !self.removed.swap(true, Ordering::AcqRel)
+    }
+
+    pub fn is_caught_up(&self) -> bool {
+        self.caught_up.load(Ordering::Acquire)
+    }
+
+    /// Records that the member has caught up after startup. Returns `true` the first time.
+    pub fn mark_caught_up(&self) -> bool {
+        !self.caught_up.swap(true, Ordering::AcqRel)
+    }
+
+    /// Returns whether the member has just started and may not have heard from the leader yet.
+    pub fn is_starting(&self) -> bool {
+        !self.is_caught_up() && self.started.elapsed() < self.timeout
+    }
+
+    /// Waits until this member has caught up after startup and may serve from local state. Returns
+    /// `false` after the request timeout.
+    ///
+    /// Go etcd serves no requests before that, which means never if there is no leader. Here, a
+    /// member without a leader stops waiting one request timeout after the process started.
+    pub async fn catch_up(&self) -> bool {
+        let (started, mut backoff) = (Instant::now(), auth::BACKOFF_MIN);
+        while !self.caught_up.load(Ordering::Acquire) {
+            if !*self.leader.borrow() && self.started.elapsed() >= self.timeout {
+                return true;
+            }
+            if started.elapsed() >= self.timeout {
+                return false;
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(auth::BACKOFF_MAX);
+        }
+        true
+    }
+}
