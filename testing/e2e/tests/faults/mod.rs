@@ -6,5 +6,6 @@ mod hostile;
 mod kills;
 mod partitions;
 mod recovery;
+mod slow_apply;
 mod slow_disk;
 mod tolerance;

@@ -1,0 +1,68 @@
+//! Requests that take long to validate or apply must not cost the leader its term.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cluster::TestCluster;
+use oxetcd_e2e::paths::oxetcd_binary;
+use oxetcd_e2e::request::{self, Op as _};
+use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::Wire;
+use pb::range_request::{SortOrder, SortTarget};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+fn txn(ops: impl IntoIterator<Item = pb::RequestOp>) -> pb::TxnRequest {
+    request::txn(Vec::new(), ops.into_iter().collect(), Vec::new())
+}
+
+/// Sends `count` copies of `slow` to the leader at once, and checks that the term has not changed
+/// when all are applied.
+async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count: i64) {
+    let leader = cluster.leader().await;
+    let revision = cluster.put_with_retry(leader, "before").await;
+    let term = cluster.term().await;
+    let mut calls = JoinSet::new();
+    for _ in 0..count {
+        let (client, slow) =
+            (Wire::lazy(&cluster.url(leader), Duration::from_secs(120)), slow.clone());
+        calls.spawn(async move { client.unary::<_, pb::TxnResponse>(request::TXN, &slow).await });
+    }
+    // On a slow machine, apply outlasts the server's request timeout.
+    for error in calls.join_all().await.into_iter().filter_map(Result::err) {
+        assert!(error.message().contains("request timed out"), "{error}");
+    }
+    cluster.wait_for_revision(leader, revision + count).await;
+    cluster.assert_consistent().await;
+    assert_eq!(cluster.term().await, term);
+}
+
+#[tokio::test]
+async fn txn_with_many_sorted_ranges_keeps_the_term() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("slow-apply");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    let client = cluster.retrying(cluster.leader().await);
+    for batch in 0..256_u32 {
+        let put = |n: u32| request::put(&format!("key{n}"), &n.reverse_bits().to_string()).op();
+        let puts = txn((batch * 128..(batch + 1) * 128).map(put));
+        client.unary::<_, pb::TxnResponse>(request::TXN, &puts).await.unwrap();
+    }
+    let sorted = pb::RangeRequest {
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Value.into(),
+        limit: 1,
+        ..request::all_keys()
+    };
+    let ops = std::iter::repeat_n(sorted.op(), 60).chain([request::put("k", "v").op()]);
+    assert_term_survives(&cluster, txn(ops), 1).await;
+}
+
+#[tokio::test]
+async fn burst_of_nested_txns_keeps_the_term() {
+    oxetcd_e2e::long_test!();
+    let dir = TempDir::for_cluster("nested-txns");
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
+    // 160,000 operations, within the default --max-txn-ops and --max-request-bytes.
+    let nested = (0..4).fold(txn([]), |inner, _| txn(std::iter::repeat_n(inner.op(), 20)));
+    let slow = request::txn(Vec::new(), vec![request::put("k", "v").op()], vec![nested.op()]);
+    assert_term_survives(&cluster, slow, 12).await;
+}
