@@ -139,6 +139,7 @@ async fn assert_permissions_enforced(server: &Server) -> (u32, u64) {
 /// tools must accept the backend file.
 #[tokio::test]
 async fn data_dir_with_auth_is_interchangeable_with_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     for [first, second] in [[&ours, &go], [&go, &ours]] {
@@ -289,6 +290,7 @@ async fn check_auth_consistency(reference: &Reference, binaries: [PathBuf; 3]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth_is_consistent_with_go_3_7_members() {
+    oxetcd_e2e::long_test!();
     check_mixed_cluster_auth("3.7").await;
 }
 
@@ -375,6 +377,7 @@ async fn check_forwarded_requests(clients: &[Wire; 3]) {
 /// users and roles, and enforce the same permissions as the other members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn db_snapshot_transfers_users_and_roles() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     let flags = [MIN_BCRYPT_COST, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
@@ -582,6 +585,7 @@ fn jwt_key_path(name: &str) -> String {
 /// oxetcd and Go etcd accept each other's JWTs for every family of signing methods.
 #[tokio::test]
 async fn jwts_are_interchangeable_with_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let pairs = [
         ("RS256", "rsa.key", "rsa.crt"),
@@ -682,6 +686,7 @@ async fn jwt_keys_reload_without_restart_and_invalid_keys_are_ignored() {
 /// into the WAL and into debug output.
 #[tokio::test]
 async fn plaintext_passwords_never_reach_disk_or_logs() {
+    oxetcd_e2e::long_test!();
     const PLANTED: [&str; 4] =
         ["planted-added-1", "planted-changed-2", "planted-unwanted-3", "planted-wrong-4"];
     // Prefix of a bcrypt hash with cost 4.

@@ -81,6 +81,7 @@ async fn client_can_create_many_watches_before_reading() {
 /// there is none.
 #[tokio::test]
 async fn new_watch_starts_at_next_revision() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("moments");
     for with_other_watch in [false, true] {
         check_watch_start(&dir.join(&with_other_watch.to_string()), with_other_watch).await;
@@ -280,6 +281,7 @@ async fn deadline_ends_streams_and_rejects_expired_calls() {
 /// A graceful shutdown waits for responses that clients are still reading, even slowly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_waits_for_slow_reader() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("slowstop");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let client = Wire::connect(&server.client_url()).await;

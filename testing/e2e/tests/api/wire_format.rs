@@ -212,6 +212,7 @@ async fn send_mutations_through(version: &str) {
 
 #[tokio::test]
 async fn mutated_requests_through_a_go_member_apply_identically() {
+    oxetcd_e2e::long_test!();
     send_mutations_through("3.7").await;
 }
 
@@ -223,6 +224,7 @@ async fn mutated_requests_through_a_go_3_6_member_apply_identically() {
 
 #[tokio::test]
 async fn a_go_directory_with_unusual_entries_can_be_migrated() {
+    oxetcd_e2e::long_test!();
     let Some(go) = go_etcd("3.7") else { return };
     let dir = TempDir::new("unusual-entries");
     let mut launch = Launch::new(&go, &dir.join("data"));

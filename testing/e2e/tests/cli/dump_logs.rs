@@ -387,6 +387,7 @@ fn metrics_are_fetched_over_https_from_a_trusted_server() {
 /// Without `-addr`, the tool starts its own two-member cluster so that peer metrics are included.
 #[test]
 fn metrics_of_two_members_are_listed() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("dump-metrics-two");
     assert!(oxetcd_binary().exists());
     let output = run_tool(&tool("etcd-dump-metrics"), dir.path(), &[], &[], b"");

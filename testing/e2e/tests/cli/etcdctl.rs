@@ -335,6 +335,7 @@ fn leases() {
 
 #[test]
 fn endpoints_members_and_maintenance() {
+    oxetcd_e2e::long_test!();
     let Some(mut comparison) = Comparison::new("cluster") else { return };
     let read_only = [
         "endpoint status",
@@ -592,6 +593,7 @@ fn users_and_roles() {
 
 #[test]
 fn authentication_on_and_off() {
+    oxetcd_e2e::long_test!();
     let Some(mut comparison) = Comparison::new("auth") else { return };
     comparison.compare("user add scripted --interactive=false", "  secret more\n", &[]);
     comparison.compare("user add root --interactive=false", "first\n", &[]);
@@ -1299,6 +1301,7 @@ fn lock_waits_for_child_and_propagates_exit_code() {
 
 #[test]
 fn etcd_client_debug_sets_client_log_level() {
+    oxetcd_e2e::long_test!();
     let Some(mut both) = Comparison::new("client-debug") else { return };
     let put = format!("--endpoints=127.0.0.1:{} --command-timeout=1s put a b", free_ports().0);
     for (level, lines) in [("true", 1), ("debug", 2), ("error", 0)] {

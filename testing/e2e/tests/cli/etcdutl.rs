@@ -213,6 +213,7 @@ fn files(dir: &Path) -> Vec<String> {
 
 #[test]
 fn go_tools_read_defragmented_db() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let source = TempDir::new("utl-defrag");
     create_snapshot(&source);
@@ -304,6 +305,7 @@ fn damaged_files_are_refused_with_a_reason() {
 
 #[test]
 fn snapshot_status_refuses_what_restore_refuses() {
+    oxetcd_e2e::long_test!();
     let source = TempDir::new("utl-checksum");
     create_snapshot(&source);
     let snapshot_bytes = std::fs::read(source.join("image.db")).expect("failed to read the file");
@@ -343,6 +345,7 @@ fn snapshot_status_refuses_what_restore_refuses() {
 
 #[test]
 fn errors_about_a_database_name_its_path() {
+    oxetcd_e2e::long_test!();
     let source = TempDir::new("utl-paths");
     create_snapshot(&source);
     let db = source.join("source/member/snap/db");
@@ -432,6 +435,7 @@ fn removed_backup_command_hints_at_snapshot_save() {
 /// output path.
 #[test]
 fn closed_stdout_causes_sigpipe_exit() {
+    oxetcd_e2e::long_test!();
     let source = TempDir::new("utl-unread");
     create_snapshot(&source);
     for (program, lines) in [

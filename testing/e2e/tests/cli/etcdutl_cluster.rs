@@ -185,6 +185,7 @@ fn members_restored_by_either_tool_are_one_cluster() {
 
 #[test]
 fn restore_warns_unless_revision_is_bumped() {
+    oxetcd_e2e::long_test!();
     let Some(fixture) = Fixture::new("utl-warning") else { return };
     let restore = |data: &str, extra_flags: &str| {
         let output = fixture.run(
@@ -300,6 +301,7 @@ fn migrated(fixture: &Fixture, tool: &str, data: &str, flags: &str) -> (ToolOutp
 /// Migrates a data directory down to 3.5 and back up to 3.7, then checks that Go etcd starts on it.
 #[test]
 fn go_server_starts_after_migration_round_trip() {
+    oxetcd_e2e::long_test!();
     let Some(fixture) = Fixture::new("utl-served") else { return };
     let utl = our_etcdutl();
     let launch = Launch::new(&fixture.etcd(), &fixture.dir.join("source"));

@@ -221,6 +221,7 @@ fn member_data_dir(cluster: &mut TestCluster, n: usize) -> PathBuf {
 /// different revisions.
 #[test]
 fn reset_root_keeps_members_consistent() {
+    oxetcd_e2e::long_test!();
     let folder = TempDir::for_cluster("reset-cluster");
     let mut cluster =
         TestCluster::bootstrap(&vec![oxetcd_binary(); 3], folder.path(), &[MIN_BCRYPT_COST]);

@@ -503,6 +503,7 @@ fn hints_identify_leaderless_members_and_learners() {
 /// Hints do not change the last error line or the exit code, which must match Go etcdctl's.
 #[test]
 fn last_error_line_and_exit_code_match_go() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let dir = TempDir::new("mistakes-go");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();

@@ -334,6 +334,7 @@ async fn keys(server: &Server) -> Vec<String> {
 
 #[tokio::test]
 async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
+    oxetcd_e2e::long_test!();
     let pair = Pair::new("new-beside");
     let launch = pair.second(&["--initial-cluster=BOTH"]);
     let text = bootstrap_hint(&launch);
@@ -583,6 +584,7 @@ async fn add_and_start_member(dir: &TempDir, server: &Server) -> Server {
 
 #[tokio::test]
 async fn force_new_cluster_from_follower() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("force");
     let launches = stopped_cluster(&dir, &oxetcd_binary()).await;
     check_force_new_cluster(&dir, &launches[0], &oxetcd_binary()).await;
@@ -638,6 +640,7 @@ async fn force_new_cluster_from_learner() {
 /// cluster size is rejected.
 #[tokio::test]
 async fn cluster_bootstraps_through_discovery_service() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("registry");
     let registry = Launch::new(&oxetcd_binary(), &dir.join("registry")).start();
     let endpoints = format!("--discovery-endpoints={}", registry.client_url());
@@ -683,6 +686,7 @@ async fn cluster_bootstraps_through_discovery_service() {
 
 #[tokio::test]
 async fn leader_is_elected_without_pre_vote_or_tick_advance() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("no-pre-vote");
     let launches = plan(&oxetcd_binary(), dir.path(), 3);
     let flags = ["--pre-vote=false", "--initial-election-tick-advance=false"];

@@ -560,6 +560,7 @@ fn run_walkthrough(root: &Path) {
 
 #[test]
 fn tls_setup_generates_working_certificates() {
+    oxetcd_e2e::long_test!();
     if !is_installed("openssl") {
         oxetcd_e2e::skipped!("openssl is not installed");
         return;

@@ -333,6 +333,7 @@ fn one_member_is_restored() {
 
 #[test]
 fn three_members_are_restored() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         env.run_section("Restore a cluster of three members");
@@ -369,6 +370,7 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
 
 #[test]
 fn a_member_is_replaced() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         env.server(2).kill();
@@ -402,6 +404,7 @@ fn cluster_recovers_from_exceeded_quota() {
 
 #[test]
 fn certificates_are_renewed() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, true, "");
         let before =
@@ -436,6 +439,7 @@ fn ca_is_rotated() {
 
 #[test]
 fn binaries_are_upgraded() {
+    oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
         env.run_section("Upgrade and downgrade");

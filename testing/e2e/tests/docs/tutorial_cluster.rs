@@ -42,6 +42,7 @@ const UNIT_FLAGS: &str = "--name {NAME} --cert-file={CERT} --key-file={KEY} --pe
 /// one certificate.
 #[test]
 fn walkthrough_tls_cluster_survives_leader_crash() {
+    oxetcd_e2e::long_test!();
     let Some(net) = Net::routed(3) else { return };
     net::run(Some(&net), async { run_tls_walkthrough(&net) });
 }

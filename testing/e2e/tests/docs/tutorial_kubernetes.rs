@@ -186,6 +186,7 @@ fn initial_cluster(members: &[usize]) -> String {
 
 #[test]
 fn walkthrough_kubeadm_cluster_with_probes_and_member_add() {
+    oxetcd_e2e::long_test!();
     let Some(net) = Net::with_addresses(&ADDRESSES) else { return };
     net::run(Some(&net), async { run_cluster_walkthrough() });
 }

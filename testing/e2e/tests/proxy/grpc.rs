@@ -61,6 +61,7 @@ macro_rules! same_through_proxy {
     ($through:path, $own:expr; $($name:ident: $flags:expr => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         async fn $name() {
+            oxetcd_e2e::long_test!();
             let talk = async |side: &mut ScriptSession| $talk(side).await;
             let direct = comparable(run_script(&oxetcd_binary(), stringify!($name), $own, talk).await);
             let label = concat!(stringify!($name), "-proxy");
@@ -225,6 +226,7 @@ async fn identical_watches_are_coalesced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_miss_no_events_across_member_restarts() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("proxy-restarts");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
     let urls = cluster.urls();
@@ -272,6 +274,7 @@ async fn put_with_retry(client: &Wire, n: usize) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_watcher_neither_blocks_others_nor_misses_events() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("proxy-slow");
     let server = member(&dir);
     let proxy = proxy(&server.client_address(), &[]);
@@ -755,6 +758,7 @@ async fn keepalive_moves_watches_off_hung_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn require_leader_watch_fails_when_leader_is_lost() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("proxy-leader");
     let mut cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], &dir.join("cluster"), &[]);
     let proxy = proxy(&cluster.url(0), &[]);

@@ -133,6 +133,7 @@ fn auto_tls_generates_certificate() {
 
 #[test]
 fn proxy_forwards_each_clients_identity() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("proxy-users");
     let server = Launch::new(&oxetcd_binary(), &dir.join("data")).start();
     let endpoints = format!("--endpoints={}", server.client_address());

@@ -176,6 +176,7 @@ async fn http2debug_logs_request_headers_like_go() {
 /// A read or write that is delayed by paused followers logs a trace with the duration of each step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_requests_are_traced_with_their_steps() {
+    oxetcd_e2e::long_test!();
     for binary in programs() {
         let dir = TempDir::for_cluster("debug-trace");
         let cluster =

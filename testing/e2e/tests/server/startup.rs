@@ -110,6 +110,7 @@ type Damage = fn(&Path);
 
 #[tokio::test]
 async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("damage");
     let used = populated_data_dir(&dir).await;
     let cases: &[(&str, Damage, &[&str])] = &[
@@ -207,6 +208,7 @@ async fn corrupted_data_dirs_fail_with_cause_and_remedy() {
 
 #[tokio::test]
 async fn crash_leftovers_do_not_prevent_start() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("leftovers");
     let data = populated_data_dir(&dir).await;
     for name in [
@@ -474,6 +476,7 @@ type FlagCase = (&'static [&'static str], Option<&'static str>);
 /// exit with the same code.
 #[test]
 fn flag_validation_matches_go() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::new("as-go");
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     let mut programs = vec![oxetcd_binary()];
@@ -617,6 +620,7 @@ fn signals_that_go_programs_ignore_are_ignored() {
 /// than the kernel reports.
 #[tokio::test]
 async fn a_member_serves_under_valgrind() {
+    oxetcd_e2e::long_test!();
     if Command::new("valgrind").arg("--version").output().is_err() {
         return oxetcd_e2e::skipped!("a member under valgrind: valgrind is not installed");
     }

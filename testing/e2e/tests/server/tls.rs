@@ -129,6 +129,7 @@ fn assert_logged(server: &Server, text: &str) {
 
 #[test]
 fn client_certificate_verification_matches_go() {
+    oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-clients");
     let other_ca = TestCa::new(pki.dir.path(), "other-ca");
     let good: Vec<CertPair> = vec![
@@ -198,6 +199,7 @@ fn client_certificate_verification_matches_go() {
 
 #[test]
 fn server_certificate_for_wrong_host_is_rejected() {
+    oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-host");
     let wrong_host = pki.ca.issue(&CertSpec::both("elsewhere", "etcd", &["127.0.0.1"]));
     let flags: Vec<String> = wrong_host.flags("cert-file", "key-file").into();
@@ -421,6 +423,7 @@ fn etcdctl_refuses_wrong_files_with_code_128() {
 
 #[test]
 fn crl_and_allowed_hostname_reject_clients() {
+    oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-revoked");
     let other = pki.ca.issue(&CertSpec::client("other", "other"));
     let list = pki.ca.revoke("clients", &[&other]);
@@ -498,6 +501,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 
 #[test]
 fn mixed_cluster_works_with_peer_tls() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let (go, ours) = (reference.program("3.7", "etcd"), oxetcd_binary());
     let pki = Pki::new("tls-mixed");
@@ -529,6 +533,7 @@ fn mixed_cluster_works_with_peer_tls() {
 /// Tests users and JWTs in a mixed oxetcd and Go etcd cluster with both client and peer TLS.
 #[test]
 fn auth_and_jwts_work_in_mixed_tls_cluster() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     let pki = Pki::new("tls-auth");
     let keys = format!("{}/testdata/jwt/ec256", env!("CARGO_MANIFEST_DIR"));
@@ -912,6 +917,7 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
 /// Opens 1,000 connections that never start a TLS handshake. Set `OXETCD_SILENT=10000` for more.
 #[test]
 fn silent_connections_do_not_block_other_clients() {
+    oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-silent");
     let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
     // The measured client uses a plaintext listener that is served by the same threads.

@@ -44,6 +44,7 @@ async fn until_storage_is(server: &Server, version: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     for version in ["3.5", "3.6"] {
         if !reference.has(version) {
@@ -85,6 +86,7 @@ async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
 /// them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     if !reference.has("3.5") {
         oxetcd_e2e::skipped!("OXETCD_REFERENCE has no Go etcd 3.5");

@@ -233,6 +233,7 @@ async fn range_snapshot_and_keepalive_streams_end_when_access_is_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_catches_up_by_snapshot_refuses_revoked_tokens() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("revoked-snapshot");
     let flags = [CHEAP_HASHES, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
     let cluster = TestCluster::bootstrap(

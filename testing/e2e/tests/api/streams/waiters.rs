@@ -129,6 +129,7 @@ async fn proclaim_neither_creates_a_leader_nor_detaches_its_lease() {
 /// watches resume at a compacted revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_survive_a_leader_change_and_a_compaction() {
+    oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("waiters-cluster");
     let flags = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
     let cluster = TestCluster::bootstrap(

@@ -161,6 +161,7 @@ fn check(program: &Path, is_go: bool) -> Vec<Map<String, Value>> {
 
 #[test]
 fn operator_events_are_logged_as_in_go() {
+    oxetcd_e2e::long_test!();
     for line in check(&oxetcd_binary(), false) {
         assert!(!line.keys().any(|field| field.contains('_')), "field names use hyphens: {line:?}");
     }
@@ -168,6 +169,7 @@ fn operator_events_are_logged_as_in_go() {
 
 #[test]
 fn go_logs_the_listed_events() {
+    oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     check(&reference.program("3.7", "etcd"), true);
 }
