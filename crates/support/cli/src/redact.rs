@@ -18,25 +18,20 @@ pub fn redact_flag_value(flag: &str, value: &str) -> String {
     }
 }
 
+/// Treats every argument both as a flag and as the value of the preceding flag, because it is not
+/// known here which flags take a value.
 fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
-    // The previous flag, if its value is the next argument.
-    let mut pending_flag: Option<String> = None;
+    let mut previous_flag = String::new();
     let redact = |arg: String| {
-        if let Some(flag) = pending_flag.take() {
-            return redact_flag_value(&flag, &arg);
-        }
-        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
-            return arg;
-        };
-        match flag.split_once('=') {
+        let flag = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).unwrap_or_default();
+        let (redacted, bare_flag) = match flag.split_once('=') {
             Some((name, value)) => {
-                format!("{}{}", &arg[..arg.len() - value.len()], redact_flag_value(name, value))
+                let prefix = &arg[..arg.len() - value.len()];
+                (format!("{prefix}{}", redact_flag_value(name, value)), "")
             }
-            None => {
-                pending_flag = Some(flag.to_owned());
-                arg
-            }
-        }
+            None => (arg.clone(), flag),
+        };
+        redact_flag_value(&std::mem::replace(&mut previous_flag, bare_flag.to_owned()), &redacted)
     };
     args.map(redact).collect()
 }
@@ -59,6 +54,20 @@ mod tests {
             ("etcd --listen-peer-urls=http://a:1", "etcd --listen-peer-urls=http://a:1"),
         ] {
             assert_eq!(redact_args(given.split(' ').map(str::to_owned)).join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn passwords_are_redacted_after_a_flag_without_a_value() {
+        for given in [
+            "etcd --enable-pprof --discovery-password=secret",
+            "etcd --enable-pprof --discovery-password secret --name m1",
+            "etcd -enable-pprof -discovery-user bob:secret",
+            "etcd --discovery-user --discovery-password=secret",
+            "etcd --discovery-user --discovery-password secret",
+        ] {
+            let redacted = redact_args(given.split(' ').map(str::to_owned)).join(" ");
+            assert_eq!(redacted, given.replace("secret", REDACTED));
         }
     }
 }
