@@ -18,7 +18,8 @@ use std::time::Duration;
 
 /// Default duration of a CPU profile in seconds.
 const DEFAULT_SECONDS: u64 = 30;
-/// Maximum duration of a CPU profile in seconds. Samples are held in memory until the profile ends.
+/// Maximum duration of a CPU or delta profile in seconds. Samples are held in memory until the
+/// profile ends.
 const MAX_SECONDS: u64 = 3600;
 /// Maximum size in bytes of the address list in a symbol lookup request.
 const ADDRESSES_MAX: usize = 1 << 20;
@@ -107,25 +108,27 @@ fn download(name: &'static str, profile: Vec<u8>) -> Response<Body> {
     response
 }
 
+/// Converts `seconds` to a duration, or fails if it exceeds [`MAX_SECONDS`].
+fn checked_duration(seconds: u64) -> Result<Duration, (StatusCode, String)> {
+    if seconds > MAX_SECONDS {
+        let text =
+            format!("invalid seconds={seconds}: the maximum profile duration is {MAX_SECONDS} s");
+        return Err((StatusCode::BAD_REQUEST, text));
+    }
+    Ok(Duration::from_secs(seconds))
+}
+
 /// Collects a CPU profile. Sampling stops if the client disconnects.
 async fn cpu_profile(query: &str) -> HandlerResult {
-    let seconds = match numeric_param(query, "seconds") {
+    let duration = checked_duration(match numeric_param(query, "seconds") {
         0 => DEFAULT_SECONDS,
-        seconds if seconds > MAX_SECONDS => {
-            return Err((
-                StatusCode::BAD_REQUEST,
-                format!(
-                    "invalid seconds={seconds}: the maximum profile duration is {MAX_SECONDS} s"
-                ),
-            ));
-        }
         seconds => seconds,
-    };
+    })?;
     let failed = |err: String| {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("Could not enable CPU profiling: {err}"))
     };
     let profiler = CpuProfiler::start().map_err(failed)?;
-    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    tokio::time::sleep(duration).await;
     let samples = profiler.finish().map_err(failed)?;
     let profile =
         run_blocking(move || Ok(samples.into_profile().into_bytes())).await.map_err(failed)?;
@@ -201,7 +204,7 @@ fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)>
     let error = match numeric_param(query, "seconds") {
         0 => "invalid value for \"seconds\" - must be a positive integer",
         _ if numeric_param(query, "debug") > 0 => "seconds and debug params are incompatible",
-        seconds => return Ok(Some(Duration::from_secs(seconds))),
+        seconds => return checked_duration(seconds).map(Some),
     };
     Err((StatusCode::BAD_REQUEST, error.to_owned()))
 }
@@ -269,5 +272,13 @@ mod tests {
         assert_eq!(numeric_param("seconds=5&debug=1", "seconds"), 5);
         assert_eq!(numeric_param("seconds=abc", "seconds"), 0);
         assert_eq!(numeric_param("", "debug"), 0);
+    }
+
+    #[test]
+    fn delta_profiles_last_at_most_an_hour() {
+        assert_eq!(delta_duration("seconds=3600"), Ok(Some(Duration::from_secs(3600))));
+        for query in ["seconds=3601", "seconds=18446744073709551615"] {
+            assert_eq!(delta_duration(query).unwrap_err().0, StatusCode::BAD_REQUEST);
+        }
     }
 }
