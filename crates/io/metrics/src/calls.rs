@@ -3,9 +3,7 @@
 //! Latency is measured only with `--metrics=extensive`.
 
 use crate::Families;
-use crate::instrument::{
-    Bounds, Counter, Histogram, OTHERS, SETS_MAX, counter_metric, histogram_metric,
-};
+use crate::instrument::{Bounds, Counter, Histogram, counter_metric, histogram_metric};
 use crate::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
 use prometheus::proto::MetricType;
 use std::sync::OnceLock;
@@ -37,16 +35,27 @@ const CODE_NAMES: [&str; CODES] = [
 /// Upper bounds of the latency histogram buckets, in seconds.
 const LATENCIES: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
+/// Maximum number of client API versions with their own series, because unauthenticated clients
+/// choose the label value.
+const VERSIONS_MAX: usize = 64;
+/// Maximum length in bytes of a client API version with its own series. A typical one is `3.7`.
+const VERSION_LEN_MAX: usize = 64;
+/// The label value of the series that aggregates all versions beyond the limits.
+const OTHERS: &str = "others";
+
 /// Counts of unary and streaming calls per client API version. Looking up a known version only
 /// compares strings.
-static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] =
-    [const { OnceLock::new() }; SETS_MAX];
+static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; VERSIONS_MAX] =
+    [const { OnceLock::new() }; VERSIONS_MAX];
 /// Counts of unary and streaming calls for client versions that do not fit in `VERSIONS`.
 static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 
 /// Counts a call by its client's version (`client-api-version`).
 pub fn count_client_version(stream: bool, version: Option<&str>) {
     let version = version.unwrap_or("unknown");
+    if version.len() > VERSION_LEN_MAX || version == OTHERS {
+        return OTHER_VERSIONS[usize::from(stream)].inc();
+    }
     let new = || (version.into(), [Counter::new(), Counter::new()]);
     let known =
         VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
@@ -310,5 +319,27 @@ pub(crate) fn gather(families: &mut Families) {
             MetricType::HISTOGRAM,
             latencies.collect(),
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_versions_are_bounded_in_length_and_number() {
+        count_client_version(false, Some(&"9".repeat(VERSION_LEN_MAX + 1)));
+        count_client_version(false, Some(OTHERS));
+        (0..1000).for_each(|n| count_client_version(false, Some(&n.to_string())));
+        let mut families = Families::default();
+        gather_versions(&mut families);
+        let series = families.0[0].get_metric();
+        let mut versions: Vec<_> = series.iter().map(|s| s.get_label()[0].value()).collect();
+        let mut expected: Vec<_> =
+            (0..VERSIONS_MAX).map(|n| n.to_string()).chain([OTHERS.to_owned()]).collect();
+        versions.sort_unstable();
+        expected.sort_unstable();
+        assert_eq!(versions, expected);
+        assert_eq!(OTHER_VERSIONS[0].read(), 1002 - VERSIONS_MAX as u64);
     }
 }
