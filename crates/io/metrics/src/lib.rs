@@ -153,3 +153,39 @@ fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Byt
     }
     Ok(response)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected lines are those of Go etcd 3.7.
+    #[test]
+    fn peer_and_runtime_metrics_have_go_help_texts() {
+        let times = Distribution { counts: vec![1], ..Distribution::default() };
+        let peer = PeerMetrics {
+            known: true,
+            id: 1,
+            active: 1,
+            disconnected: 1,
+            sent_bytes: 1,
+            received_bytes: 1,
+            sent_failures: 1,
+            received_failures: 1,
+            snapshot_sent: 1,
+            snapshot_send_failures: 1,
+            snapshot_sending: 1,
+            snapshot_send_time: times.clone(),
+            snapshot_received: 1,
+            snapshot_receive_failures: 1,
+            snapshot_receiving: 1,
+            snapshot_receive_time: times.clone(),
+            round_trip_time: times.clone(),
+        };
+        let member = MemberStats { peers: vec![peer], ..MemberStats::default() };
+        let page = scrape(Some(&member), &HeaderMap::new()).unwrap().into_body();
+        let page = String::from_utf8_lossy(&page);
+        for expected in include_str!("../testdata/help.txt").lines() {
+            assert!(page.lines().any(|line| line == expected), "missing: {expected}");
+        }
+    }
+}

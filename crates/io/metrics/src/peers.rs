@@ -1,5 +1,8 @@
 //! Per-peer metrics of the raft transport.
 
+use crate::instrument::{counter_metric, gauge_metric, histogram, histogram_metric};
+use crate::{Families, MemberStats};
+use prometheus::proto::{Metric, MetricType};
 use std::time::Duration;
 
 /// A point-in-time copy of one peer's metrics. ID 0 stands for unidentified senders.
@@ -43,4 +46,176 @@ pub struct Distribution {
     pub bounds: Vec<Duration>,
     pub counts: Vec<u64>,
     pub sum: Duration,
+}
+
+/// A per-peer metric: its name, its help text, its type, and an accessor for its value.
+type Row = (&'static str, &'static str, MetricType, fn(&PeerMetrics) -> u64);
+
+/// A per-peer histogram: its name, its help text, the label for the peer's ID, and an accessor for
+/// its data.
+type HistogramRow = (&'static str, &'static str, &'static str, fn(&PeerMetrics) -> &Distribution);
+
+/// Peer metrics labeled with both the local and the remote member ID.
+const LINKS: [Row; 2] = [
+    (
+        "etcd_network_active_peers",
+        "The current number of active peer connections.",
+        MetricType::GAUGE,
+        |stats| stats.active,
+    ),
+    (
+        "etcd_network_disconnected_peers_total",
+        "The total number of disconnected peers.",
+        MetricType::COUNTER,
+        |stats| stats.disconnected,
+    ),
+];
+/// Peer metrics labeled with the receiver's ID.
+const TO: [Row; 5] = [
+    (
+        "etcd_network_peer_sent_bytes_total",
+        "The total number of bytes sent to peers.",
+        MetricType::COUNTER,
+        |stats| stats.sent_bytes,
+    ),
+    (
+        "etcd_network_peer_sent_failures_total",
+        "The total number of send failures from peers.",
+        MetricType::COUNTER,
+        |stats| stats.sent_failures,
+    ),
+    (
+        "etcd_network_snapshot_send_success",
+        "Total number of successful snapshot sends",
+        MetricType::COUNTER,
+        |stats| stats.snapshot_sent,
+    ),
+    (
+        "etcd_network_snapshot_send_failures",
+        "Total number of snapshot send failures",
+        MetricType::COUNTER,
+        |stats| stats.snapshot_send_failures,
+    ),
+    (
+        "etcd_network_snapshot_send_inflights_total",
+        "Total number of inflight snapshot sends",
+        MetricType::GAUGE,
+        |stats| stats.snapshot_sending,
+    ),
+];
+/// Peer metrics labeled with the sender's ID.
+const FROM: [Row; 5] = [
+    (
+        "etcd_network_peer_received_bytes_total",
+        "The total number of bytes received from peers.",
+        MetricType::COUNTER,
+        |stats| stats.received_bytes,
+    ),
+    (
+        "etcd_network_peer_received_failures_total",
+        "The total number of receive failures from peers.",
+        MetricType::COUNTER,
+        |stats| stats.received_failures,
+    ),
+    (
+        "etcd_network_snapshot_receive_success",
+        "Total number of successful snapshot receives",
+        MetricType::COUNTER,
+        |stats| stats.snapshot_received,
+    ),
+    (
+        "etcd_network_snapshot_receive_failures",
+        "Total number of snapshot receive failures",
+        MetricType::COUNTER,
+        |stats| stats.snapshot_receive_failures,
+    ),
+    (
+        "etcd_network_snapshot_receive_inflights_total",
+        "Total number of inflight snapshot receives",
+        MetricType::GAUGE,
+        |stats| stats.snapshot_receiving,
+    ),
+];
+
+pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
+    let local = format!("{:x}", stats.raft.id);
+    let known = stats
+        .members
+        .iter()
+        .map(|id| gauge_metric(&[("Local", &local), ("Remote", &format!("{id:x}"))], 1.0));
+    families.add(
+        "etcd_network_known_peers",
+        "The current number of known peers.",
+        MetricType::GAUGE,
+        known.collect(),
+    );
+    let rows = LINKS.iter().map(|row| (row, true, "Remote"));
+    let rows = rows
+        .chain(TO.iter().map(|row| (row, false, "To")))
+        .chain(FROM.iter().map(|row| (row, false, "From")));
+    for ((name, help, kind, value_of), has_local_label, peer_label) in rows {
+        // As in Go etcd, a series appears once it is nonzero. A gauge remains after it returns
+        // to 0.
+        let seen = |peer: &&PeerMetrics| {
+            value_of(peer) > 0 || *kind == MetricType::GAUGE && was_nonzero(name, peer)
+        };
+        let metrics = stats.peers.iter().filter(seen).map(|peer| {
+            let id = format!("{:x}", peer.id);
+            let labels = [("Local", local.as_str()), (peer_label, id.as_str())];
+            let labels = if has_local_label { &labels[..] } else { &labels[1..] };
+            let value = value_of(peer) as f64;
+            if *kind == MetricType::GAUGE {
+                gauge_metric(labels, value)
+            } else {
+                counter_metric(labels, value)
+            }
+        });
+        families.add(name, help, *kind, metrics.collect());
+    }
+    let times: [HistogramRow; 3] = [
+        (
+            "etcd_network_snapshot_send_total_duration_seconds",
+            "Total latency distributions of v3 snapshot sends",
+            "To",
+            |stats| &stats.snapshot_send_time,
+        ),
+        (
+            "etcd_network_snapshot_receive_total_duration_seconds",
+            "Total latency distributions of v3 snapshot receives",
+            "From",
+            |stats| &stats.snapshot_receive_time,
+        ),
+        (
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-Trip-Time histogram between peers",
+            "To",
+            |stats| &stats.round_trip_time,
+        ),
+    ];
+    for (name, help, peer_label, time) in times {
+        let seen =
+            stats.peers.iter().filter(|peer| time(peer).counts.iter().any(|count| *count > 0));
+        let metrics = seen.map(|peer| peer_histogram(peer_label, peer.id, time(peer)));
+        families.add(name, help, MetricType::HISTOGRAM, metrics.collect());
+    }
+}
+
+/// Returns whether the gauge `name` has ever been nonzero, inferred from the number of finished
+/// connections or transfers.
+fn was_nonzero(name: &str, stats: &PeerMetrics) -> bool {
+    match name {
+        "etcd_network_active_peers" => stats.disconnected > 0,
+        "etcd_network_snapshot_send_inflights_total" => {
+            stats.snapshot_sent + stats.snapshot_send_failures > 0
+        }
+        _ => stats.snapshot_received + stats.snapshot_receive_failures > 0,
+    }
+}
+
+fn peer_histogram(peer_label: &str, id: u64, times: &Distribution) -> Metric {
+    let bounds = times.bounds.iter().map(|bound| bound.as_secs_f64()).collect();
+    histogram_metric(
+        &[(peer_label, &format!("{id:x}"))],
+        histogram(bounds, &times.counts, times.sum.as_secs_f64()),
+    )
 }

@@ -80,7 +80,7 @@ fn is_registered(name: &str) -> bool {
         .iter()
         .find_map(|part| name.strip_suffix(part))
         .unwrap_or(name);
-    let tables = ["table", "stats", "process", "calls"]
+    let tables = ["table", "stats", "peers", "process", "calls"]
         .map(|file| read_source(&format!("crates/io/metrics/src/{file}.rs")));
     tables.iter().any(|table| table.contains(&format!("\"{name}\"")))
 }
