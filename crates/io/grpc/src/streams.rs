@@ -265,7 +265,7 @@ pub(crate) async fn forward(
 /// stream.
 pub(crate) fn count_failure(api: &str, err: &Status) {
     if err.code() != tonic::Code::Cancelled {
-        metrics::STREAM_FAILURES.with(&["receive", api], metrics::Counter::inc);
+        metrics::STREAM_FAILURES.with(&["receive", api]).inc();
     }
 }
 

@@ -3,11 +3,11 @@
 //! Latency is measured only with `--metrics=extensive`.
 
 use crate::Families;
-use crate::instrument::{Bounds, Counter, Histogram, counter_metric, histogram_metric};
+use crate::instrument::{Counter, Histogram, counter_metric, histogram_metric};
 use crate::shards::{self, CODES, LocalCounter, METHODS, MethodCounters};
 use prometheus::proto::MetricType;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
@@ -48,7 +48,7 @@ const OTHERS: &str = "others";
 static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; VERSIONS_MAX] =
     [const { OnceLock::new() }; VERSIONS_MAX];
 /// Counts of unary and streaming calls for client versions that do not fit in `VERSIONS`.
-static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
+static OTHER_VERSIONS: LazyLock<[Counter; 2]> = LazyLock::new(|| [Counter::new(), Counter::new()]);
 
 /// Counts a call by its client's version (`client-api-version`).
 pub fn count_client_version(stream: bool, version: Option<&str>) {
@@ -59,12 +59,12 @@ pub fn count_client_version(stream: bool, version: Option<&str>) {
     let new = || (version.into(), [Counter::new(), Counter::new()]);
     let known =
         VERSIONS.iter().map(|slot| slot.get_or_init(new)).find(|(known, _)| **known == *version);
-    known.map_or(&OTHER_VERSIONS, |(_, counts)| counts)[usize::from(stream)].inc();
+    known.map_or(&*OTHER_VERSIONS, |(_, counts)| counts)[usize::from(stream)].inc();
 }
 
 fn gather_versions(families: &mut Families) {
     let others =
-        OTHER_VERSIONS.iter().any(|count| count.read() > 0).then_some((OTHERS, &OTHER_VERSIONS));
+        OTHER_VERSIONS.iter().any(|count| count.read() > 0).then_some((OTHERS, &*OTHER_VERSIONS));
     let known =
         VERSIONS.iter().filter_map(OnceLock::get).map(|(version, counts)| (&**version, counts));
     let metrics = known.chain(others).flat_map(|(version, counts)| {
@@ -113,8 +113,8 @@ impl MethodLabels {
     }
 }
 
-static LATENCY: [Histogram; METHODS] =
-    [const { Histogram::new(Bounds::Listed(LATENCIES)) }; METHODS];
+static LATENCY: LazyLock<[Histogram; METHODS]> =
+    LazyLock::new(|| std::array::from_fn(|_| Histogram::new(LATENCIES.to_vec())));
 
 /// Counts the request messages of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -310,7 +310,7 @@ pub(crate) fn gather(families: &mut Families) {
     );
     if EXTENSIVE.load(Ordering::Relaxed) {
         let latencies =
-            shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].proto()));
+            shown.iter().map(|(n, method)| histogram_metric(&method.labels(), LATENCY[*n].read()));
         let help = "Histogram of response latency (seconds) of gRPC that had been \
                     application-level handled by the server.";
         families.add(

@@ -206,9 +206,12 @@ fn pauses() -> Metric {
     let quantile = |at: f64| {
         let mut quantile = Quantile::default();
         quantile.set_quantile(at);
+        quantile.set_value(0.0);
         quantile
     };
     let mut summary = Summary::default();
+    summary.set_sample_count(0);
+    summary.set_sample_sum(0.0);
     summary.set_quantile(QUANTILES.map(quantile).to_vec());
     let mut metric = Metric::default();
     metric.set_summary(summary);

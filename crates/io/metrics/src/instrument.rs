@@ -1,168 +1,131 @@
-//! Counters, gauges and histograms built from static atomics, so that an update is one addition and
-//! needs no handle. They are converted to the `prometheus` crate's types at scrape time.
+//! Adapts the `prometheus` crate's instruments to the core, which keeps its own totals and reports
+//! work in batches.
 
-use parking_lot::Mutex;
-use prometheus::proto;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use prometheus::core::{Collector, Metric as _};
+use prometheus::{HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, proto};
+use std::time::Duration;
 
-/// Maximum number of buckets in a histogram, including the `+Inf` bucket.
-const BUCKETS_MAX: usize = 26;
-/// Maximum number of label sets per metric, because clients can control label values. Further sets
-/// are merged into one series.
-pub(crate) const SETS_MAX: usize = 64;
-/// The label value of the series that aggregates all label sets beyond the limit.
-pub(crate) const OTHERS: &str = "others";
+/// Returns placeholder options. Instruments get their name and help text when they are collected,
+/// because several of them can form one family.
+fn unnamed() -> Opts {
+    Opts::new("unnamed", "unnamed")
+}
+
+pub(crate) fn gauge() -> IntGauge {
+    IntGauge::with_opts(unnamed()).expect("the options are valid")
+}
+
+pub(crate) fn gauge_vec(labels: &[&str]) -> IntGaugeVec {
+    IntGaugeVec::new(unnamed(), labels).expect("the label names are valid")
+}
 
 /// A metric that only increases.
 #[derive(Debug)]
-pub struct Counter(AtomicU64);
+pub struct Counter(IntCounter);
 
 impl Counter {
-    pub const fn new() -> Counter {
-        Counter(AtomicU64::new(0))
+    pub(crate) fn new() -> Counter {
+        Counter(IntCounter::with_opts(unnamed()).expect("the options are valid"))
     }
 
+    /// Adds 1.
     pub fn inc(&self) {
-        self.add(1);
+        self.0.inc();
     }
 
+    /// Adds `n`.
     pub fn add(&self, n: u64) {
-        self.0.fetch_add(n, Ordering::Relaxed);
+        self.0.inc_by(n);
     }
 
-    /// Sets the value, for a counter that mirrors a total maintained by a single thread.
-    pub fn set(&self, n: u64) {
-        self.0.store(n, Ordering::Relaxed);
+    /// Raises the value to `total`, for a counter that mirrors a total kept by a single thread.
+    pub fn set(&self, total: u64) {
+        let current = self.read();
+        if total > current {
+            self.add(total - current);
+        }
     }
 
-    pub fn read(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl Default for Counter {
-    fn default() -> Counter {
-        Counter::new()
+    pub(crate) fn read(&self) -> u64 {
+        self.0.get()
     }
 }
 
-/// A metric that can increase and decrease.
+/// One counter per set of label values. Clients must not control the values, because the number of
+/// counters is not limited.
 #[derive(Debug)]
-pub struct Gauge(AtomicI64);
+pub struct CounterVec(IntCounterVec);
 
-impl Gauge {
-    pub const fn new() -> Gauge {
-        Gauge(AtomicI64::new(0))
+impl CounterVec {
+    pub(crate) fn new(labels: &[&str]) -> CounterVec {
+        CounterVec(IntCounterVec::new(unnamed(), labels).expect("the label names are valid"))
     }
 
-    pub fn set(&self, n: i64) {
-        self.0.store(n, Ordering::Relaxed);
-    }
-
-    pub fn add(&self, n: i64) {
-        self.0.fetch_add(n, Ordering::Relaxed);
-    }
-
-    pub fn read(&self) -> i64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-impl Default for Gauge {
-    fn default() -> Gauge {
-        Gauge::new()
+    /// Returns the counter with the label `values`, creating it if necessary.
+    ///
+    /// # Panics
+    /// Panics unless there is one value per label.
+    pub fn with(&self, values: &[&str]) -> Counter {
+        Counter(self.0.with_label_values(values))
     }
 }
 
 /// A metric that counts observations in buckets by value.
 #[derive(Debug)]
-pub struct Histogram {
-    bounds: Bounds,
-    counts: [Counter; BUCKETS_MAX],
-    /// The sum of all observations, as the bits of an `f64`.
-    sum: AtomicU64,
-}
-
-/// The upper bounds of buckets.
-#[derive(Clone, Copy, Debug)]
-pub enum Bounds {
-    /// The first bound, the growth factor and the number of bounds, as in Prometheus'
-    /// `ExponentialBuckets`.
-    Exponential(f64, f64, usize),
-    /// An explicit list of bounds.
-    Listed(&'static [f64]),
-}
-
-impl Bounds {
-    fn iter(self) -> impl Iterator<Item = f64> {
-        let (first, factor, count, listed) = match self {
-            Bounds::Exponential(first, factor, count) => (first, factor, count, &[][..]),
-            Bounds::Listed(listed) => (0.0, 1.0, 0, listed),
-        };
-        let doubled =
-            std::iter::successors(Some(first), move |bound| Some(bound * factor)).take(count);
-        doubled.chain(listed.iter().copied())
-    }
-}
+pub struct Histogram(prometheus::Histogram);
 
 impl Histogram {
-    pub const fn new(bounds: Bounds) -> Histogram {
-        Histogram {
-            bounds,
-            counts: [const { Counter::new() }; BUCKETS_MAX],
-            sum: AtomicU64::new(0),
-        }
+    pub(crate) fn new(bounds: Vec<f64>) -> Histogram {
+        let options = HistogramOpts::from(unnamed()).buckets(bounds);
+        Histogram(prometheus::Histogram::with_opts(options).expect("the bounds increase"))
     }
 
-    pub const fn exponential(first: f64, factor: f64, count: usize) -> Histogram {
-        assert!(count < BUCKETS_MAX, "too many histogram bounds: one bucket is reserved for +Inf");
-        Histogram::new(Bounds::Exponential(first, factor, count))
+    /// Creates a histogram with `count` buckets whose upper bounds double from `first`.
+    ///
+    /// # Panics
+    /// Panics unless both arguments are positive.
+    pub fn doubling(first: f64, count: usize) -> Histogram {
+        Histogram::new(doubling_bounds(first, count))
     }
 
+    /// Records one observation.
     pub fn observe(&self, value: f64) {
-        self.observe_many(value, 1);
+        self.0.observe(value);
     }
 
-    pub fn observe_seconds(&self, duration: std::time::Duration) {
+    /// Records `duration` in seconds.
+    pub fn observe_seconds(&self, duration: Duration) {
         self.observe(duration.as_secs_f64());
-    }
-
-    /// Adds `count` observations to the bucket of `value` without updating the sum. Use `set_sum`
-    /// for that.
-    pub fn count_many(&self, value: f64, count: u64) {
-        let bucket = self.bounds.iter().take_while(|bound| value > *bound).count();
-        self.counts[bucket.min(BUCKETS_MAX - 1)].add(count);
-    }
-
-    /// Sets the sum of all observations, for callers that track it themselves.
-    pub fn set_sum(&self, sum: f64) {
-        self.sum.store(sum.to_bits(), Ordering::Relaxed);
     }
 
     /// Records `count` observations of `value`.
     pub fn observe_many(&self, value: f64, count: u64) {
-        self.count_many(value, count);
-        let added = value * count as f64;
-        let add = |sum| Some((f64::from_bits(sum) + added).to_bits());
-        // This cannot fail, because the closure always returns `Some`.
-        let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-    }
-
-    /// Returns the number of observations.
-    pub fn count(&self) -> u64 {
-        self.counts.iter().map(Counter::read).sum()
+        if count == 1 {
+            return self.observe(value);
+        }
+        // A local histogram allocates, but updates the atomics only once.
+        let batch = self.0.local();
+        (0..count).for_each(|_| batch.observe(value));
+        batch.flush();
     }
 
     /// Returns the sum of all observations.
     pub fn sum(&self) -> f64 {
-        f64::from_bits(self.sum.load(Ordering::Relaxed))
+        self.0.get_sample_sum()
     }
 
-    pub(crate) fn proto(&self) -> proto::Histogram {
-        let counts: Vec<u64> = self.counts.iter().map(Counter::read).collect();
-        histogram(self.bounds.iter().collect(), &counts, self.sum())
+    pub(crate) fn count(&self) -> u64 {
+        self.0.get_sample_count()
     }
+
+    /// Returns a point-in-time copy of the buckets.
+    pub fn read(&self) -> proto::Histogram {
+        self.0.metric().histogram.unwrap_or_default()
+    }
+}
+
+pub(crate) fn doubling_bounds(first: f64, count: usize) -> Vec<f64> {
+    prometheus::exponential_buckets(first, 2.0, count).expect("the arguments are positive")
 }
 
 /// Builds a Prometheus histogram. `counts` is not cumulative, and has one entry per bound followed
@@ -183,69 +146,45 @@ pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram
     histogram
 }
 
-/// A family of metrics, with one instrument per set of label values.
-#[derive(Debug)]
-pub struct Labeled<T> {
-    names: &'static [&'static str],
-    /// The instruments by label values. The lock is rarely taken, because per-call metrics do not
-    /// use this type.
-    sets: Mutex<BTreeMap<Vec<String>, T>>,
-}
-
-impl<T: Default> Labeled<T> {
-    pub const fn new(names: &'static [&'static str]) -> Labeled<T> {
-        Labeled { names, sets: Mutex::new(BTreeMap::new()) }
-    }
-
-    /// Calls `change` on the instrument with the label `values`, creating it if necessary.
-    pub fn with(&self, values: &[&str], change: impl FnOnce(&T)) {
-        let mut sets = self.sets.lock();
-        let mut key: Vec<String> = values.iter().map(|value| (*value).to_owned()).collect();
-        if sets.len() >= SETS_MAX && !sets.contains_key(&key) {
-            key.fill(OTHERS.to_owned());
-        }
-        change(sets.entry(key).or_default());
-    }
-}
-
 /// A metric whose current value can be collected for a scrape.
-pub trait Instrument {
+pub(crate) trait Instrument {
     /// Returns the Prometheus metric type, and one series for each label set seen so far.
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>);
 }
 
 impl Instrument for Counter {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::COUNTER, vec![counter_metric(&[], self.read() as f64)])
+        collect(&self.0)
     }
 }
 
-impl Instrument for Gauge {
+impl Instrument for CounterVec {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::GAUGE, vec![gauge_metric(&[], self.read() as f64)])
+        collect(&self.0)
     }
 }
 
 impl Instrument for Histogram {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        (proto::MetricType::HISTOGRAM, vec![histogram_metric(&[], self.proto())])
+        collect(&self.0)
     }
 }
 
-impl<T: Instrument + Default> Instrument for Labeled<T> {
+impl Instrument for IntGauge {
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
-        let kind = T::default().metrics().0;
-        let sets = self.sets.lock();
-        let metrics = sets.iter().flat_map(|(values, instrument)| {
-            let labels: Vec<_> =
-                self.names.iter().copied().zip(values.iter().map(String::as_str)).collect();
-            instrument.metrics().1.into_iter().map(move |mut metric| {
-                metric.set_label(label_pairs(&labels));
-                metric
-            })
-        });
-        (kind, metrics.collect())
+        collect(self)
     }
+}
+
+impl Instrument for IntGaugeVec {
+    fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>) {
+        collect(self)
+    }
+}
+
+fn collect(instrument: &impl Collector) -> (proto::MetricType, Vec<proto::Metric>) {
+    let family = instrument.collect().pop().expect("an instrument has one family");
+    (family.get_field_type(), family.metric)
 }
 
 fn label_pairs(labels: &[(&str, &str)]) -> Vec<proto::LabelPair> {
@@ -289,28 +228,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn observations_are_counted_in_correct_buckets() {
-        let histogram = Histogram::exponential(0.001, 2.0, 3);
-        for (value, count) in [(0.0, 1), (0.001, 2), (0.0011, 1), (0.004, 1), (0.0041, 3), (9.0, 1)]
-        {
-            histogram.observe_many(value, count);
+    fn observed_and_precounted_histograms_agree() {
+        let observed = Histogram::doubling(1.0, 3);
+        for (value, count) in [(0.0, 1), (1.0, 2), (1.5, 1), (4.0, 1), (4.5, 3), (9.0, 1)] {
+            observed.observe_many(value, count);
         }
-        let proto = histogram.proto();
-        let cumulative: Vec<_> = proto.get_bucket().iter().map(|b| b.cumulative_count()).collect();
-        assert_eq!(cumulative, [3, 4, 5]);
-        assert_eq!((proto.get_sample_count(), histogram.count()), (9, 9));
-        assert!((histogram.sum() - 9.0194).abs() < 1e-9, "{}", histogram.sum());
+        assert_eq!(observed.read(), histogram(vec![1.0, 2.0, 4.0], &[3, 1, 1, 4], 30.0));
     }
 
     #[test]
-    fn label_cardinality_is_bounded() {
-        let metric = Labeled::<Counter>::new(&["version"]);
-        for n in 0..1000 {
-            metric.with(&[&n.to_string()], Counter::inc);
+    fn mirrored_counter_follows_its_total() {
+        let counter = Counter::new();
+        for total in [3, 3, 10] {
+            counter.set(total);
+            assert_eq!(counter.read(), total);
         }
-        let (_, sets) = metric.metrics();
-        assert_eq!(sets.len(), SETS_MAX + 1);
-        let others = sets.iter().find(|set| set.get_label()[0].value() == OTHERS).unwrap();
-        assert_eq!(others.get_counter().get_value() as usize, 1000 - SETS_MAX);
     }
 }

@@ -22,8 +22,8 @@ pub use calls::{
     CallRecorder, MethodLabels, RequestMeter, count_client_version, measure_latencies, methods,
 };
 pub use go::memstats;
-pub use instrument::{Counter, Gauge, Histogram, Labeled};
-pub use peers::{Distribution, PeerMetrics};
+pub use instrument::{Counter, CounterVec, Histogram};
+pub use peers::PeerMetrics;
 #[doc(hidden)]
 pub use process::parses_proc_file;
 pub use stats::{KeyFileStats, MemberStats, Progress, RaftStats};
@@ -35,17 +35,12 @@ use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response};
 use instrument::{Instrument, counter_metric, gauge_metric};
-use prometheus::TextEncoder;
-use prometheus::proto::{Metric, MetricFamily, MetricType};
+use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
+use prometheus::{Encoder as _, ProtobufEncoder, TextEncoder};
 use std::io::Write as _;
 
 const CONTENT: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
-
-/// Number of scrapes currently being served.
-static IN_FLIGHT: Gauge = Gauge::new();
-static SCRAPES: Counter = Counter::new();
-static SCRAPES_FAILED: Counter = Counter::new();
 
 /// The metric families collected for one scrape.
 #[derive(Default)]
@@ -57,10 +52,14 @@ impl Families {
         if metrics.is_empty() {
             return;
         }
-        // Go sorts labels by name, and scripts match whole series as text.
+        // Go sorts labels by name and series by label values, and scripts match whole series as
+        // text.
         for metric in &mut metrics {
-            metric.mut_label().sort_unstable_by(|a, b| a.name().cmp(b.name()));
+            metric.label.sort_unstable_by(|a, b| a.name().cmp(b.name()));
         }
+        metrics.sort_by(|a, b| {
+            a.label.iter().map(LabelPair::value).cmp(b.label.iter().map(LabelPair::value))
+        });
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
         family.set_help(help.to_owned());
@@ -91,10 +90,12 @@ pub fn scrape(
     member: Option<&MemberStats>,
     headers: &HeaderMap,
 ) -> Result<Response<Bytes>, String> {
-    IN_FLIGHT.add(1);
+    // Go exports all three series from the first scrape on.
+    let [succeeded, failed, _] = ["200", "500", "503"].map(|code| SCRAPES.with(&[code]));
+    SCRAPES_IN_FLIGHT.inc();
     let result = encode(&collect(member), headers);
-    IN_FLIGHT.add(-1);
-    result.inspect(|_| SCRAPES.inc()).inspect_err(|_| SCRAPES_FAILED.inc())
+    SCRAPES_IN_FLIGHT.dec();
+    result.inspect(|_| succeeded.inc()).inspect_err(|_| failed.inc())
 }
 
 fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
@@ -106,34 +107,18 @@ fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {
     }
     process::gather(&mut families);
     go::gather(&mut families);
-    families.gauge(
-        "promhttp_metric_handler_requests_in_flight",
-        "Current number of scrapes being served.",
-        IN_FLIGHT.read() as f64,
-    );
-    let scrapes = [("200", &SCRAPES), ("500", &SCRAPES_FAILED), ("503", &Counter::new())];
-    let scrapes =
-        scrapes.iter().map(|(code, count)| counter_metric(&[("code", *code)], count.read() as f64));
-    let help = "Total number of scrapes by HTTP status code.";
-    families.add(
-        "promhttp_metric_handler_requests_total",
-        help,
-        MetricType::COUNTER,
-        scrapes.collect(),
-    );
     families.0.sort_by(|a, b| a.name().cmp(b.name()));
     families.0
 }
 
 /// Builds the response in the format and with the compression that `headers` ask for.
 fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Bytes>, String> {
-    let (content_type, page) = match protobuf::is_preferred(headers) {
-        true => (protobuf::CONTENT, protobuf::encode(families)),
-        false => (
-            CONTENT,
-            TextEncoder::new().encode_to_string(families).map_err(|e| e.to_string())?.into_bytes(),
-        ),
+    let mut page = Vec::new();
+    let (content_type, encoded) = match protobuf::is_preferred(headers) {
+        true => (protobuf::CONTENT, ProtobufEncoder::new().encode(families, &mut page)),
+        false => (CONTENT, TextEncoder::new().encode(families, &mut page)),
     };
+    encoded.map_err(|e| e.to_string())?;
     let accepted =
         headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let gzip = accepted
@@ -161,7 +146,8 @@ mod tests {
     /// The expected lines are those of Go etcd 3.7.
     #[test]
     fn peer_and_runtime_metrics_have_go_help_texts() {
-        let times = Distribution { counts: vec![1], ..Distribution::default() };
+        let times = Histogram::doubling(1.0, 1);
+        times.observe(1.0);
         let peer = PeerMetrics {
             known: true,
             id: 1,
@@ -174,12 +160,12 @@ mod tests {
             snapshot_sent: 1,
             snapshot_send_failures: 1,
             snapshot_sending: 1,
-            snapshot_send_time: times.clone(),
+            snapshot_send_time: times.read(),
             snapshot_received: 1,
             snapshot_receive_failures: 1,
             snapshot_receiving: 1,
-            snapshot_receive_time: times.clone(),
-            round_trip_time: times.clone(),
+            snapshot_receive_time: times.read(),
+            round_trip_time: times.read(),
         };
         let member = MemberStats { peers: vec![peer], ..MemberStats::default() };
         let page = scrape(Some(&member), &HeaderMap::new()).unwrap().into_body();
@@ -187,5 +173,16 @@ mod tests {
         for expected in include_str!("../testdata/help.txt").lines() {
             assert!(page.lines().any(|line| line == expected), "missing: {expected}");
         }
+    }
+
+    #[test]
+    fn protobuf_format_is_served_on_request() {
+        let headers = HeaderMap::from_iter([(http::header::ACCEPT, protobuf::CONTENT)]);
+        let mut families = Families::default();
+        families.gauge("a", "b", 2.0);
+        let response = encode(&families.0, &headers).unwrap();
+        assert_eq!(response.headers()[CONTENT_TYPE], protobuf::CONTENT);
+        let head = b"\x15\x0a\x01a\x12\x01b\x18\x01\x22\x0b\x12\x09\x09";
+        assert_eq!(*response.body(), [&head[..], &2_f64.to_le_bytes()].concat());
     }
 }

@@ -1,12 +1,11 @@
 //! Per-peer metrics of the raft transport.
 
-use crate::instrument::{counter_metric, gauge_metric, histogram, histogram_metric};
+use crate::instrument::{counter_metric, gauge_metric, histogram_metric};
 use crate::{Families, MemberStats};
-use prometheus::proto::{Metric, MetricType};
-use std::time::Duration;
+use prometheus::proto::{Histogram, MetricType};
 
 /// A point-in-time copy of one peer's metrics. ID 0 stands for unidentified senders.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct PeerMetrics {
     pub id: u64,
     /// Whether the peer is a known member (`etcd_network_known_peers`).
@@ -28,24 +27,15 @@ pub struct PeerMetrics {
     pub snapshot_sent: u64,
     pub snapshot_send_failures: u64,
     pub snapshot_sending: u64,
-    pub snapshot_send_time: Distribution,
+    pub snapshot_send_time: Histogram,
     /// Number of database snapshots received. This and the next three fields are exported as
     /// `etcd_network_snapshot_receive_*`.
     pub snapshot_received: u64,
     pub snapshot_receive_failures: u64,
     pub snapshot_receiving: u64,
-    pub snapshot_receive_time: Distribution,
+    pub snapshot_receive_time: Histogram,
     /// Round-trip times of probes (`etcd_network_peer_round_trip_time_seconds`).
-    pub round_trip_time: Distribution,
-}
-
-/// The state of a histogram. `counts[i]` is the non-cumulative count of the bucket with the upper
-/// bound `bounds[i]`. The last count is for larger values.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Distribution {
-    pub bounds: Vec<Duration>,
-    pub counts: Vec<u64>,
-    pub sum: Duration,
+    pub round_trip_time: Histogram,
 }
 
 /// A per-peer metric: its name, its help text, its type, and an accessor for its value.
@@ -53,7 +43,7 @@ type Row = (&'static str, &'static str, MetricType, fn(&PeerMetrics) -> u64);
 
 /// A per-peer histogram: its name, its help text, the label for the peer's ID, and an accessor for
 /// its data.
-type HistogramRow = (&'static str, &'static str, &'static str, fn(&PeerMetrics) -> &Distribution);
+type HistogramRow = (&'static str, &'static str, &'static str, fn(&PeerMetrics) -> &Histogram);
 
 /// Peer metrics labeled with both the local and the remote member ID.
 const LINKS: [Row; 2] = [
@@ -193,9 +183,10 @@ pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
         ),
     ];
     for (name, help, peer_label, time) in times {
-        let seen =
-            stats.peers.iter().filter(|peer| time(peer).counts.iter().any(|count| *count > 0));
-        let metrics = seen.map(|peer| peer_histogram(peer_label, peer.id, time(peer)));
+        let seen = stats.peers.iter().filter(|peer| time(peer).sample_count() > 0);
+        let metrics = seen.map(|peer| {
+            histogram_metric(&[(peer_label, &format!("{:x}", peer.id))], time(peer).clone())
+        });
         families.add(name, help, MetricType::HISTOGRAM, metrics.collect());
     }
 }
@@ -210,12 +201,4 @@ fn was_nonzero(name: &str, stats: &PeerMetrics) -> bool {
         }
         _ => stats.snapshot_received + stats.snapshot_receive_failures > 0,
     }
-}
-
-fn peer_histogram(peer_label: &str, id: u64, times: &Distribution) -> Metric {
-    let bounds = times.bounds.iter().map(|bound| bound.as_secs_f64()).collect();
-    histogram_metric(
-        &[(peer_label, &format!("{id:x}"))],
-        histogram(bounds, &times.counts, times.sum.as_secs_f64()),
-    )
 }

@@ -2,7 +2,7 @@
 //! line contention between CPUs. A scrape sums all shards.
 //!
 //! Shards are never freed. This is acceptable because the few threads that serve calls live as long
-//! as the process.
+//! as the process. See docs/decisions/0013-per-thread-call-counters.md for measurements.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,12 +1,11 @@
 //! Per-peer counters of the transport, which the `metrics` crate exports under Go etcd's names.
 //! Counters are kept after their peer is removed, as Prometheus expects.
 
-use metrics::{Distribution, PeerMetrics};
+use metrics::{Histogram, PeerMetrics};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 /// Maximum number of peer IDs with their own counters, because IDs are untrusted input. Further IDs
 /// are counted under ID 0.
@@ -34,43 +33,6 @@ impl Count {
     }
 }
 
-/// A histogram of durations whose bucket bounds double.
-#[derive(Debug)]
-pub(crate) struct Histogram {
-    first: Duration,
-    counts: Box<[Count]>,
-    sum_micros: Count,
-}
-
-impl Histogram {
-    fn new(first: Duration, buckets: usize) -> Histogram {
-        Histogram {
-            first,
-            counts: (0..=buckets).map(|_| Count::default()).collect(),
-            sum_micros: Count::default(),
-        }
-    }
-
-    fn bounds(&self) -> impl Iterator<Item = Duration> {
-        std::iter::successors(Some(self.first), |bound| Some(*bound * 2))
-            .take(self.counts.len() - 1)
-    }
-
-    pub fn observe(&self, duration: Duration) {
-        let bucket = self.bounds().take_while(|bound| duration > *bound).count();
-        self.counts[bucket].inc();
-        self.sum_micros.add(usize::try_from(duration.as_micros()).unwrap_or(usize::MAX));
-    }
-
-    fn read(&self) -> Distribution {
-        Distribution {
-            bounds: self.bounds().collect(),
-            counts: self.counts.iter().map(Count::read).collect(),
-            sum: Duration::from_micros(self.sum_micros.read()),
-        }
-    }
-}
-
 /// The transport counters of one peer.
 #[derive(Debug)]
 pub(crate) struct Meter {
@@ -93,7 +55,7 @@ pub(crate) struct Meter {
 
 impl Default for Meter {
     fn default() -> Meter {
-        let snapshot_time = || Histogram::new(Duration::from_millis(100), 10);
+        let snapshot_time = || Histogram::doubling(0.1, 10);
         Meter {
             active: Count::default(),
             disconnected: Count::default(),
@@ -109,7 +71,7 @@ impl Default for Meter {
             snapshot_receive_failures: Count::default(),
             snapshot_receiving: Count::default(),
             snapshot_receive_time: snapshot_time(),
-            round_trip_time: Histogram::new(Duration::from_micros(100), 16),
+            round_trip_time: Histogram::doubling(0.0001, 16),
         }
     }
 }
@@ -157,18 +119,6 @@ impl Meters {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_fall_into_doubling_buckets() {
-        let histogram = Histogram::new(Duration::from_millis(100), 3);
-        for ms in [0, 100, 101, 400, 401, 9000] {
-            histogram.observe(Duration::from_millis(ms));
-        }
-        let read = histogram.read();
-        assert_eq!(read.bounds, [100, 200, 400].map(Duration::from_millis));
-        assert_eq!(read.counts, [2, 1, 1, 2]);
-        assert_eq!(read.sum, Duration::from_millis(10_002));
-    }
 
     #[test]
     fn number_of_tracked_peer_ids_is_bounded() {

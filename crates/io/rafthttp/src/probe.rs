@@ -131,7 +131,7 @@ fn monitor(link: &Link, round_tripper: &str, health: &Health) -> Duration {
             "prober found high clock drift"
         );
     }
-    link.meter.round_trip_time.observe(health.rtt);
+    link.meter.round_trip_time.observe_seconds(health.rtt);
     if health.error.is_some() { UNHEALTHY_REPORT_INTERVAL } else { HEALTHY_REPORT_INTERVAL }
 }
 

@@ -144,7 +144,7 @@ impl RequestHandler {
         match result {
             Ok(()) => {
                 meter.snapshot_received.inc();
-                meter.snapshot_receive_time.observe(begin.elapsed());
+                meter.snapshot_receive_time.observe_seconds(begin.elapsed());
                 empty(StatusCode::NO_CONTENT)
             }
             Err(response) => {

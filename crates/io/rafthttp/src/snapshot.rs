@@ -122,7 +122,7 @@ async fn exchange(
             link.activate();
             link.meter.sent_bytes.add(sent);
             link.meter.snapshot_sent.inc();
-            link.meter.snapshot_send_time.observe(begin.elapsed());
+            link.meter.snapshot_send_time.observe_seconds(begin.elapsed());
             tracing::info!(
                 snapshot_index,
                 remote_peer_id = id,

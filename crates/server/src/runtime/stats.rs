@@ -10,7 +10,7 @@ use metrics::{Progress, RaftStats};
 use parking_lot::Mutex;
 use raft::progress::ProgressState;
 use std::time::{Duration, Instant, SystemTime};
-use store::{Counts, Kind, TTL_BOUNDS};
+use store::{Counts, Kind};
 use tracing::info;
 
 /// The member's raft and backend status after the core thread's last step.
@@ -116,22 +116,9 @@ impl MetricsRecorder {
         metrics::LEASE_GRANTED.set(counts.leases_granted);
         metrics::LEASE_REVOKED.set(counts.leases_revoked);
         if counts.leases_granted > self.before.leases_granted {
-            self.count_ttls(counts);
+            metrics::LEASE_TTL.set(counts);
         }
         self.before = counts.clone();
-    }
-
-    fn count_ttls(&self, counts: &Counts) {
-        for (n, (now, before)) in counts.ttls.iter().zip(&self.before.ttls).enumerate() {
-            // Any value in the bucket will do, because the histogram's sum is set separately below.
-            let value = if n < TTL_BOUNDS {
-                2_f64.powi(i32::try_from(n).unwrap_or(i32::MAX))
-            } else {
-                f64::MAX
-            };
-            metrics::LEASE_TTL.count_many(value, now - before);
-        }
-        metrics::LEASE_TTL.set_sum(counts.ttl_sum as f64);
     }
 
     /// Publishes the member's counters and status at the end of an event loop iteration.
@@ -145,7 +132,7 @@ impl MetricsRecorder {
         metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
         for (reason, count) in stats.promote_failures {
-            metrics::PROMOTE_FAILURES.with(&[reason], |counter| counter.set(*count));
+            metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);
         }
         self.count_compactions(&stats, member.applied().compaction_hashes());
         let status = member.raft().basic_status();

@@ -64,9 +64,10 @@ impl Check {
             Kind::NonLearner => Ok(()),
         };
         metrics::HEALTHCHECK
-            .with(&[endpoint, self.name], |gauge| gauge.set(i64::from(result.is_ok())));
+            .with_label_values(&[endpoint, self.name])
+            .set(i64::from(result.is_ok()));
         let status = if result.is_ok() { "success" } else { "error" };
-        metrics::HEALTHCHECKS.with(&[endpoint, self.name, status], metrics::Counter::inc);
+        metrics::HEALTHCHECKS.with(&[endpoint, self.name, status]).inc();
         CheckResult { name: self.name, result }
     }
 }

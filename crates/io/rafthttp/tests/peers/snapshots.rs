@@ -71,7 +71,7 @@ fn db_snapshot_is_stored_before_message_is_processed() {
         (sender.snapshot_sent, sender.snapshot_sending, sender.snapshot_send_failures),
         (1, 0, 0)
     );
-    assert_eq!(sender.snapshot_send_time.counts.iter().sum::<u64>(), 1);
+    assert_eq!(sender.snapshot_send_time.sample_count(), 1);
     let receiver = b.transport.metrics().into_iter().find(|m| m.id == 1).unwrap();
     assert_eq!((receiver.snapshot_received, receiver.snapshot_receiving), (1, 0));
     assert!(receiver.received_bytes > 20 << 20);
