@@ -12,18 +12,10 @@ use super::reply_batcher::ReplyBatcher;
 use super::responder::Responder;
 use super::shared::Shared;
 use super::stats::MetricsRecorder;
-use super::throttle::{ActivityObserver, Throttle};
+use super::throttle::ActivityObserver;
 use super::wal_thread::WalHandle;
-use crate::logging::{Level, LogRecord};
-use api::pb::etcdserverpb as pb;
-use api::raft::Message as PeerMessage;
-use member::{
-    Effects, Fatal, Input, JobKind, Member, Output, Principal, Request, Verify, WalSynced,
-};
-use std::collections::BTreeMap;
+use member::{Effects, Fatal, Input, Member, Output, Verify};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 

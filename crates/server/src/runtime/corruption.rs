@@ -21,7 +21,6 @@ use member::{Call, Fatal, Input, Principal, Request};
 use rafthttp::{Connector, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use store::{Applied, KvHash};
 use tokio::runtime::Runtime;

@@ -10,7 +10,6 @@
 //!   being read never is.
 //! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
 
-use super::shared::Shared;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use disk::RealDisk;
 use parking_lot::Mutex;

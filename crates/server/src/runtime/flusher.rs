@@ -5,7 +5,6 @@ use super::shared::Shared;
 use super::throttle::Throttle;
 use member::{Input, JobKind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Factor by which a low-priority compaction pass is charged against the background CPU share. With

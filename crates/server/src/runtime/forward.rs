@@ -2,19 +2,16 @@
 //! to the leader, and version queries. The member decides on retries and limits.
 
 use super::inbox::Inbox;
-use super::responder::Responder;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
-use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response, access};
+use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
 #[derive(Debug)]
 enum Job {

@@ -10,7 +10,6 @@ pub type Inbox = queue::Sender<Message>;
 
 /// A message to the core thread.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "nearly all messages are inputs")]
 pub enum Message {
     Input(Input<Responder>),
     /// An apply job finished. Its duration is for the metrics.

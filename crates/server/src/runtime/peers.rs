@@ -7,7 +7,6 @@ use super::incoming;
 use super::readers::{Job, Readers};
 use super::responder::Responder;
 use super::shared::Shared;
-use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use crossbeam_channel::{Receiver, Sender, unbounded};

@@ -1,8 +1,7 @@
 //! Delivers the result of a request to the network thread or task that waits for it.
 
 use super::db_snapshot;
-use member::Outcome;
-use member::{Principal, Response};
+use member::{Outcome, Principal, Response};
 use std::time::Instant;
 use tokio::sync::oneshot;
 

@@ -27,10 +27,7 @@ use member::{BootConfig, Fatal, InitialCluster, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use rafthttp::Identity;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
-use store::Published;
-use tokio::sync::watch;
 use tracing::{info, warn};
 
 /// Maximum number of requests queued for the core thread. Further requests fail with

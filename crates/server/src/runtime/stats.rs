@@ -3,7 +3,6 @@
 //! briefly held lock.
 
 use super::events::size_text;
-use super::shared::Shared;
 use super::slow;
 use member::{Member, MemberStats};
 use metrics::{Progress, RaftStats};

@@ -15,7 +15,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use grpc::{ChunkStream, Owner, StreamStep, Unsent};
-use member::{Fatal, Principal, Request, access};
+use member::{Principal, Request, access};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;

@@ -16,7 +16,6 @@
 //! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and
 //! sleeping for that time too would starve it.
 
-use super::shared::Shared;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

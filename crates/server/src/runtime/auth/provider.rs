@@ -3,8 +3,7 @@
 
 use super::signing::JwtKeys;
 use api::pb::etcdserverpb as pb;
-use member::access::User;
-use member::{TokenChange, TokenStatus, Tokens, token_index};
+use member::{TokenChange, TokenStatus, Tokens};
 use metrics::KeyFileStats;
 use parking_lot::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
