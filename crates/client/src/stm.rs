@@ -132,9 +132,9 @@ impl Client {
     /// Returns the closure's error, in which case nothing was written. Also fails if the server
     /// returns an error or the deadline expires. If the connection broke during the commit
     /// (`Unavailable`), the transaction may have been applied.
-    pub async fn transact<T, E: From<Error>, OpResponse: Future<Output = Result<T, E>>>(
+    pub async fn transact<T, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
         &self,
-        apply: impl FnMut(Stm) -> OpResponse,
+        apply: impl FnMut(Stm) -> Fut,
     ) -> Result<Committed<T>, E> {
         self.transact_with(Isolation::default(), apply).await
     }
@@ -143,10 +143,10 @@ impl Client {
     ///
     /// # Errors
     /// Fails in the same cases as `Client::transact`.
-    pub async fn transact_with<T, E: From<Error>, OpResponse: Future<Output = Result<T, E>>>(
+    pub async fn transact_with<T, E: From<Error>, Fut: Future<Output = Result<T, E>>>(
         &self,
         isolation: Isolation,
-        mut apply: impl FnMut(Stm) -> OpResponse,
+        mut apply: impl FnMut(Stm) -> Fut,
     ) -> Result<Committed<T>, E> {
         let mut run = Run::default();
         for runs in 1.. {
@@ -159,7 +159,7 @@ impl Client {
             }
             let value = outcome?;
             match stm.commit().await? {
-                CommitOutcome::OpResponse(revision) => {
+                CommitOutcome::Committed(revision) => {
                     return Ok(Committed { value, revision, runs });
                 }
                 CommitOutcome::Conflict(fetched) => run = Run { fetched, ..Run::default() },
@@ -172,7 +172,7 @@ impl Client {
 /// Outcome of an STM commit.
 enum CommitOutcome {
     /// The transaction committed at this revision.
-    OpResponse(i64),
+    Committed(i64),
     /// A concurrent write conflicted. Holds the current values for the retry.
     Conflict(Reads),
 }
@@ -352,7 +352,7 @@ impl Stm {
         let compare = conflicts(self.isolation, &reads, &writes);
         // With nothing to write or validate, no request is needed.
         if compare.is_empty() && writes.is_empty() {
-            return Ok(CommitOutcome::OpResponse(first_read(&reads).unwrap_or(0)));
+            return Ok(CommitOutcome::Committed(first_read(&reads).unwrap_or(0)));
         }
         let keys: Vec<Bytes> = reads.into_keys().collect();
         let get = |key: &Bytes| {
@@ -365,7 +365,7 @@ impl Stm {
         let response = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.succeeded {
-            return Ok(CommitOutcome::OpResponse(revision));
+            return Ok(CommitOutcome::Committed(revision));
         }
         // Without a pinned revision, the retry should read current values instead of prefetched
         // ones.

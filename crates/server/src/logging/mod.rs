@@ -335,7 +335,7 @@ mod tests {
         let mut fields = Map::new();
         fields.insert("quota-size".into(), "2.1 GB\n".into());
         fields.insert("n".into(), 3.into());
-        let line = json(Level::Warn, "T", "driver/start.rs:7", "a \"text\"", fields);
+        let line = json(Level::Warn, "T", "runtime/start.rs:7", "a \"text\"", fields);
         assert!(line.starts_with(
             "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"driver/start.rs:7\",\"msg\":\"a \
              \\\"text\\\"\","
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn caller_is_shortened_to_dir_and_file() {
-        assert_eq!(caller("crates/server/src/runtime/start.rs", 7), "driver/start.rs:7");
+        assert_eq!(caller("crates/server/src/runtime/start.rs", 7), "runtime/start.rs:7");
         assert_eq!(caller("main.rs", 7), "main.rs:7");
     }
 

@@ -250,6 +250,14 @@ impl PeerHandler {
         if is_ordered
             && (bytes > INLINE_VALIDATION_MAX || self.validating.load(Ordering::SeqCst) > 0)
         {
+            // Leave half of the queue to heartbeats and votes.
+            if self.validating.load(Ordering::SeqCst) >= MESSAGES_MAX / 2 {
+                self.waiting.fetch_sub(1, Ordering::Relaxed);
+                if let Some(ack) = ack {
+                    drop(ack.send(Err("raft message queue is full".into())));
+                }
+                return false;
+            }
             self.validating.fetch_add(1, Ordering::SeqCst);
             return self.to_validate.send((message, ack)).is_ok();
         }

@@ -62,7 +62,8 @@ pub fn run(config: Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let fatal = FatalSender(sender.clone());
     // This thread only waits, so that it notices a fatal error even during a shutdown.
     spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal))))?;
-    let exit = exits.recv().map_err(|_| Fatal::Internal("the boot thread panicked".into()))??;
+    let exit =
+        exits.recv().map_err(|_| Fatal::Internal("the acceptor thread panicked".into()))??;
     if let ExitReason::Failed(e) = &exit {
         let record = LogRecord::new(Level::Fatal, "stopping member after a fatal error");
         events::with_backend_path(record.with_str("error", &e.to_string())).log();

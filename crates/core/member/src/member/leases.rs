@@ -18,6 +18,9 @@ const REVOKES_IN_FLIGHT: usize = 16;
 /// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the
 /// user name, which must fit in a backend key.
 const LEASE_ENTRY_MAX: usize = 64 << 10;
+/// First byte of an entry that holds a transaction: protobuf field 6, length-delimited. Such
+/// entries can be slow to decode, and never grant or revoke a lease.
+const TXN_TAG: u8 = 6 << 3 | 2;
 /// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
@@ -60,7 +63,7 @@ impl<T> Leases<T> {
 
     /// Restarts the timer of a lease whose keepalive has to wait for apply, so that a slow entry
     /// does not make the lease expire although its client renewed it in time.
-    pub fn extend_while_waiting(
+    fn extend_while_waiting(
         &mut self,
         now_ms: u64,
         principal: &Principal,
@@ -232,6 +235,11 @@ impl<T> Member<T> {
         if self.leader_term.is_none() {
             return;
         }
+        for read in self.reads.confirmed() {
+            if let Request::LeaseKeepAlive(r) = &read.request {
+                self.leases.extend_while_waiting(self.now_ms, &read.principal, r.id, &self.applied);
+            }
+        }
         if self.now_ms >= self.leases.next_ms {
             self.leases.next_ms = self.now_ms + EXPIRY_INTERVAL_MS;
             let capacity = EXPIRY_BATCH.saturating_sub(self.leases.expired.len());
@@ -274,7 +282,8 @@ impl<T> Member<T> {
         let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
         let requests = entries
-            .filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
+            .filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX)
+            .filter(|entry| entry.data.first() != Some(&TXN_TAG));
         // Skip entries that cannot be decoded; apply handles them.
         for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
             revoked.extend(request.lease_revoke.map(|revoke| revoke.id));

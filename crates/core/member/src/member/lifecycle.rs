@@ -97,8 +97,8 @@ impl<T> Member<T> {
 
     /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
     ///
-    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next
-    /// start replays the missing changes from the WAL.
+    /// Complete any running flush or apply job first. Otherwise the final flush is skipped, and the
+    /// next start replays the missing changes from the WAL.
     ///
     /// # Errors
     /// The disk failed.

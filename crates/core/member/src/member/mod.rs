@@ -135,7 +135,7 @@ pub struct Tuning {
     /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that
     /// has any.
     pub drop_v2_data: bool,
-    /// Maximum number of keys that a request deletes before the member yields to peers and clients.
+    /// Maximum number of keys that a request deletes in one apply job.
     /// It has no flag; simulations lower it.
     pub deletes_per_step: usize,
     /// Bytes of writes that are admitted during any backend flush before backpressure delays them.

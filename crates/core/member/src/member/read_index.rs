@@ -80,16 +80,21 @@ impl<T> ReadIndexQueue<T> {
         Some(context)
     }
 
-    /// Assigns a confirmed read index to the batch with this context and to all earlier batches,
-    /// and returns their reads. The index is not valid for later batches.
-    pub fn confirm(&mut self, now_ms: u64, index: u64, context: &[u8]) -> &[PendingRead<T>] {
+    /// Assigns a confirmed read index to the batch with this context and to all earlier batches.
+    /// The index is not valid for later batches.
+    pub fn confirm(&mut self, now_ms: u64, index: u64, context: &[u8]) {
         let position =
             self.inflight.iter().position(|batch| batch.context.to_be_bytes() == context);
-        let Some(position) = position else { return &[] };
+        let Some(position) = position else { return };
         self.slow += u64::from(self.inflight[0].sent_ms + READ_INDEX_RETRY_MS <= now_ms);
         let reads = self.inflight.drain(..=position).flat_map(|batch| batch.reads).collect();
         self.drop_empty_batches();
-        &self.confirmed.push_mut((index, reads)).1
+        self.confirmed.push((index, reads));
+    }
+
+    /// Returns the reads that wait only for their read index to be applied.
+    pub fn confirmed(&self) -> impl Iterator<Item = &PendingRead<T>> {
+        self.confirmed.iter().flat_map(|(_, reads)| reads)
     }
 
     /// Removes the confirmed reads whose index is at most `applied`, or that `skips_apply` selects.

@@ -111,7 +111,7 @@ impl<T> Member<T> {
         while self.raft.has_ready() {
             let ready = self.raft.ready();
             for state in ready.read_states {
-                self.confirm_reads(state.index, &state.request_ctx);
+                self.reads.confirm(self.now_ms, state.index, &state.request_ctx);
             }
             if self.raft.leader() == self.member_id {
                 failpoint::point!("raftBeforeLeaderSend");
@@ -164,19 +164,6 @@ impl<T> Member<T> {
         }
     }
 
-    /// Handles raft's response to the ReadIndex request with this `context`.
-    fn confirm_reads(&mut self, index: u64, context: &[u8]) {
-        let reads = self.reads.confirm(self.now_ms, index, context);
-        if index <= self.applied.index() {
-            return;
-        }
-        for read in reads {
-            if let Request::LeaseKeepAlive(r) = &read.request {
-                self.leases.extend_while_waiting(self.now_ms, &read.principal, r.id, &self.applied);
-            }
-        }
-    }
-
     /// Serves the reads whose read index has been applied.
     fn release_reads(&mut self) {
         // With `FastLeaseKeepAlive`, a keepalive needs only confirmed leadership. One for an
@@ -217,6 +204,10 @@ impl<T> Member<T> {
         self.publish_state(applied, changes);
         if failpoint::mutant!("tokensAfterPublish") {
             self.out.outputs[start..].rotate_right(1);
+        }
+        // A message that deposed this member may have arrived in the same batch of inputs.
+        if !failpoint::mutant!("revokeGuardForgotten") {
+            self.update_leadership();
         }
         for entry in results {
             self.complete_entry(entry);

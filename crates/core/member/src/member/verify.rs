@@ -90,8 +90,8 @@ fn failed(reason: impl std::fmt::Display) -> Fatal {
 }
 
 impl<T> Member<T> {
-    /// Verifies the member's invariants. Call it after startup, or between steps while no flush is
-    /// running.
+    /// Verifies the member's invariants. Call it after startup, or between steps while no flush or
+    /// apply job is running.
     ///
     /// # Errors
     /// Returns the first violation found.

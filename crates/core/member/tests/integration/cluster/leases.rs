@@ -3,7 +3,7 @@
 use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use member::access::{self, Client, User};
-use member::{Principal, Request, Response};
+use member::{Input, Output, Principal, Request, Response};
 use std::sync::Arc;
 
 /// When a paused leader resumes, its leases appear expired just as it learns of its successor. It
@@ -271,4 +271,35 @@ fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
         applied.lease(8).is_none(),
         "a duplicate grant without a revoke must not delay the expiry"
     );
+}
+
+#[test]
+fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 3, id: 7 });
+    assert!(cluster.call(leader, grant).is_ok());
+    // Commit a put on the followers, then let the leader start its apply job and hold that back.
+    cluster.stalled.insert(leader);
+    cluster.submit(leader, put("slow"));
+    cluster.stabilize();
+    cluster.stalled.clear();
+    let now_ms = cluster.now_ms;
+    let node = cluster.node(leader);
+    node.wal_backlog.drain(..).for_each(|task| node.wal.execute(task).unwrap());
+    node.member.on_wal_synced(node.wal.sync().unwrap());
+    let mut effects = node.member.step(now_ms).unwrap();
+    let Some(Output::Apply(job)) = effects.outputs.pop() else { panic!("no apply job started") };
+
+    let renewal =
+        cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
+    cluster.advance(5000);
+    assert!(!cluster.responses.contains_key(&renewal));
+    assert!(cluster.nodes.values().all(|node| node.member.leader() == leader));
+
+    let (now_ms, done) = (cluster.now_ms, Box::new(job.run().unwrap()));
+    cluster.node(leader).member.handle(now_ms, Input::ApplyDone(done)).unwrap();
+    cluster.stabilize();
+    assert!(matches!(&cluster.responses[&renewal], Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));
+    assert!(cluster.node(leader).member.applied().lease(7).is_some());
 }
