@@ -61,8 +61,8 @@ async fn burst_of_nested_txns_keeps_the_term() {
     oxetcd_e2e::long_test!();
     let dir = TempDir::for_cluster("nested-txns");
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), &[]);
-    // 160,000 operations, within the default --max-txn-ops and --max-request-bytes.
-    let nested = (0..4).fold(txn([]), |inner, _| txn(std::iter::repeat_n(inner.op(), 20)));
-    let slow = request::txn(Vec::new(), vec![request::put("k", "v").op()], vec![nested.op()]);
-    assert_term_survives(&cluster, slow, 12).await;
+    // 160,000 ranges each, within the default request limits. Six such requests fit in the memory
+    // budget.
+    let nested = (0..4).fold(request::get("x").op(), |op, _| txn(vec![op; 20]).op());
+    assert_term_survives(&cluster, txn([request::put("k", "v").op(), nested]), 6).await;
 }
