@@ -337,7 +337,7 @@ mod tests {
         fields.insert("n".into(), 3.into());
         let line = json(Level::Warn, "T", "runtime/start.rs:7", "a \"text\"", fields);
         assert!(line.starts_with(
-            "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"driver/start.rs:7\",\"msg\":\"a \
+            "{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\"runtime/start.rs:7\",\"msg\":\"a \
              \\\"text\\\"\","
         ));
         assert_eq!(line.matches('\n').count(), 1);

@@ -10,7 +10,7 @@ use member::{
 };
 use member::{Member, Output, Principal, Request, Response, WalTask, WalWriter};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-pub type RequestId = u32;
+pub type RequestId = u64;
 pub type Outcome = Result<Response, api::Error>;
 pub const TICK_MS: u64 = 100;
 pub const ELECTION_TICKS: u64 = 10;
