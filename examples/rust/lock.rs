@@ -62,16 +62,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let session = Session::new(&client, TTL).await?;
     let mutex = Mutex::new(&session, name);
     let work = async {
-        // After an error, it is unknown whether the lock key was created, but it is deleted when
-        // the session expires. Retrying with a new session is always safe, whereas resending the
-        // same write is not.
+        // If `lock` fails, the lock key may or may not have been created, but it is deleted when
+        // the session expires. To retry, start over with a new session, because resending a write
+        // whose outcome is unknown is not safe.
         mutex.lock().await?;
         let token = token(&client, &mutex).await?.ok_or("the lease expired")?;
         println!("locked {name}, token {token}");
         let _ =
             tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Checking lock ownership here would not help, because this process could stall right after
-        // the check.
+        // Rely on the fencing token instead of checking that the etcd lock is still held. This
+        // process could stall and lose the lock between such a check and the write.
         if let Err(error) = write(Path::new(store), token, text) {
             println!("refused: {error}");
             std::process::exit(1);
@@ -79,8 +79,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("wrote {text}");
         Ok::<(), Box<dyn std::error::Error>>(())
     };
-    // Keep the lease alive during the work. Expiry need not interrupt it, because the store rejects
-    // a stale fencing token.
+    // Keep the session's lease alive while the lock is in use. If it expires, the work may
+    // continue, because `write` rejects a stale fencing token.
     let keep_alive = async {
         session.until_expired().await;
         std::future::pending::<()>().await
@@ -89,7 +89,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         result = work => result?,
         () = keep_alive => {}
     }
-    // If these calls fail, the lock is released when the lease expires.
+    // Ignore errors from unlocking and from closing the session, because the lock is released
+    // anyway when the lease expires.
     drop(mutex.unlock().await);
     drop(session.close().await);
     println!("unlocked");

@@ -5,7 +5,8 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Allowed permissive licenses. NOTICE and the source archive satisfy their terms.
+/// SPDX IDs of the licenses that dependencies may have. All are permissive, and shipping `NOTICE`
+/// and the source archive satisfies their terms.
 const LICENSES: [&str; 8] =
     ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
 /// Banned crates, each with the reason.
@@ -71,7 +72,8 @@ fn check_package(package: &Value, built: &BTreeSet<&str>) -> Result<(), String> 
             source.unwrap_or_default()
         ));
     }
-    // Workspace crates have no source and are exempt from bans.
+    // A banned crate is allowed as a reference implementation if only tests depend on it. Workspace
+    // crates, which have no `source`, are never banned.
     let is_test_oracle =
         ORACLES.contains(&name) && !package["id"].as_str().is_some_and(|id| built.contains(id));
     let banned = BANNED.iter().find(|(banned, _)| *banned == name);

@@ -116,7 +116,8 @@ fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bo
     Ok(())
 }
 
-/// Copies the non-empty generated files over the checked-in ones, or compares them.
+/// Copies the generated protobuf code in `from` over the checked-in files in `to`, skipping files
+/// without code. With `check`, writes nothing and fails if a checked-in file differs.
 fn install(from: &Path, to: &Path, check: bool) -> Result<()> {
     std::fs::create_dir_all(to)?;
     let mut files: Vec<PathBuf> =

@@ -36,10 +36,12 @@ const TERMS: &[(&[&str], &str)] = &[
     (&["the calm"], "baseline"),
 ];
 
-/// Openings of doc comments that only make sense after reading the previous one.
+/// Rejected openings of doc comments. A comment that starts this way depends on the previous item's
+/// comment and does not stand alone.
 const FRAGMENTS: [&str; 3] = ["/// Of ", "/// The same", "/// … "];
 
-/// Paths that contain one of these are generated, come from other projects, or quote bad examples.
+/// Files whose path contains one of these strings are not checked, because they are generated, come
+/// from other projects, or quote bad style as examples.
 const EXEMPT: [&str; 6] = ["testdata/", "/pb/", ".lock", ".sum", "LICENSE", "xtask/src/tidy.rs"];
 
 /// Checks every file that git does not ignore, and prints the problems to standard error.
@@ -66,7 +68,8 @@ impl Tree {
             return Err(format!("git ls-files failed: {stderr}").into());
         }
         let mut files = BTreeMap::new();
-        // The index also lists files whose deletion is not staged yet.
+        // Skip paths that are not on disk, because `git ls-files` also lists deleted files until
+        // the deletion is staged.
         for path in String::from_utf8(git.stdout)?.split('\0').filter(|p| root.join(p).is_file()) {
             let bytes = std::fs::read(root.join(path)).map_err(|e| format!("{path}: {e}"))?;
             files.insert(path.to_owned(), String::from_utf8(bytes).unwrap_or_default());
@@ -177,7 +180,8 @@ fn contains_phrase(text: &str, phrase: &str) -> bool {
     })
 }
 
-/// Returns whether "who" starts a comment, list item, table row, sentence or clause.
+/// Returns whether "who" starts a comment, list item, table row, sentence or clause. The project's
+/// style requires a named subject there, such as "the caller".
 fn has_who_as_subject(line: &str) -> bool {
     line.to_ascii_lowercase().match_indices(" who ").any(|(at, _)| {
         let before = line[..at].trim();
@@ -265,7 +269,8 @@ fn resolve(from: &str, relative: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns the problems of a small repository to which one file is added.
+    /// Runs the style checks on a small fake repository that includes the file `path` with contents
+    /// `text`, and returns the problems found.
     fn problems(path: &str, text: &str) -> Vec<String> {
         let guide = "# etcd's `WAL` files\n## Usage\n## Usage\n```\n# shell\n```\n";
         let files = [("docs/guide.md", guide), ("crates/wal/src/lib.rs", ""), (path, text)];

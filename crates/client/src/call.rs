@@ -24,7 +24,8 @@ use tonic::{Code, Request, Status, Streaming};
 
 /// Maximum number of attempts per call (clientv3's default).
 const ATTEMPTS_MAX: usize = 100;
-/// Delay between rounds of attempts (clientv3's default).
+/// Delay before a call is retried once it has failed on a quorum of endpoints (clientv3's default).
+/// Also the unit of the backoff between logins.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum number of logins for a call whose token is rejected. One is not enough, because a Go
 /// etcd member rejects a new token until it has applied the entry that issued the token.
@@ -311,7 +312,9 @@ impl Client {
         }
     }
 
-    /// Logs in again, unless another task has done so since the login count was `logins`.
+    /// Logs in again to replace a rejected token. `logins` is the client's login count from before
+    /// the rejected request. If the count has changed, another task has already replaced the token
+    /// and no login is needed.
     pub(crate) async fn refresh_token(&self, logins: u64) -> Result<(), Error> {
         let Some(_guard) = within(self.deadline, self.token_source.login_lock.lock()).await else {
             return Err(Error::DeadlineExceeded);
@@ -376,8 +379,8 @@ impl Client {
                 return Err(Error::DeadlineExceeded);
             }
             attempt += 1;
-            // A failure without a connection is final, because the pool has already waited for all
-            // endpoints.
+            // Do not retry an attempt that obtained no connection, because the pool has already
+            // waited for all endpoints.
             let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
             if !(is_transient || self.is_retryable_rejection(&status))
                 || conn.is_none()
@@ -385,7 +388,8 @@ impl Client {
             {
                 return Err(status.into());
             }
-            // As in clientv3, back off after each quorum of endpoints.
+            // As in clientv3, sleep only each time a majority of the endpoints has been tried, not
+            // after every attempt.
             let ends_round = attempt.is_multiple_of(self.pool.len() / 2 + 1);
             if ends_round
                 && within(self.deadline, tokio::time::sleep(RETRY_BACKOFF)).await.is_none()
@@ -400,19 +404,22 @@ impl Client {
     fn is_retryable_rejection(&self, status: &Status) -> bool {
         let error = Error::from(status.clone());
         if status.code() == Code::DeadlineExceeded && error.is(&api::Error::NOT_PROPOSED) {
-            // The server uses the same error for the caller's own deadline, which says nothing
-            // about the request's effect.
+            // The server also returns `NOT_PROPOSED`'s message when the caller's own deadline
+            // expires, and then the request may have taken effect. Retry only if that deadline is
+            // more than a second away.
             return self
                 .deadline
                 .is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
         }
-        // A client that authenticates by certificate has no token to refresh when an auth change
-        // overtakes its write.
+        // A write fails with `AuthOldRevision` if the auth configuration changes before it is
+        // applied. A client that authenticates by certificate has no token to refresh, so it simply
+        // resends the write.
         self.can_avoid_learner(&error)
             || error.is(&api::Error::AuthOldRevision) && self.token_source.token().is_none()
     }
 
-    /// Returns whether `error` is a learner's rejection, and there is another endpoint to try.
+    /// Returns whether a learner member rejected the request as unsupported, and there is another
+    /// endpoint to try.
     pub(crate) fn can_avoid_learner(&self, error: &Error) -> bool {
         error.is(&api::Error::NotSupportedForLearner) && self.pool.len() > 1
     }

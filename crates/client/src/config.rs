@@ -21,9 +21,9 @@ pub struct Config {
     /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the
     /// operating system's CAs.
     pub tls: Option<tls::Settings>,
-    /// Time limit for the initial login and for the first attempt to connect to an endpoint. Zero
-    /// means no limit on the login. If this is zero, and after an attempt has timed out, attempts
-    /// get at least 20 s, as in grpc-go.
+    /// Time limit for the initial login and for the first attempt to connect to an endpoint. Once
+    /// an attempt has timed out, later ones get at least 20 s, as in grpc-go. Zero means no limit
+    /// on the login and 20 s per connection attempt.
     pub dial_timeout: Duration,
     /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None`
     /// or zero disables pings.
@@ -123,8 +123,8 @@ impl Address {
         else {
             return Address::Tcp(endpoint.to_owned());
         };
-        // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that
-        // form.
+        // If URL parsing fails, use the text up to the first `/` as the address. Go 1.25 and later
+        // reject `https://[127.0.0.1]:2379`, but kubeadm's older probes use that form.
         let lenient = |_| rest.split('/').next().unwrap_or_default().to_owned();
         Address::Tcp(gocompat::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
     }

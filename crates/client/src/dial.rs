@@ -25,12 +25,14 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 /// Minimum keepalive ping interval, as in grpc-go. Servers disconnect clients that ping too often.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
-/// grpc-go's `defaultClientKeepaliveTimeout`.
+/// Time to wait for a ping response if `Config::keepalive_timeout` is zero (grpc-go's
+/// `defaultClientKeepaliveTimeout`).
 const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 /// grpc-go gives every connection attempt at least this long, whatever the dial timeout
 /// (`minConnectTimeout`).
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
-/// grpc-go's DNS resolver uses this port for a proxy that has none, whatever its scheme.
+/// Port used if the `HTTPS_PROXY` URL has none. As in grpc-go's DNS resolver, it does not depend on
+/// the URL's scheme.
 const PROXY_PORT_DEFAULT: &str = "443";
 /// Idle time after which TCP keepalive probes start.
 const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -42,8 +44,9 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// grpc-go's error prefixes for a failed dial and for a missing server preface.
+/// Prefix of grpc-go's error message for a failed dial.
 const DIALING: &str = "transport: Error while dialing: ";
+/// Prefix of grpc-go's error message for a server that sends no HTTP/2 preface.
 const NO_PREFACE: &str = "error reading server preface: ";
 
 /// A byte stream: TCP or a Unix socket, with or without TLS.
@@ -137,8 +140,8 @@ impl Connection {
 }
 
 /// Returns the time limit of a connection attempt. The first attempt gets the dial timeout, so that
-/// a dead endpoint is reported quickly. Once one has timed out the limit is grpc-go's, so that a
-/// slow endpoint is still reached.
+/// a dead endpoint is reported quickly. Once an attempt has timed out, the limit is at least
+/// `CONNECT_TIMEOUT_MIN`, so that a slow endpoint is still reached.
 pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
     match config.dial_timeout {
         timeout if timeout.is_zero() || has_timed_out => timeout.max(CONNECT_TIMEOUT_MIN),
@@ -158,7 +161,8 @@ pub async fn dial(
     timeout: Duration,
 ) -> Result<Connection, DialError> {
     let (address, deadline) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
-    // grpc-go uses no proxy for any endpoint if the first one is exempt.
+    // As in grpc-go, if the first configured endpoint bypasses `HTTPS_PROXY`, for example because
+    // `NO_PROXY` lists it, all endpoints bypass the proxy.
     let first = config.endpoints.first().map(|first| Address::parse(first));
     let may_proxy = !matches!(&first, Some(Address::Tcp(first)) if proxy_for(first).is_none());
     let connect = open(address, tls_client, may_proxy);
@@ -185,8 +189,8 @@ pub async fn dial(
             let endpoint = name.to_owned();
             return Ok(Connection { endpoint, channel, peer, local, lost });
         }
-        // Go reports an unexpected EOF here, because a TLS alert is shorter than an HTTP/2 frame
-        // header.
+        // When a TLS server responds to a plaintext client, Go reports an unexpected EOF, because
+        // the TLS alert is shorter than an HTTP/2 frame header.
         Ok(Ok(Ok(Some(Cause::UnexpectedTls)))) => {
             (format!("{NO_PREFACE}unexpected EOF"), Cause::UnexpectedTls)
         }
@@ -210,7 +214,8 @@ fn endpoint(address: &Address, config: &Config) -> Endpoint {
         Some((host, port)) => gocompat::join_host_port(gocompat::without_zone(host), port),
         None => address.http_authority().to_owned(),
     };
-    // The name of a socket file may contain characters that an authority cannot.
+    // Fall back to `localhost` if the URI is invalid, because a Unix socket's file name may contain
+    // characters that a URI authority cannot.
     let uri = Uri::builder().scheme("http").authority(authority).path_and_query("/").build();
     let endpoint = Endpoint::from(uri.unwrap_or_else(|_| Uri::from_static("http://localhost")))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 const PORT: u16 = 53;
-/// Maximum number of name servers and search domains taken from `resolv.conf`. System resolvers
-/// have similar limits.
+/// Maximum number of name servers taken from `resolv.conf`. System resolvers have a similar limit.
 const SERVERS_MAX: usize = 3;
+/// Maximum number of search domains taken from `resolv.conf`.
 const SUFFIXES_MAX: usize = 6;
-/// Default timeout per server and number of passes over all servers. `resolv.conf` can override
-/// them, up to 30 s and 5 passes.
+/// Default time to wait for one name server's response. `resolv.conf` can set it to at most 30 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Default number of passes over all name servers. `resolv.conf` can set it to at most 5.
 const ATTEMPTS: u32 = 2;
 /// Maximum size of a UDP response, in bytes. Longer responses use TCP.
 const DATAGRAM_MAX: usize = 4096;

@@ -26,7 +26,8 @@ pub enum Error {
     NoLeader,
     /// The watch was canceled by the server.
     WatchCanceled(String),
-    /// No member has reached the revision that an ordered client has already seen.
+    /// An `Ordered` client, whose reads never go back in time, found no member that has reached the
+    /// highest revision it has already seen.
     NoGreaterRevision,
 }
 

@@ -92,7 +92,8 @@ async fn exchange(
 ) -> Result<Response, String> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(format_error)?;
-    // Queue the request first, so that it receives an early connection error such as a TLS alert.
+    // Queue the request before the connection task starts, so that an early connection error, such
+    // as a TLS alert, is reported as the request's error.
     let response = sender.send_request(request);
     // The task exits when the response is complete or dropped.
     tokio::spawn(connection);

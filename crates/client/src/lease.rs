@@ -22,8 +22,9 @@ const RECONNECT_WAIT: Duration = Duration::from_millis(500);
 /// unknown (clientv3's `firstKeepAliveTimeout`).
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns whether a new stream, possibly to another member, may succeed. This includes `Unknown`,
-/// because `not a primary lessor` has no code of its own.
+/// Returns whether a lease renewal that failed with `e` may succeed on a new stream, possibly to
+/// another member. gRPC code `Unknown` counts, because the server returns `not a primary lessor`
+/// with that code.
 fn is_transient(client: &Client, e: &Error) -> bool {
     client.can_avoid_learner(e)
         || matches!(
@@ -95,7 +96,8 @@ pub struct KeepAlive {
     timeout: Duration,
     /// Earliest time at which the lease can expire.
     valid_until: Option<Instant>,
-    /// The client's login count when the stream was opened.
+    /// Number of logins that the client had made when the stream was opened. If the stream's auth
+    /// token is rejected, a higher count shows that another task has already replaced the token.
     logins: u64,
 }
 
@@ -124,8 +126,10 @@ impl KeepAlive {
                     self.valid_until = Some(sent + ttl);
                     return Ok(Some(response));
                 }
-                // As in clientv3, keep retrying while the lease is valid, because another member
-                // may renew it. This one may be a learner.
+                // A non-transient error is returned only if the lease's expiry is unknown or no
+                // member could succeed. Otherwise keep retrying while the lease is valid, as
+                // clientv3 does, because the failing member may be a learner and another may renew
+                // the lease.
                 Some(Err(e))
                     if !is_transient(&self.client, &e)
                         && (self.valid_until.is_none() || self.is_final(&e)) =>

@@ -1,7 +1,8 @@
 //! One `Client` method for each RPC of the v3 API.
 //!
-//! Only reads are repeatable. This is clientv3's list (`client/v3/retry.go`) without its writes,
-//! because a repeated lease grant, for example, leaks a lease.
+//! Only reads are marked repeatable, that is, safe to resend when an attempt's outcome is unknown.
+//! clientv3 (`client/v3/retry.go`) also resends some writes, but a repeated lease grant, for
+//! example, leaks a lease.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -146,7 +147,7 @@ impl Client {
         self.unary(Method { path: "/etcdserverpb.Maintenance/Alarm", repeatable }, request).await
     }
 
-    /// Reads keys as a stream of chunks.
+    /// Reads a key range, which the server returns as a stream of partial range responses.
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.

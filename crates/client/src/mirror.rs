@@ -92,8 +92,8 @@ impl Mirror {
         let Page::Next(key, limit) = &self.page else { return Ok(None) };
         let (key, limit) = (key.clone(), *limit);
         if self.revision == 0 {
-            // Any read returns the current revision. Read the prefix itself, because the user may
-            // have no other permission.
+            // Read one key only to learn the store's current revision. Use the prefix as that key,
+            // because the user may not be permitted to read outside it.
             let readable = if self.prefix.is_empty() {
                 Bytes::from_static(b"foo")
             } else {

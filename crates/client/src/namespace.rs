@@ -119,7 +119,7 @@ impl Namespace {
         self.unprefix_all(&mut response.kvs);
     }
 
-    /// Strips the prefix from the keys in one chunk of a streamed range.
+    /// Strips the namespace prefix from the keys in one message of a `RangeStream` response.
     pub fn unprefix_range_stream(&self, response: &mut pb::RangeStreamResponse) {
         response.range_response.iter_mut().for_each(|chunk| self.unprefix_range(chunk));
     }

@@ -342,8 +342,9 @@ impl Updates {
         }
     }
 
-    /// Reads all endpoints and starts a watch. Only the first read is serializable, because a
-    /// lagging member could undo updates that were already reported.
+    /// Reads all endpoints and watches for later changes. The initial read is serializable. Later
+    /// ones are linearizable, because stale data from a lagging member could undo updates that were
+    /// already reported.
     async fn read_all(&mut self) -> Result<Vec<Update>, Error> {
         let (found, revision) = self.naming.read(!self.initialized).await?;
         let request = pb::WatchCreateRequest {

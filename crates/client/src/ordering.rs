@@ -9,9 +9,9 @@ use pb::request_op::Request;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Number of attempts per endpoint before concluding that all members are stale. clientv3's
-/// `NewOrderViolationSwitchEndpointClosure` counts across all calls, whereas this limit is per
-/// call.
+/// Number of attempts per endpoint after which a read concludes that no member has reached the
+/// highest revision seen. The count is per call, whereas clientv3's
+/// `NewOrderViolationSwitchEndpointClosure` counts across all calls.
 const ROUNDS_MAX: usize = 5;
 
 /// A client whose reads never return an older revision than earlier reads. Clones share the highest
@@ -70,7 +70,8 @@ impl Ordered {
         Err(Error::NoGreaterRevision)
     }
 
-    /// Executes a transaction. One that may write is never resent, because it always runs at the
+    /// Executes a transaction. A read-only transaction is resent if its response is older than the
+    /// highest revision seen. One that may write is never resent, because it always runs at the
     /// latest revision.
     ///
     /// # Errors
@@ -111,7 +112,8 @@ mod tests {
         let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
         let take = |revision| seen.observe(seen.get(), Some(&header(revision)));
         assert_eq!([5, 5, 4, 7, 6, 7].map(take), [true, true, false, true, false, true]);
-        // A request sent before the newer response arrived may return an older revision.
+        // Revision 4 is accepted although 7 has been seen, because the highest revision seen was 3
+        // when its request was sent.
         assert!(seen.observe(3, Some(&header(4))));
     }
 }

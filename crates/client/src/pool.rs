@@ -23,8 +23,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Initial and maximum reconnect backoff. clientv3's dialer also waits at most 3 s.
+/// Delay before redialing an endpoint after its first failure. It doubles with each further
+/// failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// Maximum delay before redialing an endpoint. clientv3's dialer also waits at most 3 s.
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// Time to wait for one endpoint to connect before also dialing the next (RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(250);
@@ -234,8 +236,8 @@ impl Slot {
         let since = match &state.phase {
             Phase::Up(conn) if !conn.is_lost() => return Readiness::Ready(conn.clone()),
             Phase::Down { until } if *until > now => return Readiness::BackingOff(*until),
-            // A task that finished without updating the phase was dropped with its runtime, so dial
-            // again in that case.
+            // Keep waiting only if the dial task is still running. A task that finished without
+            // leaving `Dialing` was dropped with its tokio runtime, so the next arm dials again.
             Phase::Dialing { since, task } if !task.is_finished() => *since,
             _ => {
                 let timeout = attempt_timeout(&setup.config, state.has_timed_out);
@@ -249,7 +251,8 @@ impl Slot {
                 now
             }
         };
-        // An endpoint that failed before gets no head start over the others.
+        // Give the dial `HEAD_START` to finish before other endpoints are tried, unless this
+        // endpoint's previous dial failed.
         Readiness::Connecting(if state.failure.is_none() { since + HEAD_START } else { now })
     }
 

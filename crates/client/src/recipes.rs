@@ -96,9 +96,9 @@ async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePos
         .map(QueuePosition::from_response)
 }
 
-/// Waits until the session's key, created at `revision`, is the oldest below the name, and returns
-/// the revision of the read that confirmed it. Returns `None` as soon as that key is deleted, even
-/// if it has been created again.
+/// Waits until the session's key, created at `revision`, is the oldest in the queue of the lock or
+/// election `name`, and returns the revision of the read that confirmed it. Returns `None` as soon
+/// as that key is deleted, even if it has been created again.
 async fn wait_until_first(
     session: &Session,
     name: &str,
@@ -108,7 +108,8 @@ async fn wait_until_first(
     let older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
     loop {
         let older = client.range(older.clone()).await?;
-        // Read second, because the key must still exist at a time when no older one does.
+        // Read the session's own key after the older waiters' keys. The lock or election is won
+        // only if that key still exists at a time when no older one does.
         let own = client.range(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
         if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
             return Ok(None);
@@ -249,7 +250,8 @@ impl<'a> Mutex<'a> {
 pub struct Election<'a> {
     session: &'a Session,
     name: String,
-    /// The revision at which the leader's key was created.
+    /// Create revision of this candidate's key once it is elected, or `NO_REVISION` before that and
+    /// after it resigns.
     elected: AtomicI64,
 }
 

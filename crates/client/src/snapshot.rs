@@ -12,8 +12,8 @@ use std::path::Path;
 
 /// Size of the SHA-256 checksum at the end of the stream, in bytes.
 const CHECKSUM_BYTES: u64 = 32;
-/// Every database size is a multiple of this, so the total size shows whether a checksum is
-/// appended.
+/// Every database size is a multiple of this many bytes, so a snapshot ends with a checksum only if
+/// its size exceeds such a multiple by `CHECKSUM_BYTES`.
 const SECTOR_BYTES: u64 = 512;
 
 /// Size and storage version of a downloaded database snapshot.

@@ -83,9 +83,9 @@ pub fn is_unsent(status: &Status) -> bool {
     })
 }
 
-/// Returns whether the server did not process the stream, because it refused the stream or sent a
-/// GOAWAY with a lower last stream ID (RFC 9113, section 8.7). Other streams fail with a closed
-/// connection instead.
+/// Returns whether the server did not process the request, because it refused the HTTP/2 stream or
+/// sent a GOAWAY whose last stream ID is below this stream's (RFC 9113, section 8.7). A stream that
+/// the server may have processed fails with a closed connection instead.
 fn is_refused(error: &h2::Error) -> bool {
     error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
 }

@@ -92,11 +92,13 @@ pub struct Stm {
 struct Run {
     reads: Reads,
     writes: BTreeMap<Bytes, Write>,
-    /// Values prefetched by the previous, failed commit, all at one revision.
+    /// Values that the previous attempt's commit read back when it hit a conflict, all at one
+    /// revision. They save the retry from reading those keys again.
     fetched: Reads,
     /// Revision at which all reads are made, set by the first read.
     pinned: Option<i64>,
-    /// Whether the pinned revision was compacted, which makes further reads impossible.
+    /// Whether the revision at which this attempt reads (`pinned`) was compacted. Further reads are
+    /// then impossible, so the transaction restarts.
     compacted: bool,
     /// Set if the previous attempt's revision was compacted. The first read then bypasses caches
     /// such as a leasing proxy, which could return the same old revision again.
@@ -220,11 +222,12 @@ impl Stm {
         Ok(())
     }
 
-    /// Adds `keys` to the read set. Returns `false` if a concurrent read pinned a different
-    /// revision first, so the keys must be read again.
+    /// Reads `keys` and adds them to the read set. Returns `false`, so that the caller retries, if
+    /// a concurrent read has meanwhile fixed a different revision for all reads of this attempt.
     async fn try_fetch(&self, keys: &[Bytes]) -> Result<bool, Error> {
         let reads = match self.read_keys(keys).await {
-            // Compaction only affects an attempt with a pinned revision.
+            // The revision at which this attempt reads was compacted. Flag the attempt, so that
+            // `transact_with` restarts it.
             Err(e) if e.is(&api::Error::Compacted) && self.pinned().is_some() => {
                 self.run.lock().compacted = true;
                 return Err(e);
@@ -295,8 +298,8 @@ impl Stm {
 
     /// Reads keys in one request, at the pinned revision if there is one.
     async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<Read>, Error> {
-        // The read that pins the revision is linearizable. Later reads name that revision, so any
-        // member can serve them.
+        // If all reads must see one revision, the first read is linearizable and determines that
+        // revision. Later reads request it explicitly, so they can be serializable.
         let serializable = self.pinned().is_some() || !self.pins_revision();
         match self.send_reads(keys, serializable).await {
             // The member lags behind the pinned revision. A linearizable read waits until it has
@@ -310,7 +313,8 @@ impl Stm {
 
     async fn send_reads(&self, keys: &[Bytes], serializable: bool) -> Result<Vec<Read>, Error> {
         let revision = self.pinned().unwrap_or(0);
-        // Request the key as a one-key range, because leasing caches do not serve ranges.
+        // To bypass a leasing proxy's cache, request each key as the range `[key, key + "\0")`,
+        // because that cache serves only single-key reads.
         let is_range = revision == 0 && self.run.lock().bypass_cache;
         let end =
             |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
@@ -367,8 +371,8 @@ impl Stm {
         if response.succeeded {
             return Ok(CommitOutcome::Committed(revision));
         }
-        // Without a pinned revision, the retry should read current values instead of prefetched
-        // ones.
+        // At isolation levels that do not read at one fixed revision, discard the values that the
+        // failed commit read back, so that the retry reads current ones.
         if !self.pins_revision() {
             return Ok(CommitOutcome::Conflict(BTreeMap::new()));
         }

@@ -45,8 +45,9 @@ impl TokenSource {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the number of tokens fetched so far. A rejected call logs in only if this has not
-    /// changed since the call was sent.
+    /// Returns the number of tokens fetched so far. A call whose token was rejected logs in only if
+    /// this count has not changed since the call was sent, because otherwise a newer token already
+    /// exists.
     pub fn logins(&self) -> u64 {
         self.logins.load(Ordering::Acquire)
     }

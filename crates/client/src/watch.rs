@@ -27,7 +27,8 @@ pub struct Watch {
     stream: Option<(mpsc::Sender<pb::WatchRequest>, Stream<pb::WatchResponse>)>,
     /// Fragments received so far of an incomplete response on the current stream.
     partial: Option<pb::WatchResponse>,
-    /// The client's login count when the stream was opened.
+    /// Number of logins that the client had made when the stream was opened. If the stream's auth
+    /// token is rejected, a higher count shows that another task has already replaced the token.
     logins: u64,
     canceled: bool,
 }

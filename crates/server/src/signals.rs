@@ -1,5 +1,5 @@
-//! Signal handling that matches the Go runtime. The runtime takes over SIGTERM and SIGINT once the
-//! member is serving.
+//! Signal handling that matches that of a Go program. Once the member is serving, this crate's
+//! `runtime` module handles SIGTERM and SIGINT with a graceful shutdown.
 
 use rustix::process::Signal;
 use std::io;
@@ -27,8 +27,8 @@ const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
 /// ignored, as in Go's runtime (`sysSigaction`).
 const LAST: i32 = 64;
 
-/// Whether SIGTERM and SIGINT still exit immediately, because the runtime has not installed its
-/// handlers yet.
+/// Whether SIGTERM and SIGINT make a process that runs as PID 1 exit immediately. True until
+/// `enable_graceful_shutdown` is called.
 static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
     LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
@@ -38,7 +38,7 @@ static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
 /// Fails if the OS rejects a handler.
 pub fn install() -> io::Result<()> {
     for signal in IGNORED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
-        // The flag is never read, so this handler ignores the signal.
+        // Ignore the signal by installing a handler that only sets a flag that is never read.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
             Err(e) if signal == LAST && e.kind() == io::ErrorKind::InvalidInput => {}
             outcome => outcome.map(drop)?,

@@ -281,8 +281,8 @@ impl Pool {
                 let token = pool.token.borrow().clone();
                 match Channel::dial(&pool.target, &address, token.as_deref()).await {
                     Ok(mut channel) => match channel.set_token(pool.token.borrow().as_deref()) {
-                        // The token was set again, because a worker may have logged in during the
-                        // dial.
+                        // `set_token` above refreshed the auth token, because another worker may
+                        // have logged in during the dial.
                         Ok(()) => return pool.add(channel),
                         Err(failure) => {
                             pool.dial_errors.borrow_mut().insert(address.clone(), failure)

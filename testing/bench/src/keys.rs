@@ -17,7 +17,8 @@ pub struct KeyEncoder {
 }
 
 impl KeyEncoder {
-    /// Creates an encoder that leaves stale bytes in its buffer, like etcd's `benchmark` tool.
+    /// Creates an encoder that does not clear its buffer between keys, so a key keeps the trailing
+    /// bytes of an earlier, longer varint. This reproduces the keys of etcd's `benchmark` tool.
     pub fn reusing(size: usize) -> KeyEncoder {
         KeyEncoder { buffer: vec![0; size.max(1)], reuse: true }
     }

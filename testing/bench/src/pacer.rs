@@ -19,8 +19,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Maximum number of permits released per tick. After a long delay, the rest are released on later
-/// ticks.
+/// Maximum number of overdue open-loop requests that the pacer releases per timer wakeup. A larger
+/// backlog is released over the following wakeups.
 const GRANT_MAX: u64 = 1 << 16;
 /// Interval for checking, at the end of a run, whether all due requests have been sent.
 const BACKLOG_CHECK: Duration = Duration::from_millis(1);
@@ -69,8 +69,8 @@ pub struct Pacer {
 impl Pacer {
     /// Creates a pacer whose first request is due at `start`.
     pub fn new(pace: Pace, start: Instant) -> Pacer {
-        // The token bucket starts full, as with Go's `rate.NewLimiter`. The first tick adds its
-        // last token.
+        // The token bucket starts full, as with Go's `rate.NewLimiter`. Start one token short of
+        // `burst`, because `tick` adds a token immediately.
         let granted =
             if let Pace::TokenBucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
         let permits = Semaphore::new(granted as usize);

@@ -153,7 +153,8 @@ struct ThreadOutcome {
     end: Instant,
     cpu_before: Duration,
     cpu_after: Duration,
-    /// Server resource usage at the start of the run. Only one thread reads it.
+    /// Server resource usage at the start of the run. Only one load thread samples it, so it is
+    /// `None` for the others.
     servers_before: Option<Usage>,
 }
 

@@ -233,7 +233,8 @@ impl Distribution {
     }
 
     fn at(&self, index: u64) -> f64 {
-        // If every entry holds exactly one sample, index directly.
+        // If every (latency, count) pair has a count of 1, the sample's rank is its position in
+        // `sorted`.
         if self.sorted.len() as u64 == self.len {
             return usize::try_from(index)
                 .ok()

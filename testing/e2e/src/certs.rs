@@ -158,7 +158,8 @@ impl TestCa {
 }
 
 impl CertPair {
-    /// Returns the flags `--<cert>=<certificate path>` and `--<key>=<key path>`.
+    /// Returns two command-line flags that pass this certificate and its private key to a program.
+    /// `cert` and `key` are the flag names, for example `cert-file` and `key-file`.
     pub fn flags(&self, cert: &str, key: &str) -> [String; 2] {
         [format!("--{cert}={}", self.cert.display()), format!("--{key}={}", self.key.display())]
     }

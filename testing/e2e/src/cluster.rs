@@ -37,8 +37,9 @@ pub fn plan(binary: &Path, dir: &Path, count: usize) -> Vec<Launch> {
     plan_with(&vec![binary.to_owned(); count], dir, |_, launch| launch)
 }
 
-/// Like [`plan`], but takes a binary per member and lets `configure` change each member's
-/// addresses.
+/// Returns a launch configuration for each member of a new cluster, one per entry of `binaries`.
+/// `configure` receives each member's index and configuration and may change its addresses or
+/// flags.
 pub fn plan_with(
     binaries: &[PathBuf],
     dir: &Path,
@@ -209,7 +210,7 @@ impl TestCluster {
         self.running[n].as_ref().unwrap_or_else(|| panic!("member {n} is not running"))
     }
 
-    /// Kills a member.
+    /// Kills the process of member `n` without a graceful shutdown.
     pub fn kill(&mut self, n: usize) {
         self.take_server(n).kill();
     }
@@ -382,8 +383,8 @@ impl TestCluster {
         via: usize,
         is_learner: bool,
     ) -> pb::MemberAddResponse {
-        // Use a fresh URL, because member IDs are derived from the URL and the current second, and
-        // a removed ID cannot be reused.
+        // Give the new member an unused peer URL, because etcd derives the member ID from the URL
+        // and the current time in seconds, and rejects the ID of a previously removed member.
         let url = format!("http://127.0.0.1:{}", free_port());
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner };
         let added: pb::MemberAddResponse =
@@ -493,7 +494,8 @@ impl TestCluster {
         }
     }
 
-    /// Like [`TestCluster::leader`], but considers only the given members.
+    /// Waits until the members in `indexes` agree on a term and on a leader among themselves, and
+    /// returns the leader's index.
     pub async fn leader_among(&self, indexes: &[usize]) -> usize {
         let deadline = Instant::now() + CLUSTER_TIMEOUT;
         loop {
@@ -567,7 +569,8 @@ impl TestCluster {
             let hash: Result<pb::HashKvResponse, Status> =
                 self.retrying(n).unary(request::HASH_KV, &request::hash_kv(revision)).await;
             let hash = hash.unwrap_or_else(|e| panic!("HashKV failed on member {n}: {e}"));
-            // etcd 3.5 does not report `hash_revision`.
+            // Accept a `hash_revision` of 0, because etcd 3.5 does not set that field of the HashKV
+            // response.
             assert!([0, revision].contains(&hash.hash_revision), "{hash:?}");
             hashes.insert((hash.hash, hash.compact_revision));
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-// Frame types.
+// HTTP/2 frame type codes (RFC 9113 section 6).
 pub const DATA: u8 = 0;
 pub const HEADERS: u8 = 1;
 pub const RST_STREAM: u8 = 3;
@@ -193,8 +193,8 @@ impl RawConnection {
         connection
     }
 
-    /// Sends `bytes`. Errors are ignored, because reading reveals why the server closed the
-    /// connection.
+    /// Sends `bytes` to the server. Write errors are ignored, because if the server closed the
+    /// connection, the frames that the test reads next show why.
     pub fn send(&mut self, bytes: &[u8]) {
         drop(self.0.write_all(bytes));
     }

@@ -25,8 +25,9 @@ use tonic::Status;
 
 /// Number of keys per worker.
 const KEYS: u64 = 12;
-/// A key that is never deleted. Without any live key, HashKV does not filter out compacted
-/// revisions, so the hash would depend on timing.
+/// A key that the workload never deletes, so that the store is never empty. In an empty store,
+/// HashKV does not filter out compacted revisions, so the hash would depend on how far the
+/// background compaction has progressed.
 const ANCHOR: &str = "anchor";
 /// Number of leases that workers attach keys to. They are granted once, with a TTL longer than any
 /// test.
@@ -46,7 +47,8 @@ struct Journal {
     acknowledged: BTreeMap<i64, Write>,
     /// Writes that got no response or an error, and so may or may not have been applied.
     indeterminate: Vec<Write>,
-    /// Highest revision that may be compacted, because everything up to it has been verified.
+    /// Highest revision that the workload may compact. Later revisions must be kept, because their
+    /// events have not yet been read back and verified.
     compactable: i64,
     compacted: i64,
 }
@@ -73,14 +75,15 @@ impl History {
         History { revision: 1, seed, ..History::default() }
     }
 
-    /// Writes the key that is never deleted, grants the leases, and verifies the server. Call once,
-    /// on a fresh server.
+    /// Prepares a fresh server for the workload: grants the workers' leases, writes the `ANCHOR`
+    /// key, and verifies the server against the model. Call once.
     pub async fn init(&mut self, server: &Server) {
         self.init_keys(server).await;
         self.verify(server).await;
     }
 
-    /// Like [`History::init`], but skips verification, for a server of another etcd version.
+    /// Grants the workers' leases and writes the `ANCHOR` key on a fresh server. Unlike `init`,
+    /// this does not verify the server, so it also works with other etcd versions.
     pub async fn init_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         for id in 1..=LEASES {

@@ -13,9 +13,11 @@ const BATCHES: usize = 7;
 const PUTS_PER_BATCH: usize = 100;
 /// Maximum number of measurement attempts. One passing attempt is enough.
 const ROUNDS: usize = 4;
-/// Maximum allowed ratio of the p99 latency to its baseline.
+/// Maximum allowed ratio of the p99 put latency while other clients misbehave to the p99 latency
+/// without them.
 const FACTOR_MAX: u32 = 2;
-/// A p99 latency up to this value always passes, because disk jitter dominates below it.
+/// A p99 put latency up to this value passes regardless of the baseline latency, because disk
+/// jitter dominates such short times.
 const FLOOR: Duration = Duration::from_millis(25);
 
 /// Runs several batches of puts and returns the median of their p99 latencies.
@@ -37,8 +39,8 @@ async fn p99(wire: &Wire) -> Duration {
     results[BATCHES / 2]
 }
 
-/// Asserts that put latency stays within the limit while the clients created by `misbehave` exist,
-/// and returns those clients.
+/// Asserts that the clients created by `misbehave` raise the p99 put latency on `wire` to at most
+/// `FACTOR_MAX` times the baseline, or `FLOOR` if that is higher. Returns those clients.
 ///
 /// A concurrent test can saturate the CPU, so a failed attempt is repeated with a new baseline and
 /// new clients.

@@ -204,7 +204,7 @@ fn observed_revision(operation: &Operation) -> i64 {
     }
 }
 
-/// The effect of an operation on a register.
+/// The effect of an operation on one key, which the checker models as a read/write register.
 #[derive(Clone, Copy, Debug)]
 enum Effect {
     Read(Option<u64>),
@@ -223,7 +223,8 @@ struct Step<'a> {
 
 /// The history of a single key.
 struct Register<'a> {
-    /// Maps each value to its revision, if a response reported it.
+    /// Maps each value of the key to the revision at which it was written, if a response reported
+    /// that revision.
     revisions: BTreeMap<u64, i64>,
     steps: Vec<Step<'a>>,
     /// Maps each value to the earliest return time of an operation that observed it.
@@ -244,8 +245,9 @@ impl<'a> Register<'a> {
         for operation in completed {
             register.add_step(operation, operation.end)?;
         }
-        // Repeat, because an observed compare-and-swap proves that the write of its expected value
-        // also took effect.
+        // Add each write with an unknown outcome whose value was observed, because it must have
+        // taken effect. This needs a loop, because adding a compare-and-swap marks its expected
+        // value as observed too.
         while let Some((at, end)) = register.first_seen(&pending) {
             register.add_step(pending.swap_remove(at), end)?;
             register.unknown_seen += 1;

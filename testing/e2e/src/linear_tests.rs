@@ -8,7 +8,8 @@ fn operation(call: Call, start: u64, end: u64, outcome: Outcome) -> Operation {
     Operation { key: "k".to_owned(), call, start, end, outcome }
 }
 
-/// Returns an acknowledged put whose revision is ten times `value`, for readability.
+/// Returns an acknowledged put of `value` that ran from time `start` to `end`. Its revision is ten
+/// times `value`, so that revisions and values are easy to tell apart.
 fn put(value: u64, start: u64, end: u64) -> Operation {
     operation(Call::Put(value), start, end, Outcome::Written { revision: revision(value) })
 }

@@ -21,7 +21,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// A set of network namespaces. Clients run in the first one.
+/// The network namespaces of one test: a router namespace, where the test's clients run, and
+/// optionally one namespace per member. All are deleted on drop.
 #[derive(Debug)]
 pub struct Net {
     namespaces: Vec<String>,
@@ -76,7 +77,8 @@ impl Net {
         Ok(net)
     }
 
-    /// Creates only the router namespace.
+    /// Creates a network without member namespaces. It has only the router namespace, where the
+    /// test's clients run.
     fn empty() -> Result<Net, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());

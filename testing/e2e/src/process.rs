@@ -569,8 +569,8 @@ pub(crate) fn without_etcd_variables(command: &mut Command) {
 /// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing
 /// connection cannot take a server's port during a restart.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
-/// Distance between the first ports of test processes with consecutive PIDs. It keeps
-/// concurrent test processes in different parts of the range.
+/// Multiplier that turns a test process's PID into its starting offset in `PORTS`. It spreads
+/// processes with consecutive PIDs apart, so that concurrent tests rarely try the same port.
 const PORT_STRIDE: u32 = 6247;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 

@@ -21,7 +21,8 @@ use crate::temp::TempDir;
 use crate::wire::{RPC_TIMEOUT, Stream, Wire};
 use api::pb::etcdserverpb as pb;
 
-/// Response fields for which transcripts record only whether the value is zero.
+/// Response fields whose values differ between correct servers. Transcripts record only whether
+/// each is zero, so that they can be compared.
 const VOLATILE_FIELDS: [&str; 5] =
     ["raft_term", "raft_index", "raft_applied_index", "db_size", "db_size_in_use"];
 /// Maximum number of bytes printed for each response in a mismatch report.
@@ -88,8 +89,9 @@ impl ScriptSession {
         }
     }
 
-    /// Replaces the decimal and hexadecimal forms of `id` with `name` in later transcript entries.
-    /// IDs up to 2^32 are not replaced.
+    /// Replaces `id` with the placeholder `name` (plus `-HEX` for its hexadecimal form) in later
+    /// transcript entries, because IDs differ between servers. IDs up to 2^32 are kept, because
+    /// they could match unrelated numbers.
     pub fn alias_id(&mut self, id: u64, name: &str) {
         if id > 1 << 32 {
             self.alias(id.to_string(), name);
@@ -97,7 +99,8 @@ impl ScriptSession {
         }
     }
 
-    /// Like [`ScriptSession::alias_id`], but for a lease ID.
+    /// Replaces lease ID `id` with the placeholder `name` in later transcript entries, because each
+    /// server assigns different lease IDs.
     pub fn alias_lease(&mut self, id: i64, name: &str) {
         self.alias_id(id.cast_unsigned(), name);
     }
@@ -182,7 +185,8 @@ impl ScriptSession {
         for (from, to) in &self.aliases {
             text = text.replace(from, to);
         }
-        // Go's protobuf text format deliberately varies between one and two spaces.
+        // Collapse the double space in alarm descriptions, because Go's protobuf text format
+        // deliberately varies between one and two spaces between fields.
         text = text.replace("  alarm:", " alarm:");
         for field in VOLATILE_FIELDS.iter().chain(ignored_fields) {
             text = mask_number(&text, field);
@@ -288,8 +292,9 @@ where
     start_proxy_and_run(session, proxy, &server.client_address(), flags, script).await
 }
 
-/// Flag that keeps the leader stable on a slow machine, because a leader change would alter the
-/// responses. It also raises the minimum lease TTL.
+/// Server flag that lengthens the election timeout, so that a slow machine causes no leader change
+/// that would alter the recorded responses. It also raises the minimum lease TTL, which etcd
+/// derives from the election timeout.
 pub const STABLE_LEADER_FLAG: &str = "--election-timeout=5000";
 
 /// Like [`run_script_via_proxy`], but with an oxetcd proxy that spreads requests over three oxetcd

@@ -85,7 +85,8 @@ pub struct Record {
     pub operations: Vec<Operation>,
     /// Number of occurrences of each error.
     pub errors: BTreeMap<String, u64>,
-    /// The time and raft term of each call to [`Recorder::mark`].
+    /// Boundaries of the test phases: the time (nanoseconds since the workload started) and raft
+    /// term of each call to `Recorder::mark`.
     marks: Vec<(u64, u64)>,
 }
 

@@ -1,5 +1,5 @@
-//! Seeded random numbers (SplitMix64), so that the same seed sends the same requests to both
-//! servers.
+//! Seeded random numbers (SplitMix64), so that a randomized test can send the same requests to Go
+//! etcd and to oxetcd.
 
 /// A small pseudorandom number generator. It is not cryptographically secure.
 #[derive(Clone, Debug)]

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Family {
     /// The metric type: `counter`, `gauge`, `histogram` or `summary`.
     pub kind: String,
-    /// The distinct label sets, without `le` and `quantile`. Labels with deterministic values
-    /// include the value, and others only the name.
+    /// The distinct label sets of the family's samples, without `le` and `quantile`. Labels in
+    /// `DETERMINISTIC_LABELS` appear as `name=value`. Other labels appear by name only, because
+    /// their values differ between servers.
     pub labels: BTreeSet<String>,
     /// Histogram bucket bounds and summary quantiles, in a normalized number format.
     pub bounds: BTreeSet<String>,

@@ -51,7 +51,8 @@ impl Reply {
 pub struct StreamingReply {
     pub head: Reply,
     reader: BufReader<TcpStream>,
-    /// Bytes remaining in the current chunk, or `None` if the body does not use chunked encoding.
+    /// `Some` if the body uses HTTP chunked transfer encoding, otherwise `None`. The number is the
+    /// unread size of the current chunk, which is always 0 because chunks are read whole.
     chunk: Option<usize>,
     ended: bool,
 }
@@ -145,8 +146,8 @@ impl StreamingReply {
     }
 
     /// Reads until `count` body lines have arrived or the body ends, and returns all lines read.
-    /// Nothing is buffered between calls, so lines that may share a chunk must be requested
-    /// together.
+    /// That can be more than `count`, because one read may deliver several lines and none are kept
+    /// for the next call.
     pub fn lines(&mut self, count: usize) -> Vec<String> {
         let mut buffer = Vec::new();
         while buffer.iter().filter(|byte| **byte == b'\n').count() < count {

@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-/// Fixed memory allowance per input for the fixtures, such as a simulated disk, member or store.
-/// `BYTES_PER_BYTE` times the input size is added to it.
+/// Base memory limit for running one fuzz input, in bytes. It covers the target's fixtures, such as
+/// a simulated disk, member or store. The full limit adds `BYTES_PER_BYTE` for each input byte.
 const FIXTURE_BYTES: usize = 48 << 20;
+/// Bytes of memory that a fuzz target may allocate for each input byte, on top of `FIXTURE_BYTES`.
 const BYTES_PER_BYTE: usize = 256;
 /// An input that runs longer than this counts as a hang. It is far above the slowest normal input
 /// on a busy machine.
@@ -120,7 +121,8 @@ impl Runner {
     }
 }
 
-/// Formats up to 8 KiB of `input` as hex. Longer inputs can be reproduced from the seed and round.
+/// Formats up to 8 KiB of a failing fuzz input as hex, for the failure report. A longer input can
+/// be regenerated from the random seed and round number.
 fn hex(input: &[u8]) -> String {
     let digits: String = input.iter().take(8192).map(|b| format!("{b:02x}")).collect();
     format!("{} bytes {digits}", input.len())
@@ -139,8 +141,8 @@ impl Watchdog {
                     Ok(next) => last = next,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => {
-                        // Report through the panic hook, because stdout may be redirected to
-                        // `/dev/null`.
+                        // Report the hang by panicking. The panic hook writes to a log file,
+                        // whereas stdout and stderr may be redirected to `/dev/null`.
                         let _ = catch_unwind(|| {
                             panic!(
                                 "{}: input did not finish within {HANG_TIMEOUT:?}: {}",

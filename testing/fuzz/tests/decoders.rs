@@ -38,9 +38,9 @@ const DECODER_PREFIXES: [&str; 14] = [
 const RAW_INPUT_TYPES: [&str; 8] =
     ["[u8]", "str", "Bytes", "Path", "OsString", "BufRead", "Read", "Incoming"];
 
-/// Library calls that decode input, in addition to prost's `Type::decode`: JSON, YAML, DNS,
-/// hexadecimal numbers, gzip, base64, certificates with their extensions and keys, and password
-/// hashes.
+/// Source snippets that mark a function as a decoder that needs a fuzz target. They are library
+/// calls that parse JSON, YAML, DNS, hexadecimal numbers, gzip, base64, certificates, keys or
+/// password hashes. prost's `Type::decode` is detected separately.
 const LIBRARIES: [&str; 14] = [
     "serde_json::from_",
     "serde_json::Deserializer::from_",
@@ -228,7 +228,8 @@ fn scan_detects_decoders_by_name_signature_and_calls() {
     assert_eq!(source.decoders(), BTreeSet::from(expected));
 }
 
-/// Files that the scan skips: tests, and modules that only expose decoders to this crate.
+/// File names that the search for unfuzzed decoders skips: tests, and the modules that only
+/// re-export decoders for the fuzz targets.
 const SKIPPED_FILES: [&str; 2] = ["tests.rs", "decoders.rs"];
 
 fn root() -> PathBuf {

@@ -321,8 +321,9 @@ impl Model {
         self.leases.keys().copied().collect()
     }
 
-    /// Returns whether the model can predict HashKV at `revision`. If no key existed then, the hash
-    /// depends on the progress of compaction.
+    /// Returns whether the model can predict HashKV at `revision`: it must be after the last
+    /// compaction, and some key must have existed then. With no keys, the hash depends on how far
+    /// compaction has progressed.
     pub fn has_hash_at(&self, revision: i64) -> bool {
         revision > self.compacted && !self.at(revision).is_empty()
     }

@@ -194,8 +194,8 @@ impl Generator<'_> {
 
     fn value(&mut self) -> Bytes {
         let size = match self.rng.below(100) {
-            // The largest values, together with another event, exceed the size limit of one watch
-            // response.
+            // Use 600 kB values occasionally, so that a watch response with several events exceeds
+            // the size limit and must be fragmented.
             0 if self.big_values => {
                 if self.fork_rng().one_in(8) {
                     600_000

@@ -17,24 +17,26 @@ use std::sync::Arc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, StreamId};
 use store::{Applied, Change};
 
-/// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill
-/// it.
+/// Number of slots in a watch stream's outbox, the queue of responses that its client has not read
+/// yet. Smaller than in production, so that a short run can fill it.
 pub const OUTBOX_MAX: usize = 128;
 /// Capacity of a stream's response channel. As in the runtime, it has spare slots beyond
 /// `OUTBOX_MAX` for responses to client requests.
 const CHANNEL_CAPACITY: usize = OUTBOX_MAX + 64;
-/// Maximum interval between hub ticks in the liveness phase, in milliseconds.
+/// Maximum interval between clock ticks of the watch hub in the final, fault-free phase of a run,
+/// in milliseconds. A periodic progress notification may be this late.
 const MAX_TICK_INTERVAL_MS: u64 = 2000;
 /// Maximum number of watchers per client.
 const WATCHERS_MAX: usize = 6;
 
-/// The model's decision on a create request, at the time when the hub handled it.
+/// The model's permission check for a watch create request, and the auth state when the watch hub
+/// handled the request.
 struct Authorization {
     expected: Result<(), api::Error>,
     auth: Rc<Auth>,
 }
 
-/// A member's published state.
+/// The applied state that a member currently serves reads from, with the matching reference model.
 pub struct PublishedState {
     pub applied: Arc<Applied>,
     /// The model of `applied`, or `None` in simulations without auth.
@@ -61,7 +63,8 @@ pub struct Client {
     requests: VecDeque<Input<()>>,
     /// Responses in flight to the client. Each slot holds one response or one burst of responses.
     responses: VecDeque<Vec<pb::WatchResponse>>,
-    /// Number of responses in each outbox slot that the hub still considers occupied.
+    /// Number of responses in each batch sent to the client for which the watch hub has not yet
+    /// received flow-control credit.
     outstanding: VecDeque<usize>,
     /// Create requests that await a response, in the order sent, each with the member's published
     /// revision at that time.
@@ -71,10 +74,11 @@ pub struct Client {
     watchers: BTreeMap<i64, Watcher>,
     /// Watch IDs with a cancel request that awaits a response.
     canceling: Vec<i64>,
-    /// State of the liveness phase's progress request: `None` if not sent, otherwise whether the
-    /// response has arrived.
+    /// State of the watch progress request that `Streams::drain` sends at the end of a run: `None`
+    /// if not sent, otherwise whether the response has arrived.
     progress: Option<bool>,
-    /// IDs of watchers canceled by the server. These IDs remain reserved.
+    /// IDs of watchers that the server canceled because of a compaction. They cannot be reused
+    /// until the client also cancels them.
     ended: BTreeSet<i64>,
     /// The client reads its responses with probability `1 / slowness` at each opportunity.
     slowness: u64,
@@ -99,8 +103,8 @@ pub struct Streams {
     subscribed: bool,
     /// The member's published revision. Writes up to it may have returned to their clients.
     revision: i64,
-    /// An update that the applier has published but not yet passed to the feed. Watch requests can
-    /// overtake it.
+    /// Changes that are already visible to readers but not yet sent to the watch hub. Holding them
+    /// here lets watch requests reach the hub first.
     unsent: Option<Update>,
     /// Set when the hub sent an event that the model does not allow its client to read.
     leak: Option<String>,
@@ -113,15 +117,16 @@ pub struct Streams {
     next_stream: u64,
     pub want_prev: Option<bool>,
     progress_interval_ms: u64,
-    /// Number of outbox slots whose credit is withheld from the hub, to simulate a smaller outbox
-    /// until [`Streams::drain`].
+    /// Number of slots in each stream's response queue that are reported to the watch hub as
+    /// occupied even after the client has read them. This simulates a queue smaller than
+    /// `OUTBOX_MAX` until [`Streams::drain`].
     withheld: usize,
     pub delivered: u64,
     /// Number of response fragments received.
     pub fragments: u64,
     /// Number of progress notifications received.
     pub progress_notifications: u64,
-    /// Number of bursts that filled the last slot of an outbox.
+    /// Number of times a batch of events took the last free slot of a stream's response queue.
     pub full_outboxes: u64,
     /// Number of watches created with each option in [`WATCH_OPTIONS`].
     pub option_counts: [u64; WATCH_OPTIONS.len()],
@@ -149,8 +154,8 @@ impl Streams {
         self.clients.iter().map(Client::watchers).sum()
     }
 
-    /// Creates a hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the
-    /// number of slots that a client may leave unread before its watchers fall behind.
+    /// Creates a watch hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the
+    /// number of response batches that a client may leave unread before its watchers fall behind.
     pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
@@ -264,7 +269,8 @@ impl Streams {
 
     // ---- Input from the applier ----
 
-    /// Records that the member has published `applied`. The changes reach the feed later.
+    /// Records that the member has made `applied` visible to readers. Its `changes` are sent to the
+    /// watch hub later, so that watch requests can overtake them.
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
         self.send_update();
         self.revision = applied.revision();
@@ -407,8 +413,8 @@ impl Streams {
 
     /// Closes the client's stream without a final response, and reconnects the client.
     fn disconnect(&mut self, at: usize) {
-        // `Close` goes through the inbox like any input. It ignores the capacity here, because the
-        // runtime would wait for a free slot.
+        // `Close` is queued for the watch hub like any input, but even if the inbox is full,
+        // because the production runtime would wait for a free slot instead of dropping it.
         self.inbox.push_back(Input::Close(self.clients[at].stream));
         self.connect(at);
     }
@@ -523,8 +529,8 @@ impl Streams {
         let client = &mut self.clients[at];
         let id = response.watch_id;
         if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
-            // Watching again must be refused too, unless the permission has been granted again
-            // since.
+            // The watcher was canceled because its user lost read permission. Recreate it to check
+            // that the new request is denied too, unless the permission has been granted again.
             let watcher = client
                 .watchers
                 .remove(&id)
@@ -574,8 +580,8 @@ impl Streams {
         for at in 0..self.clients.len() {
             self.request_progress(at, model);
         }
-        // Loop because the hub receives credit only in the next `pump`, and may then send more
-        // (found by seed 13079).
+        // Loop because the watch hub learns only in the next `pump` that clients have read their
+        // responses, and may then send more (found by seed 13079).
         loop {
             self.pump(usize::MAX, now_ms, state);
             for at in 0..self.clients.len() {

@@ -28,8 +28,9 @@ pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
             let run_report = run_with_crash(seed, steps, Some(at), mode, false).map_err(|e| {
                 format!("crash at disk operation {at} of {operations}, {mode:?}: {e}")
             })?;
-            // Expect two crashes: the injected one and the one that ends every run. They coincide
-            // at one operation per mode.
+            // Expect two crashes: the injected one and the one that ends every run. One run per
+            // crash mode may count only one, because its injected crash falls on the same disk
+            // operation as the final crash.
             uncrashed += usize::from(run_report.crashes < 2);
             if uncrashed > MODES.len() {
                 return Err(format!("no crash at disk operation {at} of {operations}, {mode:?}"));

@@ -49,7 +49,8 @@ pub struct Observation<'a> {
     pub timeout_ms: u64,
 }
 
-/// Maximum number of rejected executions to describe in an error.
+/// Maximum number of rejected candidate executions that `find_execution` describes when none
+/// matches the member's state.
 const REASONS_MAX: usize = 4;
 
 struct Search<'a> {
@@ -59,7 +60,8 @@ struct Search<'a> {
     reasons: Vec<String>,
 }
 
-/// The state of a partial candidate execution.
+/// One candidate explanation of the member's behavior: the model state after assuming that each
+/// operation so far was either applied or rejected.
 #[derive(Clone)]
 struct Execution {
     model: Model,
@@ -119,7 +121,8 @@ impl Search<'_> {
         }
     }
 
-    /// Extends the execution, assuming that the operation was applied.
+    /// Applies `pending` to the candidate execution's model. Fails if the result contradicts the
+    /// observed response or published events.
     fn applied(&self, mut execution: Execution, pending: &PendingOp) -> Result<Execution, String> {
         let before = execution.model.revision;
         let outcome = execution.model.apply(&pending.op);
@@ -169,8 +172,8 @@ impl Search<'_> {
         }
     }
 
-    /// Extends the execution, assuming that the quota check rejected the operation and a NOSPACE
-    /// alarm was proposed instead.
+    /// Returns the candidate execution in which the quota check rejected `pending` and raised a
+    /// NOSPACE alarm, or `None` if that cannot have happened.
     fn refused_for_space(
         &self,
         mut execution: Execution,
@@ -185,14 +188,15 @@ impl Search<'_> {
         Some(execution)
     }
 
-    /// Extends the execution, assuming that the operation was rejected without effect: because of a
-    /// full WAL, backpressure or an invalid request.
+    /// Returns `execution` unchanged if `pending` may have been rejected without effect, because of
+    /// a full WAL, backpressure or an invalid request. Returns `None` otherwise.
     fn refused_without_effect(
         &self,
         execution: Execution,
         pending: &PendingOp,
     ) -> Option<Execution> {
-        // Operations that the quota does not count may use a reserved part of the last WAL segment.
+        // On a full disk, operations exempt from the quota, such as deletes, may still use a
+        // reserved part of the last WAL segment. They are rejected only once that is full too.
         let full = self.observed.disk_full && (pending.op.uses_quota() || pending.wal_full);
         let possible = match &pending.reply {
             None => self.observed.crashed && (full || self.observed.backpressure),
@@ -242,8 +246,9 @@ impl Search<'_> {
         }
     }
 
-    /// Attributes any remaining changes to lease expiry, then checks that the model equals the
-    /// member's state.
+    /// Checks that the candidate execution's model equals the member's state. If `all` pending
+    /// operations are accounted for, first explains any further revisions and missing leases as
+    /// lease expiries.
     fn finish(&self, mut execution: Execution, all: bool) -> Result<Model, String> {
         let applied = self.observed.applied;
         if all {

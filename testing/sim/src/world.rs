@@ -157,9 +157,10 @@ struct World {
     /// Whether a full-disk fault was injected, so that requests that need space may have been
     /// rejected.
     disk_full: bool,
-    /// The last time at which the final WAL segment was also found to be full.
+    /// The last time at which both the disk and the current WAL segment were found to be full.
     wal_full_ms: Option<u64>,
-    /// In a crash sweep, the number of the disk operation at which power is lost.
+    /// The sequence number of the disk operation at which power is lost. Set only by `--sweep` and
+    /// `--crash-at` runs.
     crash_at: Option<u64>,
     /// How crashes treat unsynced data, or `None` to choose randomly each time.
     crash_mode: Option<Crash>,
@@ -170,7 +171,8 @@ struct World {
     wal: Option<WalWriter>,
     job: Option<Box<FlushJob>>,
     done: Option<FlushDone>,
-    /// The model state when the current backend job was created.
+    /// The model state when the latest backend job was created, which is what the database file
+    /// contains once that job completes.
     frozen: Model,
     /// The model with all acknowledged operations applied.
     model: Model,
@@ -320,8 +322,8 @@ impl World {
     /// later step.
     fn inject_disk_fault(&mut self) -> Result<(), String> {
         let after = self.rng.below(40);
-        // Record now whether the WAL is full, because the new fault may free space before the
-        // member notices.
+        // Update `wal_full_ms` first. The new fault may free disk space, but the member keeps
+        // rejecting writes until it next checks for space.
         self.wal_may_be_full(0);
         match self.rng.below(4) {
             0 => self.disk.inject(Fault::Sync { after }),
@@ -379,7 +381,8 @@ impl World {
             let path = files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == end));
             path.and_then(|path| self.disk.read_whole(path)).unwrap_or_default()
         };
-        // The preallocated next segment is short if the disk had no space for it.
+        // A next WAL segment is available if the preallocated `.tmp` file has its full size, or if
+        // the disk has space for one.
         let has_next = newest("tmp").len() as u64 >= SEGMENT_BYTES
             || self.disk.shared().available(wal_dir).is_ok_and(|bytes| bytes >= SEGMENT_BYTES);
         let content = newest("wal");
@@ -440,7 +443,8 @@ impl World {
         Some(PublishedState { applied: self.member.as_ref()?.applied().clone(), model: None })
     }
 
-    /// Runs the hub's pending history read on the latest state.
+    /// Runs the read of past events that the watch hub requested for its unsynced watchers, if any,
+    /// on the member's latest state.
     fn read_history(&mut self) -> Result<(), String> {
         let Some(job) = self.streams.as_mut().and_then(Streams::take_job) else { return Ok(()) };
         let Some(member) = &self.member else { return Err("the member is not running".into()) };
@@ -472,7 +476,8 @@ impl World {
     /// Runs without faults until all requests complete, then checks that watchers received all
     /// events and that HashKV matches the model.
     fn run_liveness_phase(&mut self) -> Result<(), String> {
-        // In a crash sweep, leave the scheduled crash armed, because it may fall in this phase.
+        // Clear only random faults. A crash scheduled by `crash_at` must stay pending, because its
+        // disk operation may fall in this phase.
         if self.plan.faults {
             self.disk.inject(Fault::Heal);
             self.armed = false;

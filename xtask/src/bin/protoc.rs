@@ -20,7 +20,8 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match arg.as_str() {
-            // Ignore these flags: imports and source info are always included.
+            // These `protoc` flags need no handling: the descriptor set always includes imports and
+            // source info.
             "--include_imports"
             | "--include_source_info"
             | "--experimental_allow_proto3_optional" => {}

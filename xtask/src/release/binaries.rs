@@ -163,7 +163,7 @@ impl Binaries {
 }
 
 /// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for
-/// backtraces, and host paths are remapped.
+/// backtraces. Build machine paths are replaced with fixed ones, so that the build is reproducible.
 pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     let target = arch.target();
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -177,14 +177,16 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
             .into_iter()
             .flatten()
             .collect();
-    // Remap paths for the C compiler too, because it embeds file names in assertions.
+    // Builds the flags that replace build machine paths with fixed ones, for reproducibility. The C
+    // compiler needs them as well as rustc, because it embeds file names in assertions.
     let remap_flags = |flag: &str| {
         prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>()
     };
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
     cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
-    // Select all packages even when building one binary. A different feature set would change
-    // symbol names, which would no longer match the PGO profile.
+    // Select all three packages even for the profiling build, which needs only `etcd`. Otherwise
+    // cargo would enable different dependency features, and symbol names in the PGO profile would
+    // not match the release build.
     cargo.args(NAMES.iter().map(|name| format!("--package=oxetcd-{name}")));
     match pgo {
         Pgo::Generate => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),

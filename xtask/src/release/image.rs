@@ -36,7 +36,8 @@ const GROUP: &str = "root:x:0:\nnogroup:x:65534:\n";
 /// Contents of /etc/nsswitch.conf, which makes /etc/hosts take precedence over DNS.
 const NSSWITCH: &str = "hosts: files dns\n";
 
-/// The base layer of the image that has a shell.
+/// The source of the container image's base layer, which provides `/bin/sh` and basic commands. The
+/// `-noshell` image does not use it.
 #[derive(Debug)]
 pub enum Base {
     /// Path of a statically linked busybox binary.
@@ -46,7 +47,8 @@ pub enum Base {
 }
 
 impl Base {
-    /// Returns the base given on the command line, or else the host's busybox.
+    /// Selects the source of the image's base layer: `--rootfs` or `--busybox` if given, and
+    /// otherwise the host's busybox.
     pub fn choose(busybox: Option<&Path>, rootfs: Option<&Path>) -> Result<Base> {
         let host_busybox = || BUSYBOX.into_iter().map(Path::new).find(|path| path.exists());
         match (rootfs, busybox.or_else(host_busybox)) {

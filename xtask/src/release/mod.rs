@@ -190,8 +190,9 @@ impl Release {
     }
 }
 
-/// Returns the error for an artifact that cannot be cross-built. Completions require running
-/// `etcdctl`, and shared libraries are copied from the host.
+/// Returns the error for a Debian package or container image requested for another architecture.
+/// The package's shell completions come from running `etcdctl`, and the image's shared libraries
+/// are copied from the host.
 fn cross_build_error(kind: Artifact, arch: Arch) -> String {
     let (artifact, arch) = (if kind == Artifact::Deb { "deb" } else { "image" }, arch.name());
     format!(

@@ -9,7 +9,8 @@ use crate::Result;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// One PGO training run, which uses `oxetcd-bench compare` with the same server on both sides.
+/// A set of benchmark workloads that is run to record the PGO profile. It uses
+/// `oxetcd-bench compare`, with the instrumented server as both of the servers being compared.
 struct TrainingRun {
     rows: &'static str,
     members: &'static str,
@@ -28,7 +29,8 @@ const TRAINING_RUNS: [TrainingRun; 3] = [
     TrainingRun { rows: "put-64,range-l-64,watch-100-max", members: "3", tls: true },
 ];
 
-/// Benchmark flags for short runs. Execution counts need neither long runs nor an idle machine.
+/// Flags that shorten the benchmarks and disable CPU pinning. A PGO profile records only how often
+/// code runs, so it needs neither long runs nor accurate timing.
 const SHORT_RUN_FLAGS: &str = "--pairs=1 --run=1s --warmup=100ms --floors=false --server-core=-1 \
                                --load-core=-1 --open-rate=1000 --key-space-size=50000 \
                                --load-keys=50000 --behind=20000 --compacted=20000";
@@ -48,8 +50,8 @@ pub fn run(file: &Path) -> Result<()> {
         )
         .into());
     }
-    // Check that the output is writable before minutes of work. Also remove any old profile, so
-    // that a failed run does not leave a stale one.
+    // Check that the profile file is writable before spending minutes on the build and benchmarks.
+    // This also removes any old profile, so that a failed run does not leave a stale one.
     let writable = std::fs::write(file, "").and_then(|()| std::fs::remove_file(file));
     writable.map_err(|e| format!("{}: {e}", file.display()))?;
     let built = binaries::build(&root, Arch::host()?, Pgo::Generate)?.join("etcd");

@@ -38,8 +38,9 @@ pub struct CachedValue {
 struct Entry {
     /// Distinguishes this ownership from earlier ownerships of the same key.
     id: u64,
-    /// Upper bound on the create revision of this client's leasing key. Any later owner's leasing
-    /// key is newer.
+    /// A revision at which this client owned the key. Its leasing key (the ownership marker in
+    /// etcd) was created at or before this revision, and that of any later owner is created after
+    /// it.
     revision: i64,
     /// Number of local writes in flight.
     writes_in_flight: usize,
@@ -54,7 +55,8 @@ struct Entry {
 #[derive(Debug, Default)]
 struct Acquisition {
     readers: usize,
-    /// Latest revision at which the ownership was lost while the reads were in flight.
+    /// Latest revision at which ownership of the key was lost while reads of it were in flight. A
+    /// response from this revision or earlier is not cached.
     lost_at: i64,
 }
 
@@ -63,16 +65,18 @@ struct Acquisition {
 pub struct PendingRead {
     key: Bytes,
     session: u64,
-    /// If the key is already owned, the entry's ID and its `writes_started` count when the read
-    /// began. The count is `None` if a write was in flight.
+    /// If the key was already owned when the read began, its cache entry's ID and `writes_started`
+    /// count (`None` if a write was in flight). `end_read` caches the result only if both still
+    /// match, which proves that no local write overlapped the read.
     refreshes: Option<(u64, Option<u64>)>,
 }
 
 /// Handle for an in-flight write, returned by `begin_write`.
 #[derive(Debug, Default)]
 pub struct PendingWrite {
-    /// Key, entry ID and `writes_started` count of each owned key that the write affects. The count
-    /// is `None` if another write was in flight.
+    /// Key, cache entry ID and `writes_started` count (`None` if another write was in flight) of
+    /// each owned key that the write affects. `end_write` caches the new value only if ID and count
+    /// still match, which proves that no other write overlapped.
     touched: Vec<(Bytes, u64, Option<u64>)>,
 }
 
@@ -132,8 +136,8 @@ impl Cache {
         entry.cached.as_ref()
     }
 
-    /// Returns the highest create revision at which the leasing key of `key` belongs to this
-    /// client, or 0 if the key is not owned.
+    /// Returns a revision at which this client owned `key`, or 0 if it does not own it. A leasing
+    /// key created after that revision belongs to a later ownership.
     pub fn revision(&self, key: &Bytes) -> i64 {
         self.entries.get(key).map_or(0, |entry| entry.revision)
     }
@@ -173,7 +177,8 @@ impl Cache {
                     self.store(&pending.key, cached);
                 }
             }
-            // A concurrent read created the entry first, or the entry to refresh is gone.
+            // Do not cache the result, because a concurrent read created the key's entry first, or
+            // the entry that this read was to refresh is gone or being released.
             (Some(_), _) | (None, Some(_)) => {}
             (None, None) => self.insert(pending.key, cached),
         }
@@ -268,7 +273,8 @@ impl Cache {
         if let Some(reading) = self.reading.get_mut(key) {
             reading.lost_at = reading.lost_at.max(revision);
         }
-        // An ownership acquired after the event is unaffected.
+        // Keep the entry if the key was reacquired at or after `revision`, because the invalidation
+        // then concerns an earlier ownership.
         if self.entries.get(key).is_some_and(|entry| entry.revision < revision) {
             self.remove(key);
         }
@@ -367,7 +373,7 @@ mod tests {
         cache.invalidate(&key, 8, false, now);
         cache.end_read(pending, Some(cached_value(7, "old")));
         assert_eq!(value(&mut cache, "k"), None);
-        // An old event does not affect a later ownership.
+        // A late invalidation for revision 8 does not affect an ownership acquired at revision 9.
         acquire(&mut cache, "k", 9);
         cache.invalidate(&key, 8, false, now);
         assert!(value(&mut cache, "k").is_some());

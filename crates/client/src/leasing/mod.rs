@@ -56,8 +56,8 @@ impl Default for Limits {
     }
 }
 
-/// Maps between keys and leasing keys. A leasing key is the key with the leasing prefix inserted
-/// after the namespace.
+/// Maps between keys and their leasing keys, which record the client that may cache a key. A
+/// leasing key is the key with the leasing prefix inserted after the namespace.
 #[derive(Debug)]
 struct KeyMapper {
     namespace: Bytes,
@@ -99,7 +99,8 @@ struct Shared {
     cache: Mutex<Cache>,
     /// The current session, or `None` while a new one is being created.
     session: Mutex<Option<Session>>,
-    /// Notified when a request finds that the session lease is gone before the next renewal does.
+    /// Notified when a request fails with `LeaseNotFound`, so that the background task replaces the
+    /// session without waiting for the next renewal to fail.
     lease_lost: Notify,
 }
 
@@ -229,8 +230,9 @@ impl Leasing {
     }
 
     fn get_cached(&self, key: &Bytes) -> Option<CachedValue> {
-        // Check the lease while holding the cache lock, because an ending session drops its lease
-        // first and clears the cache afterward.
+        // Check that the session lease is valid while holding the cache lock. An ending session
+        // unsets its lease first and clears the cache afterward, so its stale values are never
+        // returned.
         let mut cache = self.shared.cache.lock();
         self.own_lease()?;
         cache.get(key).cloned()
@@ -312,8 +314,8 @@ impl Leasing {
         Ok(Some((CachedValue { header, kv }, is_ours)))
     }
 
-    /// Releases keys in background tasks. If the runtime is gone, lease expiry releases them
-    /// instead.
+    /// Gives up ownership of the keys in `releases` by deleting their leasing keys in background
+    /// tasks. Without a tokio runtime, the keys stay owned until the session lease expires.
     fn spawn_releases(&self, releases: Vec<Release>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for release in releases {
@@ -385,7 +387,8 @@ impl Leasing {
     ) -> Result<(Option<pb::ResponseHeader>, Option<OpResponse>), Error> {
         let written = txn::WriteSet { keys: vec![key.clone()], ranges: Vec::new() };
         let mut requests = vec![op(request)];
-        // Skip the read for other users, because they may have only write permission.
+        // Read the key back for the cache only as the user that created the session, because
+        // another user may have only write permission.
         let read_key = Some(key).filter(|_| self.is_session_user());
         if read_key.is_some() {
             requests.push(op(Op::RequestRange(pb::RangeRequest {
@@ -397,7 +400,8 @@ impl Leasing {
         Ok((header, responses.drain(..).next().and_then(|response| response.response)))
     }
 
-    /// Marks a leasing key as `REVOKE` and waits until it is deleted.
+    /// Requests that a key's owner release it: sets the leasing key `key` to `REVOKE`, if its
+    /// create revision is still `created`, and waits until it is deleted.
     async fn revoke(&self, key: &Bytes, created: i64) -> Result<(), Error> {
         let put = pb::PutRequest {
             key: key.clone(),

@@ -32,7 +32,8 @@ pub(super) struct Session {
 /// session's keys is missed.
 pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     let ttl = session_ttl(shared.ttl);
-    // This is a safe lower bound, because the server starts the TTL later.
+    // Count the TTL from before the grant request is sent. The server starts counting later, so the
+    // lease cannot expire before `valid_until`.
     let valid_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let granted = shared.client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
     let revision = granted.header.as_ref().map_or(0, |header| header.revision);
@@ -119,7 +120,8 @@ fn handle_event(shared: &Shared, lease: i64, event: &Event) -> Option<Release> {
         return None;
     }
     shared.cache.lock().invalidate(&key, revision, true, Instant::now());
-    // This client's leasing key was created before the revocation.
+    // Limit the release to a leasing key created before the `REVOKE` write, so that a later owner's
+    // leasing key is not deleted.
     Some(Release { key, revision: revision - 1 })
 }
 

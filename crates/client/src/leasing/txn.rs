@@ -83,8 +83,8 @@ impl Leasing {
         evaluate(&mut cache, request)
     }
 
-    /// Executes `requests` once no other client owns a key that they write. `read_key` is the key
-    /// that the second request reads back for the cache.
+    /// Executes `requests` in one transaction once no other client owns a key in `written`. If
+    /// `read_key` is set, `requests[1]` must read that key, and its result is cached.
     pub(super) async fn write(
         &self,
         written: &WriteSet,
@@ -119,7 +119,8 @@ impl Leasing {
         op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }))
     }
 
-    /// Revokes the leasing keys that the failure branch of a guarded write returned.
+    /// Revokes the ownerships that blocked a write. `result` is the write's failed transaction,
+    /// whose failure branch read the leasing keys of the keys to be written.
     async fn revoke_conflicts(&self, result: pb::TxnResponse) -> Result<(), Error> {
         for response in result.responses {
             if let Some(OpResponse::ResponseRange(range)) = response.response {
@@ -157,7 +158,8 @@ impl Leasing {
     }
 }
 
-/// Returns the value read by the second operation of a transaction.
+/// Returns the value to cache after a single-key write, whose transaction reads the key back in its
+/// second operation.
 fn read_back_value(result: &pb::TxnResponse) -> Option<CachedValue> {
     let Some(OpResponse::ResponseRange(range)) = result.responses.get(1)?.response.as_ref() else {
         return None;

@@ -66,7 +66,8 @@ async fn stalled_stream_fails_at_deadline() {
     assert_eq!(result, Err(Error::DeadlineExceeded));
 }
 
-/// The events of one revision arrive in fragments, and the stream breaks between two of them.
+/// If the stream breaks between two fragments of one revision's events, the watch resumes from its
+/// previous start revision and delivers each event exactly once.
 #[tokio::test]
 async fn watch_broken_between_fragments_loses_no_events() {
     let event = |key: &'static str| Event {
@@ -156,7 +157,8 @@ async fn client_with_password_refreshes_token() {
             }
         }
     };
-    // The watch is the first to need another token.
+    // The restart invalidated the auth token. Poll the watch first, so that it needs a new token
+    // before the keep-alive and the put do.
     let (key, ()) = tokio::join!(seen, async {
         renewals.next().await.expect("another renewal").expect("lease is alive");
         put("b").await.expect("a put");

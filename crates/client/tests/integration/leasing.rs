@@ -123,7 +123,8 @@ async fn deletes_and_txns_keep_caches_consistent() {
     }
     assert_eq!(one.delete_range(range("a", "")).await.unwrap().deleted, 1);
     assert_eq!(fixture.cached(&one, "a").await, Some(None));
-    // One of the range's keys is owned elsewhere.
+    // The range includes `c`, which `other` owns and caches, so the delete must revoke that
+    // ownership.
     assert_eq!(one.delete_range(range("a", "\0")).await.unwrap().deleted, 2);
     assert_eq!((read(&one, "b").await, read(&other, "c").await), (None, None));
 

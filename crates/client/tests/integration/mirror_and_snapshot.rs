@@ -69,7 +69,8 @@ async fn mirror_includes_changes_during_initial_copy() {
     put(&client, "other".into(), "not copied".into()).await;
     let writer = client.clone();
     let copy = run_mirror(client.mirror("m/"), async move || {
-        // Write both keys that have been copied and keys that have not.
+        // Between two pages of the initial copy, write keys that the mirror has already read and
+        // keys that it has not reached yet.
         for key in ["m/000", "m/200", "m/349", "m/zzz"] {
             put(&writer, key.into(), "new".into()).await;
         }

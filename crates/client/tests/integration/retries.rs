@@ -176,7 +176,8 @@ async fn repeated_token_rejection_retries_login() {
                 token: format!("t.{call_index}"),
                 ..Default::default()
             }),
-            // Calls alternate between a rejected request and a login.
+            // Rejected requests alternate with logins, so the first `REJECTIONS` requests have the
+            // call indexes 0, 2, 4 and so on.
             _ if always_reject || call_index <= 2 * (REJECTIONS - 1) => {
                 Action::Reject(api::Error::InvalidAuthToken)
             }

@@ -66,18 +66,20 @@ async fn isolation_levels_detect_different_conflicts() {
     let old = || Some(Bytes::from("old"));
     use Isolation::{ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot};
     for (isolation, key, value, runs) in [
-        // A key changes after it was read.
+        // `a` changes after the transaction has read it. Every level except `ReadCommitted`
+        // retries.
         (SerializableSnapshot, "a", old(), 2),
         (Serializable, "a", old(), 2),
         (RepeatableReads, "a", old(), 2),
         (ReadCommitted, "a", old(), 1),
-        // A key changes before it is read. With a pinned revision, the first run sees the old value
-        // and conflicts.
+        // `b` changes before the transaction reads it. The two serializable levels read at the
+        // revision of their first read, so they see the old value, conflict and retry.
         (SerializableSnapshot, "b", new(), 2),
         (Serializable, "b", new(), 2),
         (RepeatableReads, "b", new(), 1),
         (ReadCommitted, "b", new(), 1),
-        // A key that is written but not read changes.
+        // `c`, which the transaction writes but does not read, changes. Only `SerializableSnapshot`
+        // retries.
         (SerializableSnapshot, "c", old(), 2),
         (Serializable, "c", old(), 1),
         (RepeatableReads, "c", old(), 1),
@@ -103,7 +105,8 @@ async fn txn_reads_own_writes_at_one_revision() {
             if is_first {
                 put(client, "other", "x").await;
             }
-            // The key is newer than the first run's revision, so only the second run sees it.
+            // `other` was written after the revision at which the transaction's first attempt
+            // reads, so only the retry sees it.
             assert_eq!(stm.get("other").await?.is_none(), is_first);
             stm.put("here", "2");
             assert_eq!(stm.get("here").await?.unwrap(), "2");
@@ -120,8 +123,8 @@ async fn txn_reads_own_writes_at_one_revision() {
     assert_eq!(get(client, "there").await.unwrap(), "3");
 }
 
-/// Two concurrent first reads return different revisions. The slower one must be repeated at the
-/// other's revision.
+/// If a transaction's first two reads run concurrently and return different revisions, the slower
+/// read must be repeated at the faster one's revision.
 #[tokio::test]
 async fn concurrent_reads_use_one_revision() {
     let fake = FakeServer::start(|(path, _), before| match path.as_str() {

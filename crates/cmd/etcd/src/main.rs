@@ -187,8 +187,9 @@ fn report_load_error(failure: LoadError) -> ExitCode {
 /// would otherwise not write its profile.
 fn exit_with_signal(signal: i32) -> ExitCode {
     if std::process::id() != 1
-        // `black_box` keeps the control flow the same in instrumented and optimized builds, so that
-        // the PGO profile matches.
+        // `OXETCD_BUILD_COUNTS` marks the build that collects the profile for profile-guided
+        // optimization. `black_box` keeps this branch in both that build and the optimized one, so
+        // that the profile matches the code.
         && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
@@ -203,7 +204,8 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// Environment variable that is set when the test runs as a child process of itself.
+    /// Environment variable that tells the panic test that it is running in the child process it
+    /// spawned, where it should panic.
     const CHILD_ENV: &str = "OXETCD_TEST_INSIDE";
 
     #[test]

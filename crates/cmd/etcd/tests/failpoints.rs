@@ -351,7 +351,8 @@ fn acknowledged_writes_survive_panic_at_every_failpoint() {
             acknowledged.sort_unstable();
             assert_eq!(keys(&channel).await, acknowledged);
             member.arm(point.name, "panic");
-            // Ignore the result, because the request that fails depends on the failpoint.
+            // The workload only has to reach the failpoint and crash the member. Its error is
+            // ignored, because which request fails depends on the failpoint.
             drop(run_workload(&channel).await);
         });
         member.assert_panicked(point.name, point.package);
@@ -452,7 +453,8 @@ fn join_with_panic_at(point: &str) {
     for n in 100..230 {
         wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
-    // The raft log is compacted after this, so the new member needs a database snapshot.
+    // Wait for the leader's Raft snapshot, after which it compacts its log. The new member then has
+    // to catch up from a database snapshot.
     cluster.first.wait_for_log("saved snapshot to disk");
     cluster.add(true);
     let mut second = cluster.second(&format!("{point}=panic"));
@@ -531,7 +533,8 @@ fn leader_recovers_from_panic_in_forwarded_lease_request() {
         let second = cluster.start_second();
         cluster.first.arm(point, "panic");
         let to_second = wait(second.channel());
-        // These requests block once the leader crashes, so run them in the background and ignore
+        // Send lease requests to the follower, which forwards them to the leader and triggers its
+        // failpoint. They block once the leader crashes, so run them in the background and ignore
         // their results.
         let requests = RUNTIME.spawn(async move {
             let ttl_request = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
@@ -602,7 +605,7 @@ async fn status(member: &Member) -> pb::StatusResponse {
         .expect("status failed")
 }
 
-/// Returns the leader's index and the term, as seen by the member at `index`.
+/// Returns the leader's position in `members` and the Raft term, as reported by `members[index]`.
 fn leader_of(members: &[Member], index: usize) -> Option<(usize, u64)> {
     let seen = wait(status(&members[index]));
     let is_leader = |member: &Member| {
@@ -628,7 +631,8 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
         Some((leader, term)),
         "leader and term must not change"
     );
-    // Only two puts would complete if each waited for the slow disk.
+    // The follower's WAL sync takes two seconds, so only two puts would complete in four seconds if
+    // commits waited for it.
     assert!(puts > 10, "only {puts} puts in four seconds");
 
     members[follower].control("DELETE", "/walBeforeSync", "");
@@ -658,13 +662,14 @@ fn slow_disk_is_harmless_on_follower_and_transfers_leadership_on_leader() {
          {transfer_time:.1?}, next put after {:.1?}",
         stalled.elapsed()
     );
-    // The followers have the entry, so it commits regardless of the response that its client gets.
+    // The put sent to the stalled leader reached the followers, so it commits even if its client
+    // gets an error. Wait for it but ignore the result.
     drop(wait(stuck));
     assert_eq!(wait(keys(&channel)), ["after", "beside", "stuck"]);
 }
 
-/// The writers all wait for the same backend flush, and they outnumber the limit on committed but
-/// unapplied entries.
+/// Puts that wait for a slow backend flush must not be rejected as overload, even when there are
+/// more writers than the limit on committed but unapplied entries.
 #[test]
 fn writers_stalled_by_backend_flush_are_not_rejected() {
     const CONNECTIONS: usize = 16;

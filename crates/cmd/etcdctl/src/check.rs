@@ -75,7 +75,7 @@ struct Outcome {
     interrupted: bool,
 }
 
-/// Returns the index of the `--load` size in the workload tables.
+/// Maps `--load` to an index into a check's `LOADS` table, from 0 (small) to 3 (xLarge).
 fn load_index(call: &Call) -> Result<usize, Exit> {
     match call.parsed.text("load") {
         "s" | "small" => Ok(0),
@@ -174,8 +174,8 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     print_line(format!("PASS: Approximate system memory used : {used:.2} MB."))
 }
 
-/// Fails if any key exists under `prefix`. `quote` surrounds the suggested command, because Go
-/// quotes it differently in each check.
+/// Fails if any key exists under `prefix`. The error suggests an `etcdctl del` command surrounded
+/// by `quote`, because Go quotes that command in `check perf` but not in `check datascale`.
 fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     let range = pb::RangeRequest {
         key: Bytes::from(prefix.to_owned()),

@@ -244,7 +244,8 @@ const SNAPSHOT: Command = Command {
             run: Some(snapshot::save),
             ..Command::EMPTY
         },
-        // Go etcd removed these subcommands in 3.6, but many tutorials still use them.
+        // Go etcd removed `snapshot status` and `snapshot restore` from etcdctl in 3.6. They remain
+        // as hidden aliases because many tutorials still use them.
         Command {
             usage: "status <filename>",
             short: "Deprecated alias of `etcdutl snapshot status`",

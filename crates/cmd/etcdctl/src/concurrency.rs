@@ -99,7 +99,8 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
                 () = session.until_expired() => return Err(Exit::error(EXPIRED)),
             },
         };
-        // If the revoke fails, the lease will expire.
+        // Closing the session revokes its lease. Ignore a failure, because the lease then expires
+        // on its own.
         let _ = ctl.with_timeout(session.close()).await;
         outcome
     })
@@ -245,7 +246,8 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
             outcome = lead(ctl, &election, proposal, &mut signals) => outcome,
             () = session.until_expired() => return Err(Exit::error("elect: session expired")),
         };
-        // If the revoke fails, the lease will expire.
+        // Closing the session revokes its lease. Ignore a failure, because the lease then expires
+        // on its own.
         let _ = ctl.with_timeout(session.close()).await;
         outcome
     })

@@ -22,8 +22,8 @@ const LOGGER: &str = "etcd-client";
 /// Default maximum response size, as in Go's client (`math.MaxInt32`).
 const RECV_BYTES_DEFAULT: i64 = i32::MAX as i64;
 const SEND_BYTES_DEFAULT: i64 = 2 << 20;
-/// Delay after `--command-timeout` before a command without a timeout prints hints about failing
-/// endpoints.
+/// Time that a command without a deadline, such as `watch`, waits beyond `--command-timeout` before
+/// it prints hints about failing endpoints.
 const HINT_DELAY: Duration = Duration::from_secs(1);
 /// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow.
 /// Go's `txn`, `user` and `role` commands never time out, so there must be a way to turn the limit
@@ -292,7 +292,9 @@ impl Ctl {
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let print_hints = async {
             loop {
-                // A command with a timeout has failed by then, and prints its hints on exit.
+                // Sleep past `--command-timeout`, so that only commands without a deadline, such as
+                // `watch`, print hints here. The others have timed out by then and print their
+                // hints on exit.
                 tokio::time::sleep(self.timeout.saturating_add(HINT_DELAY)).await;
                 hints::print_while_waiting().await;
             }
@@ -393,8 +395,8 @@ fn apply_environment(call: &mut Call) {
 }
 
 /// Warns about an environment variable with an invalid value and falls back to the flag's default.
-/// Go silently uses zero instead, so a timeout of `5` without a unit becomes 0. That would matter
-/// more here, because all commands use the timeout.
+/// Go's etcdctl silently uses zero instead, so a timeout of `5` without a unit becomes 0. Here,
+/// that would disable the timeout of every command.
 fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, reason: &str) {
     let fallback = match flag.kind {
         // As in Go, use `false`, which is the safe value of every boolean flag.
@@ -551,7 +553,8 @@ fn check_tls_files(parsed: &Parsed, prefix: &str) -> Result<(), Exit> {
 /// which leaves the choice to the endpoint's scheme.
 fn tls(parsed: &Parsed, prefix: &str) -> Option<tls::Settings> {
     let text = |name: &str| parsed.text(&format!("{prefix}{name}")).to_owned();
-    // There is no such flag for a mirror's destination.
+    // `--insecure-skip-tls-verify` has no `dest-` variant, so it does not apply to the destination
+    // of `make-mirror`.
     let skip_verify = prefix.is_empty() && parsed.is_true("insecure-skip-tls-verify");
     let settings = tls::Settings {
         cert: text("cert"),

@@ -197,8 +197,8 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
     display.print(Output::Get(&response))
 }
 
-/// Reads a range with the RangeStream RPC and merges the chunks. The last chunk carries `header`,
-/// `count` and `more`.
+/// Reads a range with the `RangeStream` RPC and merges the streamed partial responses into one. The
+/// last of them carries `header`, `count` and `more`.
 async fn collect_range_stream(
     client: &Client,
     request: pb::RangeRequest,

@@ -19,7 +19,8 @@ fn lease_id(arg: &str) -> Result<i64, Exit> {
         .map_err(|e| Exit::arguments(format!("bad lease ID arg ({e}), expecting ID in Hex")))
 }
 
-/// Converts a request error to an exit with code 2, which these lease commands use instead of 1.
+/// Converts a request error to exit code 2, which `lease timetolive`, `lease list` and
+/// `lease keep-alive` use instead of the usual 1.
 fn rpc_error(e: Error) -> Exit {
     Exit::with(2, e.to_string())
 }

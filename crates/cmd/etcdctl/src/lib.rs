@@ -43,7 +43,8 @@ pub use commands::PROGRAM;
 /// Runs a command line, given without the program name, and returns the exit code. Prints the error
 /// and hints if the command fails.
 pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
-    // Hints come first so that the last line is Go's `Error:` line, which scripts read.
+    // Troubleshooting hints are printed before the error, so that the last line is the `Error:`
+    // line that scripts written for Go's etcdctl read.
     cli::run_with(&PROGRAM, args, hints::print)
 }
 

@@ -145,8 +145,8 @@ impl PrefixMap {
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::arguments(text));
         }
-        // The destination prefix defaults to the source prefix. With `--rev`, Go's etcdctl misses
-        // this and strips the prefix (docs/COMPAT.md).
+        // The destination prefix defaults to the source prefix. Go's etcdctl skips that default
+        // when `--rev` is given, and so strips the prefix from mirrored keys (`docs/COMPAT.md`).
         let keeps_prefix = dest_prefix.is_empty() && !strips_prefix;
         Ok(PrefixMap {
             dest_prefix: if keeps_prefix { prefix.clone() } else { dest_prefix },
@@ -240,7 +240,8 @@ impl Mirror<'_> {
                 self.copied.update(|n| n + changes);
             }
         }
-        // Go prints its nil error when the watch ends without a reason.
+        // Match Go's etcdctl, which prints a nil error as `<nil>` when the watch ends without a
+        // reason.
         Err(Exit::error("<nil>"))
     }
 }

@@ -30,8 +30,9 @@ pub static FLAGS: &[Flag] = &[
 
 /// Minimum refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// Escape sequences that enter the alternate screen with the cursor hidden, and leave it again.
+/// Escape sequence that switches to the terminal's alternate screen and hides the cursor.
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+/// Escape sequence that shows the cursor and leaves the terminal's alternate screen.
 const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 /// Escape sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -55,7 +56,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     if ctl.display.format != Format::Simple {
         return Err(Exit::feature("top supports only the simple output format"));
     }
-    // The table already shows unreachable members.
+    // Do not print troubleshooting hints for failed endpoints on exit, because the `top` table
+    // already shows unreachable members.
     hints::suppress();
     if is_once {
         let sample = ctl.block_on_quietly(take_sample(&ctl));

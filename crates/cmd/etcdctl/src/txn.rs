@@ -107,7 +107,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        // Go's etcdctl panics on an unknown operator.
+        // Report an unknown comparison operator as invalid input. Go's etcdctl panics instead.
         other => return Err(malformed(&format!(" (unknown operator {other}; use =, !=, > or <)"))),
     };
     Ok(pb::Compare {

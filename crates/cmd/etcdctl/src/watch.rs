@@ -135,7 +135,8 @@ async fn follow(
         if response.canceled {
             eprint_line(format!("watch was canceled ({})", reason(&response)));
             if is_rejection(&response) {
-                // Go's client substitutes an empty canceled response here.
+                // When the server rejects the watch's creation, print an empty canceled response
+                // instead of the real one, as Go's client does.
                 let header = Some(pb::ResponseHeader::default());
                 response = pb::WatchResponse { header, canceled: true, ..Default::default() };
             }
@@ -188,7 +189,8 @@ fn reason(response: &pb::WatchResponse) -> String {
     }
 }
 
-/// Runs the command for one event.
+/// Runs the command given after `--` for one watch event, which it receives in `ETCD_WATCH_*`
+/// environment variables.
 fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
     let Some((program, arguments)) = command.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();

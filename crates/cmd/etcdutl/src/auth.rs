@@ -5,9 +5,10 @@
 //! salt is derived from the cluster ID and the auth revision, which makes the results
 //! byte-identical.
 //!
-//! Setting a password does not change the auth revision. A member that stopped first later receives
-//! the last entries from its peers. Those entries carry the auth revision that authorized them, and
-//! only that member would reject them if its revision had advanced.
+//! Setting a password does not change the auth revision. A member that was stopped before its peers
+//! receives the Raft entries it missed after the restart. Those entries carry the auth revision
+//! that authorized them, so with a higher revision that member would reject entries that its peers
+//! applied.
 //!
 //! The command fails if the WAL has committed entries that the database lacks, because they could
 //! change users again. A graceful shutdown leaves no such entries.
@@ -109,8 +110,8 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
     if others == 0 { Ok(()) } else { print_cluster_steps(disable, others, last) }
 }
 
-/// Fails if committed entries are still unapplied, because they could change users or be authorized
-/// differently after the edit.
+/// Fails if the WAL has committed entries that the database has not applied. Applied after
+/// `reset-root`, they could change users again or be authorized differently.
 fn ensure_fully_applied(member: &MemberState) -> Result<(), Exit> {
     let (applied, commit) = (member.applied, member.hard_state.commit);
     if applied >= commit {
@@ -152,7 +153,7 @@ fn plan_change(
     let was_enabled = get(&view, "auth", "authEnabled")?.is_some_and(|flag| *flag == [1]);
     let revision = revision(&view)?;
     if disable {
-        // Like `auth disable`, increment the revision only if auth was enabled.
+        // Like `etcdctl auth disable`, increment the auth revision only if auth was enabled.
         let revision = revision + u64::from(was_enabled);
         let records = vec![
             ("auth", "authRevision".into(), revision.to_be_bytes().to_vec().into()),

@@ -15,9 +15,11 @@ const BUFFER_BYTES: usize = 1 << 20;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Checksum {
     Valid,
-    /// The file ends with a whole sector, as a copy of `member/snap/db` does.
+    /// There is no checksum: the file size is a multiple of 512 bytes, as for a plain copy of
+    /// `member/snap/db`.
     Absent,
-    /// The file ends with neither a whole sector nor a checksum: it was truncated or appended to.
+    /// The file size is neither a multiple of 512 bytes nor such a multiple plus the checksum, so
+    /// the file was truncated or appended to.
     BadLength,
     /// The checksum does not match the contents. Holds Go etcdutl's error text.
     Mismatch(String),

@@ -92,7 +92,8 @@ pub fn url_list(text: &str) -> Result<Vec<String>, String> {
     sorted_urls(text.split(','))
 }
 
-/// Returns the URLs as Go prints them, sorted. Member IDs are hashes of these texts.
+/// Returns the URLs sorted and formatted exactly as Go formats them, because a member's ID is a
+/// hash of its peer URL strings.
 fn sorted_urls(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<String>, String> {
     Ok(gocompat::MemberUrl::parse_all(texts)?.iter().map(ToString::to_string).collect())
 }
@@ -145,7 +146,8 @@ fn advertise_matches_cluster(
             advertised.join(",")
         ));
     }
-    // Go etcd prints the advertised URLs here instead of the actual `--initial-cluster` entry.
+    // To match Go etcd, the errors below show the advertised URLs as the value of
+    // `--initial-cluster`, instead of the member's actual entry.
     let claimed = join(advertised.iter().collect());
     let surplus: Vec<&str> =
         advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();

@@ -47,8 +47,8 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
     let fields: Vec<_> = [path_field.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
     let temporary = temporary(path);
-    // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it
-    // is safe, because this process holds the database lock.
+    // Remove any `db.tmp.<pid>` left by a killed defrag, which can have the same PID in a
+    // container. No other process is using it, because this one holds the database lock.
     if let Err(e) = std::fs::remove_file(&temporary)
         && e.kind() != std::io::ErrorKind::NotFound
     {

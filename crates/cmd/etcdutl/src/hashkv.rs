@@ -30,8 +30,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     file::must_exist(Path::new(&path))?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     let hash = hash_by_rev(&db.view(), call.parsed.int("rev"))?;
-    // This is not an error, because comparing hashes helps to find out what a corrupted backup
-    // still holds.
+    // A snapshot checksum mismatch only produces a hint, because comparing KV hashes helps to find
+    // out what a corrupted backup still holds.
     if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
         cli::advice::hint(format!(
             "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"

@@ -191,8 +191,9 @@ impl Format {
     }
 }
 
-/// Prints one row of (title, human-readable value, exact value) columns. `fields` and `json` are
-/// the column names in those formats.
+/// Prints a one-row result in `format`. Each item of `row` is a column: its table title, its
+/// human-readable value, and the exact value that the `fields` and `json` formats print. The
+/// parameters `fields` and `json` give the column names for those two formats.
 fn print(
     format: Format,
     row: &[(&str, String, String)],

@@ -27,7 +27,7 @@ pub struct MemberState {
     pub hard_state: HardState,
     /// Term and index of the newest raft snapshot recorded in the WAL.
     pub snapshot: (u64, u64),
-    /// The WAL's entries after that raft snapshot.
+    /// The WAL's entries after its newest raft snapshot (`snapshot`).
     pub entries: Vec<Entry>,
     /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause
     /// is corruption, or a torn write of entries that other members have.
@@ -79,7 +79,9 @@ impl MemberState {
             hard_state: log.hard_state,
             snapshot: (snapshot.term, snapshot.index),
             entries: log.entries,
-            // Every applied entry was also committed.
+            // A torn WAL record counts as damage only if committed entries are missing after it.
+            // The applied index is a lower bound on the commit index, because only committed
+            // entries are applied.
             damage: torn
                 .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
                 .filter(|torn| torn.commit > last),

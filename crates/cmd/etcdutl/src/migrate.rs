@@ -86,15 +86,16 @@ fn parse_target(text: &str) -> Result<Version, String> {
         ));
     }
     let failed = |reason: String| format!("failed to parse target version: {reason}");
-    // go-semver strips `+` and `-` suffixes before counting dots, which also strips the `.0` that
-    // etcd appends.
+    // Reject `+` and `-` with go-semver's error. Go etcd appends `.0` to the version, but go-semver
+    // drops everything from the first `+` or `-` and then finds too few components.
     let core = text.split(['+', '-']).next().unwrap_or_default();
     if core != text {
         return Err(failed(format!("{core} is not in dotted-tri format")));
     }
     let number = |digits: &str| gocompat::parse_int(digits, 10).map_err(|e| failed(e.to_string()));
     let (x, y) = text.split_once('.').unwrap_or((text, ""));
-    // The numbers cannot be negative, because `-` was rejected above.
+    // The major and minor numbers cannot be negative, because a version containing `-` was rejected
+    // above.
     let version = minor(number(x)?.unsigned_abs(), number(y)?.unsigned_abs());
     if version < OLDEST {
         return Err(format!(
@@ -110,7 +111,8 @@ fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-/// Returns the database's `storageVersion`, or 3.5 if it has a term but no version.
+/// Returns the `storageVersion` in the database's `meta` bucket. A database that lacks it but has a
+/// nonzero `term` key is from etcd 3.5.
 fn detect_storage_version(view: &View) -> Result<Version, Exit> {
     let stored = |name: &[u8]| {
         view.get(META, name).map_err(file::db_error_at(view.path())).map(Option::unwrap_or_default)
@@ -180,7 +182,8 @@ fn steps(current: Version, target: Version) -> Result<Vec<Version>, String> {
     let (mut at, mut steps) = (minor(current.major, current.minor), Vec::new());
     while at != target {
         let up = at < target;
-        // Each schema change is defined by the newer of the two versions.
+        // `STEPS` identifies a migration between two adjacent minor versions by the newer one, for
+        // upgrades and downgrades alike.
         let newer = if up { minor(at.major, at.minor + 1) } else { at };
         if !STEPS.contains(&newer) {
             return Err(failed(&format!("version \"{newer}\" is not supported")));

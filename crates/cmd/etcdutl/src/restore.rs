@@ -112,8 +112,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Warns that revisions may go backward. This is the only notice, because such a cluster looks
-/// healthy while its clients miss changes.
+/// Warns that a cluster restored without `--bump-revision` may resume below revisions that clients
+/// have already seen. Nothing reveals this later, because the cluster looks healthy while those
+/// clients miss changes.
 fn warn_of_old_revisions(newest: i64) {
     eprint_line(format!(
         "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later \
@@ -297,8 +298,9 @@ fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Replaces the members, resets the index and term, and bumps the revision, all in one transaction.
-/// Returns the revision before the bump.
+/// Rewrites the copied database for the new cluster in one transaction: replaces the members,
+/// resets the consistent index and term, and applies `--bump-revision`. Returns the revision before
+/// the bump.
 fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
     let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;

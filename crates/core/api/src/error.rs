@@ -102,8 +102,8 @@ pub enum Error {
 impl Error {
     /// The request timed out while it waited for a leader, and was never proposed.
     ///
-    /// Go etcd returns its context's error here. clientv3 then resends even a write, until its own
-    /// deadline.
+    /// Go etcd returns `context deadline exceeded` in this case. clientv3 reacts by resending the
+    /// request, even a write, until its own deadline.
     pub const NOT_PROPOSED: Error = Error::Coded(
         Code::DeadlineExceeded,
         std::borrow::Cow::Borrowed("context deadline exceeded"),

@@ -191,7 +191,8 @@ impl Snapshot {
     }
 }
 
-/// The type of a raft message, numbered as on the wire. Storage messages are local to a member.
+/// The type of a raft message, numbered as on the wire. The `MsgStorage*` types are never sent to a
+/// peer.
 pub use pb::MessageType;
 
 /// A raft protocol message. A zero value means that the field is absent.

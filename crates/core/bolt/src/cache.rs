@@ -21,7 +21,8 @@ use std::sync::Arc;
 )]
 type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 
-/// A full cache admits one in this many offered leaf pages.
+/// Once the cache has filled up, `Cache::offer` caches only one in this many leaf pages, so that
+/// random reads do not evict hot pages.
 const ADMISSION_INTERVAL: u64 = 8;
 
 /// A cache of pages by page ID, limited by total size in bytes.
@@ -32,8 +33,8 @@ pub(crate) struct Cache {
     old: Pages,
     young_bytes: usize,
     retired: IntoValues<u64, Arc<Page>>,
-    /// The most recent leaf page that was not admitted. It is kept because the next read may be for
-    /// an adjacent key.
+    /// The most recent leaf page that `Cache::offer` declined to cache. It is kept because the next
+    /// read may be for an adjacent key.
     last_rejected: Option<Arc<Page>>,
     offers: u64,
 }

@@ -14,7 +14,8 @@ struct Walk<'a> {
     used: BTreeMap<u64, u64>,
 }
 
-/// Returns the extents reachable from `meta`, in ascending order.
+/// Returns the runs of pages in the tree rooted at `meta`, as `(first page ID, page count)` in
+/// ascending order.
 pub(crate) fn reachable(db: &Inner, meta: &Meta) -> Result<Vec<(u64, u64)>, Error> {
     let mut walk = Walk { db, hwm: meta.hwm, used: BTreeMap::new() };
     walk.tree(meta.root, None, None, 0)?;
@@ -27,7 +28,8 @@ pub(crate) fn reachable_only_from(db: &Inner, meta: &Meta, used: &[(u64, u64)]) 
     let mut extents = BTreeMap::new();
     let mut stack = vec![meta.root];
     while let Some(id) = stack.pop() {
-        // Pages are copy-on-write, so a page shared by both trees has the same subtree in both.
+        // Skip pages that the current tree also uses. Pages are copy-on-write, so the whole subtree
+        // of such a page is shared too.
         let at = used.partition_point(|(start, _)| *start <= id);
         if at > 0 && used[at - 1].0 + used[at - 1].1 > id || extents.contains_key(&id) {
             continue;

@@ -18,9 +18,9 @@ use std::sync::Arc;
 /// Size of a page header plus the meta fields, in bytes.
 const META_BYTES: usize = 80;
 
-/// Page size including overflow, in bytes, above which the overflow count is checked against the
-/// page's elements before reading. Otherwise one corrupted count could cause an allocation as large
-/// as the database.
+/// Largest page, in bytes including its overflow pages, that is read without first checking its
+/// overflow count against its elements. Without that check, one corrupted count could cause an
+/// allocation as large as the database.
 const UNCHECKED_BYTES: usize = 1 << 20;
 
 /// Options for opening a database.
@@ -141,7 +141,8 @@ impl Db {
 
     /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted
     /// freelist is ignored and its pages are freed, because the next commit does not write one.
-    /// Pages used only by `prev_meta` stay pending until that meta page is overwritten.
+    /// Pages used only by `prev_meta`, the fallback meta page, cannot be reused until that meta
+    /// page is overwritten.
     fn rebuild_freelist(&self, meta: &Meta, prev_meta: Option<&Meta>) -> Result<(), Error> {
         let used = reachable(&self.0, meta)?;
         let stored = match meta.freelist {
@@ -296,7 +297,8 @@ fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
 }
 
 /// Returns the valid meta page with the higher transaction ID, and the other one if it is also
-/// valid. If the first is invalid, probes for the second at each possible page size.
+/// valid. If meta page 0 is invalid, the page size is unknown, so each possible offset of meta page
+/// 1 is tried.
 fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Error> {
     let len = file.len().map_err(Error::io("stat the database file"))?;
     let read = |at: u64| {
@@ -331,7 +333,8 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
         let reason = format!("file has {len} bytes, but pages up to {} are in use", meta.hwm);
         return Err(Error::NotADatabase { path: path.to_path_buf(), reason });
     }
-    // Page IDs are only known to give valid file offsets with their own meta's page size.
+    // Ignore an older meta page with a different page size, because its page IDs were validated for
+    // that size and could overflow a file offset with the current one.
     Ok((meta, prev_meta.filter(|prev| prev.page_size == meta.page_size)))
 }
 
@@ -443,8 +446,8 @@ impl Inner {
         Ok(bytes.into())
     }
 
-    /// Returns the length in pages of the extent at `id`, after checking that it has the expected
-    /// `flags`.
+    /// Returns the number of pages that page `id` occupies, including its overflow pages, after
+    /// checking that its header has the expected `flags`.
     pub fn extent_len(&self, id: u64, flags: u16, hwm: u64) -> Result<u64, Error> {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));

@@ -19,7 +19,7 @@ pub(crate) struct Extents {
     by_len: BTreeSet<(u64, u64)>,
 }
 
-/// The extents freed by one transaction.
+/// The runs of contiguous pages that one transaction freed.
 #[derive(Debug, Default)]
 pub(crate) struct Freed {
     extents: Vec<(u64, u64)>,
@@ -29,7 +29,8 @@ pub(crate) struct Freed {
 /// The free pages of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct Freelist {
-    /// Allocatable extents. Empty while a write transaction owns them.
+    /// Runs of pages that can be allocated. Empty during a write transaction, which moves them into
+    /// its `TxFreelist`.
     extents: Extents,
     /// Pages that cannot be reused yet, keyed by the ID of the transaction that freed them.
     pending: BTreeMap<u64, Freed>,
@@ -104,18 +105,20 @@ impl Freelist {
         self.pages
     }
 
-    /// Returns the number of pending pages pinned by views at `txid` or older.
+    /// Returns the number of pages that were freed after transaction `txid`, and so cannot be
+    /// reused while a view of that transaction is open.
     pub fn pinned(&self, txid: u64) -> u64 {
         self.pending.range(txid + 1..).map(|(_, freed)| freed.pages).sum()
     }
 
-    /// Adds an extent that can be reused immediately.
+    /// Adds the `len` pages from `start` as free pages that can be reused immediately.
     pub fn add(&mut self, start: u64, len: u64) {
         self.extents.add(start, len);
         self.pages += len;
     }
 
-    /// Adds a pending extent that was freed by transaction `txid`.
+    /// Adds the `len` pages from `start`, which transaction `txid` freed. They cannot be reused
+    /// while an older view is open.
     pub fn add_pending(&mut self, txid: u64, start: u64, len: u64) {
         self.pending.entry(txid).or_default().push(start, len);
         self.pages += len;
@@ -141,8 +144,8 @@ impl Freelist {
         self.pages -= tx_free.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = tx_free.extents;
         let pending = self.pending.entry(txid).or_default();
-        // An entry for `txid` already exists only on the first commit, for the pages of a persisted
-        // freelist.
+        // Keep any pages that are already pending under `txid`. That happens only on the first
+        // commit after opening, for the pages that held a persisted freelist.
         let before = std::mem::replace(pending, tx_free.freed);
         before.extents.into_iter().for_each(|(start, len)| pending.push(start, len));
     }
@@ -185,8 +188,8 @@ impl TxFreelist {
         Some(start)
     }
 
-    /// Frees pages that the previous commit still references. They become pending when this
-    /// transaction commits.
+    /// Frees pages that the previous commit still references. They can be reused only after this
+    /// transaction has committed and all older views are closed.
     pub fn free_later(&mut self, start: u64, len: u64) {
         self.freed.push(start, len);
     }

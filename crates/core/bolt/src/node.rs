@@ -171,7 +171,8 @@ impl Node {
         Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
     }
 
-    /// Sweeps the subtree of this node. See [`Child::sweep`].
+    /// Deletes the pairs that `filter` selects in this node's subtree, starting at key `from`.
+    /// Returns whether the filter stopped the sweep.
     fn sweep(
         &mut self,
         pages: &mut Pages,
@@ -314,7 +315,8 @@ impl Node {
     /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits
     /// the padding.
     pub fn encode(&self, id: u64, page_size: usize) -> Result<Vec<u8>, Error> {
-        // This is not an assertion, because merging with a corrupted sibling can break the order.
+        // Unsorted keys are an error and not a panic, because merging with a corrupted sibling page
+        // can cause them.
         if !self.is_sorted() {
             return Err(Error::corrupt(id, 0, "the keys to write are out of order"));
         }

@@ -13,10 +13,11 @@ use crate::{Error, YieldHook};
 use disk::{Disk, File, OpenOptions};
 use std::path::Path;
 
-/// Size of each read, in bytes.
+/// Number of bytes read at a time when a database snapshot is streamed or copied to a temporary
+/// file.
 const CHUNK: u64 = 256 << 10;
 
-/// Callback that receives a chunk and its byte offset.
+/// Callback that receives a part of a database snapshot and its byte offset in the snapshot.
 type ChunkSink<'a> = &'a mut dyn FnMut(&[u8], u64) -> Result<(), Error>;
 
 /// A point-in-time snapshot of the database that can be read in chunks as a bbolt file.
@@ -128,7 +129,8 @@ impl DbSnapshot {
         Ok(())
     }
 
-    /// Calls `f` with each chunk and its offset, starting at offset `from`.
+    /// Reads the database snapshot from offset `from` to its end, at most `CHUNK` bytes at a time,
+    /// and passes each part and its offset to `f`.
     ///
     /// # Errors
     /// Stops at the first error from a read or from `f`.

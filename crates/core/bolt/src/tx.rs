@@ -13,16 +13,18 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
-/// bbolt's limits: a key has 1 to 32768 bytes, a value at most 2^31 - 2.
+/// Maximum length of a key in bytes, as in bbolt.
 const KEY_MAX: usize = 32_768;
+/// Maximum length of a value in bytes, as in bbolt.
 const VALUE_MAX: usize = (1 << 31) - 2;
 /// The database file doubles in size up to this many bytes, and then grows in steps of this size.
 const GROWTH_MAX: u64 = 16 << 20;
 
-/// Maximum number of keys and bytes per transaction when copying a database, because a transaction
-/// is held in memory. Both limits are needed: each key has a fixed overhead, and one value can
-/// exceed a megabyte.
+/// Maximum number of keys per transaction when copying a database, because a transaction is held in
+/// memory and each key has a fixed overhead.
 const COPY_KEYS: usize = 10_000;
+/// Number of key and value bytes after which a database copy commits its transaction. This bounds
+/// memory use when values are large.
 const COPY_BYTES: usize = 16 << 20;
 
 /// Tracks the pages that a transaction allocates, frees and writes. Dropping it without a commit
@@ -41,8 +43,9 @@ pub(crate) struct Pages {
 /// needed for durability. They bound WAL sync latency, because a sync waits for all data queued on
 /// the device before it.
 const SYNC_EVERY: usize = 256 << 10;
-/// Buffered pages are written once they reach this many bytes. A commit cannot yield during a
-/// write, and a 256 KiB write takes 1 ms in a VM whose kernel must fault in memory from the host.
+/// Number of bytes of contiguous pages that a commit buffers before it writes them to the file. It
+/// is small because a commit cannot yield to requests during a write, and a 256 KiB write can take
+/// 1 ms in a VM.
 const WRITE_MAX: usize = 32 << 10;
 
 impl Pages {
@@ -485,7 +488,8 @@ impl WriteTx {
                 Err(e) if disk::is_full(&e) => {}
                 Err(e) => return Err(Error::io("grow the database file")(e)),
             }
-            // Release the partial allocation. If that fails, the next attempt reuses the space.
+            // Truncate the file to release any space that the failed preallocation took. If
+            // truncation fails, the next attempt reuses that space.
             drop(self.db.file.set_len(len));
         }
         Err(Error::NoSpace { bytes: needed - reserved })

@@ -287,7 +287,8 @@ impl View {
 pub struct ScanReader<'a> {
     view: &'a View,
     root: Option<&'a Root>,
-    /// The leaf page of the previous lookup.
+    /// The leaf page of the previous lookup. It is searched first, because the next key is likely
+    /// on the same page.
     leaf: Option<Arc<Page>>,
 }
 

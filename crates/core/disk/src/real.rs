@@ -66,8 +66,8 @@ impl Disk for RealDisk {
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
         for created in missing.into_iter().rev() {
             match self.sync_dir(crate::parent_dir(created)) {
-                // Permissions can allow creating entries in a directory without allowing it to be
-                // opened for a sync.
+                // Ignore a denied sync of the parent directory, because its permissions can allow
+                // creating entries without allowing it to be opened.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
                 result => result?,
             }
@@ -183,8 +183,8 @@ impl File for RealFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        // Write in small chunks, because Linux sizes page cache folios to the write, and each later
-        // write or sync walks all blocks of its folio.
+        // Write 16 KiB at a time. Linux caches a larger write in larger units (folios), which slows
+        // down later small writes and syncs because each walks all blocks of its folio.
         static ZEROS: [u8; 16 << 10] = [0; _];
         let end = offset + len;
         let chunk = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
@@ -192,8 +192,8 @@ impl File for RealFile {
     }
 
     fn evict(&self) {
-        // Best effort: the kernel does not report whether it evicted anything, and it keeps
-        // partially dirty folios.
+        // Ignore the result, because eviction from the page cache is only a hint. The kernel does
+        // not report what it evicted, and it keeps partially dirty folios.
         let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 
@@ -251,8 +251,8 @@ pub fn is_only_open_handle(file: &fs::File) -> io::Result<bool> {
     }
 }
 
-/// Value from Linux's `asm-generic/fcntl.h`, the same on all architectures. The `libc` crate
-/// defines it only for some targets.
+/// The `fcntl` command that selects the signal sent when a file lease is broken. The `libc` crate
+/// defines it only for some targets. The value is from Linux's `asm-generic/fcntl.h`.
 const F_SETSIG: libc::c_int = 10;
 
 /// Calls `fcntl` with an integer argument.

@@ -51,8 +51,8 @@ pub enum Fault {
     Read { path: PathBuf, offset: u64 },
     /// Simulates an empty page cache: every non-blocking read returns `false`.
     ColdCache,
-    /// Makes `File::evict` take effect, which discards cached data that a failed sync did not
-    /// persist.
+    /// Makes `File::evict`, which otherwise does nothing on this disk, discard the cached data that
+    /// a failed sync did not persist.
     Evict,
     /// Limits the remaining free space to this many bytes.
     Full(u64),
@@ -561,8 +561,8 @@ impl Disk for SimDisk {
                 s.names.insert(moved, node);
             }
         }
-        // A directory's entries, synced or not, move with it, because ext4 journals only the
-        // renamed entry.
+        // Copy a renamed directory's synced entries to the new path. They stay durable under either
+        // name, because on ext4 a rename changes only the directory's own entry.
         if node == Node::Dir {
             let inside: Vec<PathBuf> = s
                 .synced_names

@@ -56,11 +56,13 @@ pub enum RequiredAccess {
     AtApply,
     /// Read permission on the requested keys, checked against the state that serves the read.
     Keys,
-    /// Any authenticated user, checked against the state that serves the read.
+    /// Requires any authenticated user. The check runs when the read is served, against the state
+    /// that is read.
     UserAtRead,
-    /// Any authenticated user.
+    /// Requires any authenticated user, regardless of roles.
     User,
-    /// Any authenticated user, checked after the storage quota.
+    /// Requires any authenticated user. The storage quota is checked first, so a quota error takes
+    /// precedence over an auth error.
     UserAfterQuota,
     /// A user who may write the keys of the lease.
     LeaseWriter,
@@ -103,7 +105,8 @@ pub fn required_access(request: &Request) -> RequiredAccess {
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_) => RequiredAccess::Admin,
-        // All but three of these requests require the root role, which is checked at apply time.
+        // Auth, user and role requests all go through raft and are authorized at apply time. Most
+        // of them require the root role.
         Request::AuthEnable(_)
         | Request::AuthDisable(_)
         | Request::AuthStatus(_)
@@ -141,8 +144,9 @@ impl Principal {
                 let User { name, revision, login_revision } =
                     client.user.as_ref().map_err(Error::clone)?;
                 if login_revision.is_some_and(|login| auth.is_login_revoked(name, login)) {
-                    // The errors that Go etcd returns when such a JWT or simple token is used on a
-                    // key.
+                    // Match Go etcd's errors for a key request with a revoked login:
+                    // `AuthOldRevision` for a JWT (which carries a `revision`), and
+                    // `InvalidAuthToken` for a simple token.
                     return Err(if revision.is_some() {
                         Error::AuthOldRevision
                     } else {
@@ -154,11 +158,11 @@ impl Principal {
         }
     }
 
-    /// Returns the principal for the rest of a stream or long wait that has already been
-    /// authorized.
+    /// Returns the principal to use for the remainder of a stream or long wait that has already
+    /// been authorized.
     ///
-    /// It is checked against the user's current permissions. Unlike a JWT, unrelated auth changes
-    /// do not invalidate it.
+    /// The result drops the auth revision of a JWT, so unrelated auth changes do not invalidate it.
+    /// It is still checked against the user's current permissions.
     #[must_use]
     pub fn long_lived(&self) -> Principal {
         let Principal::Client(client) = self else { return self.clone() };
@@ -191,7 +195,7 @@ const MAX_CACHED_CHECKS: usize = 4096;
 /// Cache of lease permission checks, valid for one applied index.
 ///
 /// A check visits every key of the lease. Without the cache, a lease with 100,000 keys that is
-/// renewed 1,000 times per second would monopolize the core thread.
+/// renewed 1,000 times per second would monopolize the consensus thread.
 #[derive(Debug, Default)]
 pub struct LeaseAccessCache {
     index: u64,

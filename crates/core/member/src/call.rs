@@ -14,7 +14,8 @@ pub trait Responder {
     fn is_forwarded(&self) -> bool;
 }
 
-/// A plain call number, for a local client that never cancels.
+/// Lets a plain number that identifies the call serve as the responder of a local client that never
+/// cancels.
 impl Responder for u64 {
     fn is_canceled(&self) -> bool {
         false
@@ -41,7 +42,8 @@ pub(crate) enum Body {
     Request(Request),
     /// The log entry of a transaction, encoded without its header.
     WriteTxn(Vec<u8>),
-    /// The validation error. It is reported later, because a quota error takes precedence.
+    /// A request that failed validation. The error is returned only after the member has checked
+    /// the storage quota, because a quota error takes precedence.
     Invalid(api::Error),
 }
 
@@ -73,8 +75,8 @@ impl<T> Call<T> {
     }
 }
 
-/// Returns whether the published state can serve `request` at once, without the consensus thread.
-/// This is the read fast path.
+/// Returns whether `request` can take the read fast path: being served at once from the latest
+/// published `Applied` state, without the consensus thread.
 ///
 /// `can_skip_read_index` is the value of
 /// [`Member::can_skip_read_index`](crate::Member::can_skip_read_index) while the member waits for

@@ -12,7 +12,8 @@ use api::pb::etcdserverpb::RangeRequest;
 use std::sync::{Arc, Weak};
 use store::Applied;
 
-/// Returns whether `request` is a list. Reads of a single key are too cheap to be worth sharing.
+/// Returns whether `request` reads a range of keys. Only such requests are coalesced, because reads
+/// of a single key are too cheap to be worth it.
 pub fn is_list(request: &RangeRequest) -> bool {
     !request.range_end.is_empty()
 }
@@ -25,7 +26,8 @@ pub struct RangeCoalescer<A> {
     by_request: std::collections::HashMap<RangeRequest, Vec<A>>,
     waiters: usize,
     max_waiters: usize,
-    /// The read that started last. Only the mutant `listJoinsRunningRead` sets it.
+    /// The request and state of the read that started last. Set only by `listJoinsRunningRead`, a
+    /// bug that mutation tests inject on purpose.
     running: Option<(RangeRequest, Weak<Applied>)>,
 }
 
@@ -76,8 +78,9 @@ impl<A> RangeCoalescer<A> {
     }
 }
 
-/// Splits the callers of one read into those that may see its result and those that are denied.
-/// `applied` is the state that is read, which may be newer than the one that admitted them.
+/// Splits the callers that share one coalesced read into those that may see its result and those
+/// that are denied. `applied` is the state that is read, which may be newer than the state in which
+/// their requests were admitted.
 pub fn authorize<R>(
     callers: Vec<(R, Principal)>,
     request: &Request,

@@ -21,8 +21,8 @@ pub struct PeerHash {
 pub enum HashComparison {
     /// All peers have the same hash as this member.
     Same,
-    /// Some peers did not respond or have a different compact revision. An older compaction may
-    /// still be comparable.
+    /// No mismatch was found, but some peers did not respond or have a different compact revision.
+    /// The hashes of an older compaction may still be comparable.
     Unknown,
     /// IDs of the members whose hash differs from the majority's, or just 0 if there is no
     /// majority.

@@ -33,7 +33,8 @@ impl SnapshotReceiver {
     pub fn begin(&self, index: u64) -> io::Result<IncomingSnapshot> {
         let transfer = self.next_transfer.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("tmp.{index}.{transfer}"));
-        // The file becomes the backend, which holds every key and the password hashes.
+        // Restrict the file to its owner, because it becomes the backend, which holds every key and
+        // the password hashes.
         let options = OpenOptions::create_new().mode(0o600);
         let file = self.disk.open(&temporary, options).map_err(failed("create", &temporary))?;
         let (disk, dir, sync_bytes) = (self.disk.clone(), self.dir.clone(), self.sync_bytes);

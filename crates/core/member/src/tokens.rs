@@ -52,7 +52,8 @@ pub enum TokenStatus {
 }
 
 impl TokenStatus {
-    /// Returns the principal of a client that presented `token` and cannot wait any longer.
+    /// Returns the principal of a client that presented `token`. `NotYetApplied` counts as invalid,
+    /// so call this only after any wait for the token's raft entry is over.
     pub fn into_principal(self, token: Arc<str>) -> Principal {
         let user = match self {
             TokenStatus::Valid(user) => Ok(user),
@@ -112,10 +113,10 @@ impl Tokens {
     }
 
     /// Checks a token, and extends its lifetime if it is valid. `applied` must have been published
-    /// before this call.
+    /// before this call, so that all tokens assigned up to its index are known.
     ///
-    /// An unknown token is worth waiting for only while auth is enabled, because it is ignored
-    /// otherwise.
+    /// An unknown token whose raft entry may be unapplied yields `NotYetApplied`, but only while
+    /// auth is enabled. Otherwise tokens are ignored, so the caller need not wait.
     pub fn check(&mut self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
         if let Some(user) = self.user(token, now_ms) {
             return TokenStatus::Valid(user);

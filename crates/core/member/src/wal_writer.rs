@@ -192,8 +192,9 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Asserts that `entries` agree with the stored hard state and with `state`, which follows
-    /// them.
+    /// Asserts that `entries` overwrite nothing that is committed and have no term above that of
+    /// `state`, and that `state` commits nothing beyond the end of the WAL. `state` is the hard
+    /// state in effect after the entries are written.
     fn assert_consistent(&self, state: HardState, entries: &[Entry]) {
         if let Some(Entry { index, .. }) = entries.first() {
             assert!(*index > self.hard_state.commit, "cannot overwrite committed entry {index}");

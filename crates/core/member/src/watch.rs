@@ -60,8 +60,9 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Returns `update` if it must be queued. `subscribed` is the latest [`Effects::subscribe`],
-    /// read after the update's state was published.
+    /// Returns `update` if it must be queued for the `WatchService`, or `None` if there are no
+    /// watch streams or a pending resync will cover it. `subscribed` is the latest
+    /// [`Effects::subscribe`], read after the update's state was published.
     pub fn publish(&self, subscribed: bool, update: Update) -> Option<Update> {
         (subscribed && !self.gap).then_some(update)
     }
@@ -72,12 +73,14 @@ impl Feed {
         self.gap = true;
     }
 
-    /// Returns whether changes were skipped and the service has yet to be notified.
+    /// Returns whether changes were skipped and the `WatchService` has not yet been sent the
+    /// `resync` update that recovers them.
     pub fn has_gap(&self) -> bool {
         self.gap
     }
 
-    /// Returns the update that closes the gap, if there is one. `applied` must be published.
+    /// Returns an update that makes the watch hub read the skipped changes from history, or `None`
+    /// if none were skipped. `applied` must already be published.
     pub fn resync(&mut self, applied: &Applied) -> Option<Update> {
         std::mem::take(&mut self.gap).then(|| Update::resync(applied))
     }
@@ -89,8 +92,8 @@ pub struct StreamRequest<P> {
     pub stream: StreamId,
     pub principal: Principal,
     pub request: pb::WatchRequest,
-    /// Dropped when the request has been handled. The runtime uses it to limit the number of
-    /// requests that wait at the barrier.
+    /// A guard that is dropped when the request has been handled. The runtime uses it to limit the
+    /// number of requests that wait for the watch hub to catch up with the published revision.
     pub permit: P,
 }
 
@@ -103,7 +106,8 @@ pub enum Input<P> {
     Update(Update),
     /// The result of an [`Effect::ReadHistory`].
     History(HistoryResult),
-    /// The transport took `n` responses out of the stream's outbox.
+    /// The transport took `n` responses out of the stream's outbox, which frees capacity for that
+    /// many more.
     Credit {
         stream: StreamId,
         n: usize,
@@ -129,7 +133,8 @@ pub struct WatchService<P> {
     access: WatchAccess,
     /// The open streams, including revoked ones that the runtime has yet to close.
     streams: BTreeSet<StreamId>,
-    /// Whether the previous step subscribed, so that the hub has missed the changes before it.
+    /// Whether the previous step opened the first stream and subscribed to the `Feed`. The hub
+    /// received no updates before that, so the next step must advance it to the published state.
     just_subscribed: bool,
     /// Requests that wait, in order of arrival, for the hub to reach the given revision.
     barrier: VecDeque<(i64, Box<StreamRequest<P>>)>,
@@ -139,7 +144,8 @@ pub struct WatchService<P> {
 }
 
 impl<P> WatchService<P> {
-    /// Creates a service that has no streams and is not subscribed.
+    /// Creates a service without watch streams. It subscribes to the `Feed` when the first stream
+    /// opens.
     pub fn new(config: Config) -> WatchService<P> {
         WatchService {
             hub: Hub::new(config),

@@ -19,7 +19,8 @@ use std::fmt;
 /// Specifies whether and how a `ConfChangeV2` uses joint consensus.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Uses a simple change if possible, and otherwise behaves like `JointImplicit`.
+    /// Changes the configuration in one step if at most one member changes, and otherwise behaves
+    /// like `JointImplicit`.
     #[default]
     Auto,
     /// Enters a joint configuration and leaves it automatically.

@@ -20,8 +20,8 @@ pub(crate) enum Campaign {
     /// The PreVote phase, which checks whether the node could win.
     PreVote,
     Vote,
-    /// An election requested by the leader to transfer leadership. Followers vote even within the
-    /// leader lease.
+    /// An election requested by the leader to transfer leadership. Followers vote even if they have
+    /// recently heard from the leader.
     Transfer,
 }
 
@@ -31,9 +31,9 @@ impl Raft {
         self.maybe_campaign(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
     }
 
-    /// Starts an election unless this node is the leader, is not promotable, or has committed but
-    /// unapplied conf changes. In the last case it would count votes with an outdated
-    /// configuration.
+    /// Starts an election unless this node is the leader, is not a voter, has a raft snapshot
+    /// waiting to be stored, or has committed but unapplied conf changes. With such changes it
+    /// would count votes with an outdated configuration.
     pub fn maybe_campaign(&mut self, campaign: Campaign) {
         if self.role == Role::Leader {
             emit!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
@@ -202,7 +202,7 @@ impl Raft {
                 );
                 return Err(Error::ProposalDropped);
             }
-            // Another node has already won this term.
+            // Only a leader sends these messages, so another node has already won this term.
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => {
                 self.become_follower(m.term, m.from);
                 return self.step_follower(m);
@@ -251,8 +251,8 @@ impl Raft {
                 self.become_leader();
                 self.broadcast_append();
             }
-            // Keep the current term, because a pre-vote response may carry the proposed future
-            // term.
+            // After losing, become a follower at `self.term` and not `m.term`, because a pre-vote
+            // response may carry the proposed future term.
             VoteResult::Lost => self.become_follower(self.term, 0),
             VoteResult::Pending => {}
         }

@@ -125,8 +125,8 @@ impl Raft {
         if let Some(last_new) =
             self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs)
         {
-            // Commit only up to `last_new`, because later local entries may come from a different
-            // leader.
+            // Commit only up to `last_new`, the last index known to match the leader's log, because
+            // later local entries may come from a different leader.
             self.log.commit_to(m.commit.min(last_new));
             self.acknowledge(m.from, last_new);
             return;

@@ -33,7 +33,8 @@ impl Raft {
                     _ => self.transfer_to(m.from),
                 }
             }
-            // Each term has only one leader, so the remaining message types do not apply to it.
+            // A leader ignores all other messages, such as late vote responses. It cannot receive
+            // appends or heartbeats, because each term has only one leader.
             _ => {}
         }
         Ok(())
@@ -145,7 +146,8 @@ impl Raft {
                 "initiating automatic transition out of joint configuration {}",
                 self.tracker.config
             ),
-            // The proposal is retried when the next entry is applied.
+            // Only log the failure, because leaving the joint configuration is proposed again when
+            // the next entry is applied.
             Err(e) => emit!(
                 self.logs,
                 Debug,
@@ -175,7 +177,8 @@ impl Raft {
             }
             return false;
         }
-        // A removed leader still needs confirmation, even if only one voter remains.
+        // The leader may skip confirming the read with a quorum only if it is itself the sole
+        // voter. A removed leader must ask the one remaining voter.
         let sole_voter = self.tracker.is_sole_voter(self.id);
         let sole_voter = if failpoint::mutant!("readWithoutQuorum") { true } else { sole_voter };
         if sole_voter || self.config.read_only == ReadOnlyOption::LeaseBased {

@@ -35,8 +35,8 @@ pub(crate) struct Log {
     in_apply: VecDeque<Applying>,
     applying_bytes: u64,
     applying_bytes_max: u64,
-    /// Whether the apply limit was reached. No more entries are returned until some have been
-    /// applied.
+    /// Whether the entries being applied have reached `applying_bytes_max`. If so, `take_committed`
+    /// returns no more entries until some have been applied.
     apply_paused: bool,
 }
 
@@ -113,8 +113,8 @@ impl Log {
         (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
-    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first. Returns
-    /// `None` if `low` has been compacted.
+    /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
+    /// entry. Returns `None` if `low` has been compacted.
     pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Option<Vec<Entry>> {
         self.entries_and_size(low, high, max_bytes).map(|(entries, _)| entries)
     }

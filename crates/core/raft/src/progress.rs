@@ -116,12 +116,13 @@ impl Progress {
                     self.next += count;
                     self.inflights.add(self.next - 1, bytes);
                 }
-                // Pause whenever the window is full, even after an empty message, so that empty
-                // messages are not sent repeatedly.
+                // Pause appends whenever the inflight window is full, even after a `MsgApp` without
+                // entries, so that such messages are not sent repeatedly.
                 self.paused = self.inflights.is_full();
             }
-            // Only one probe may be in flight. Empty probes need no pause, because they are sent
-            // only in reaction to another message.
+            // Pause after probing with entries, because only one such `MsgApp` may be in flight. An
+            // empty `MsgApp` needs no pause, because it is sent only in reaction to another
+            // message.
             ProgressState::Probe if count > 0 => self.paused = true,
             ProgressState::Probe => {}
             ProgressState::Snapshot => {

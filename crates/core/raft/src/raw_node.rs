@@ -31,8 +31,10 @@ use bytes::Bytes;
 #[derive(Debug)]
 pub struct RawNode {
     raft: Raft,
-    /// The soft state most recently reported in a `Ready`. `hard_state` is tracked likewise.
+    /// The soft state most recently reported in a `Ready`, kept to detect changes.
     soft_state: SoftState,
+    /// The hard state most recently loaded from storage or reported in a `Ready`, kept to detect
+    /// changes.
     hard_state: HardState,
     /// Self-addressed messages to process in [`RawNode::advance`].
     on_advance: Vec<Message>,
@@ -47,8 +49,9 @@ impl RawNode {
         let stored = storage.hard_state();
         let raft = Raft::new(config, storage)?;
         let soft_state = raft.soft_state();
-        // Applied entries are committed even if that commit index was never persisted. Starting
-        // from the stored state makes the first `Ready` persist it.
+        // `Raft::new` may have raised the commit index above the stored one, because applied
+        // entries are committed. Comparing against the stored hard state makes the first `Ready`
+        // persist the raised index.
         let hard_state = if stored.is_empty() { raft.hard_state() } else { stored };
         Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new() })
     }
@@ -262,9 +265,9 @@ impl RawNode {
         }
     }
 
-    /// Builds a `MsgStorageAppend`. Its response refers to the last unstable entry, even if that is
-    /// not in this message. It thereby covers earlier appends whose responses are ignored after a
-    /// term change.
+    /// Builds a `MsgStorageAppend`. The attached `MsgStorageAppendResp` acknowledges the whole
+    /// unstable log, not only `entries`, because the responses to earlier appends are ignored if
+    /// the term has changed since.
     fn storage_append(
         &self,
         entries: Vec<Entry>,
@@ -307,8 +310,9 @@ impl RawNode {
         }
     }
 
-    /// Prepares a synchronous `Ready`: responses for peers join its messages, and those for this
-    /// node wait for [`RawNode::advance`].
+    /// Distributes the messages that wait for an append, when storage writes are synchronous. Those
+    /// for peers go into `ready.messages`, and those for this node are kept for
+    /// [`RawNode::advance`].
     fn keep_for_advance(&mut self, ready: &mut Ready, after_append: Vec<Message>) {
         let (own, others): (Vec<_>, Vec<_>) =
             after_append.into_iter().partition(|m| m.to == self.raft.id);

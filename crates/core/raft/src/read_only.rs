@@ -20,11 +20,13 @@ pub(crate) const READS_WAITING_MAX: usize = 65_536;
 /// A leader's pending ReadIndex requests for the current term.
 #[derive(Debug, Default)]
 pub(crate) struct ReadOnly {
-    /// Number of reads confirmed and released so far.
+    /// Number of reads that a quorum has confirmed in this term. They have been removed from
+    /// `waiting`.
     released: u64,
     /// Pending requests, each with the commit index at its arrival.
     waiting: VecDeque<(u64, Message)>,
-    /// Highest read number that each member has acknowledged.
+    /// For each member, the sequence number of the latest read that its heartbeat responses have
+    /// confirmed.
     confirmed: BTreeMap<u64, u64>,
 }
 
@@ -34,8 +36,8 @@ impl ReadOnly {
         self.released + self.waiting.len() as u64
     }
 
-    /// Queues a read at commit index `commit`, with the acknowledgment of the leader `id` itself.
-    /// Returns false if the queue is full.
+    /// Queues a read at commit index `commit`, and counts this leader, `id`, toward the quorum that
+    /// must confirm it. Returns false if the queue is full.
     pub fn add(&mut self, id: u64, commit: u64, request: Message) -> bool {
         let has_capacity = self.waiting.len() < READS_WAITING_MAX;
         if has_capacity {
@@ -54,8 +56,9 @@ impl ReadOnly {
         }
     }
 
-    /// Records a heartbeat response and returns the reads that a quorum has now confirmed. Ignores
-    /// read numbers that were never issued.
+    /// Records a heartbeat response, whose `context` is the sequence number of a read. Returns the
+    /// reads that a quorum has now confirmed, each with its read index. Ignores a sequence number
+    /// that was never issued.
     pub fn confirm(
         &mut self,
         from: u64,

@@ -147,8 +147,9 @@ impl Raft {
             m.log_term,
             m.index
         );
-        // Skip the leader's entries with a term above the hint's, because the follower cannot have
-        // them at or before the hinted index.
+        // The rejection reports that the follower has term `log_term` at index `reject_hint`. Probe
+        // below the leader's entries with higher terms, because they cannot match the follower's
+        // log.
         let hint = match m.log_term {
             0 => m.reject_hint,
             term => self.log.find_conflict_by_term(m.reject_hint, term).0,

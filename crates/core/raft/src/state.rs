@@ -185,8 +185,9 @@ impl Raft {
         for (id, progress) in &mut self.tracker.progress {
             *progress = Progress::new(last + 1, inflights.clone(), progress.is_learner);
             if *id == self.id {
-                // Some of these entries may not be durable yet. That is safe, because entries from
-                // older terms are never committed by counting replicas.
+                // Count the whole local log as matched, although its tail may not be durable yet.
+                // That is safe, because entries from older terms are never committed by counting
+                // replicas.
                 progress.match_index = last;
             }
         }
@@ -197,7 +198,8 @@ impl Raft {
     }
 
     fn randomize_election_timeout(&mut self) {
-        // A shortened SplitMix64 generator.
+        // Draw the next pseudorandom number with a shortened SplitMix64, so that timeouts depend
+        // only on the seed.
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

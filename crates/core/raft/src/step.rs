@@ -197,8 +197,9 @@ impl Raft {
             }
             T::MsgStorageAppendResp => {
                 if m.index != 0 {
-                    // The stored entries may have been overwritten in a later term. A raft snapshot
-                    // remains valid, because it is committed.
+                    // Do not mark entries as durable on a storage response from an older term,
+                    // because they may have been replaced since. A stored raft snapshot still
+                    // counts, because it is committed.
                     emit!(
                         self.logs,
                         Info,
@@ -262,7 +263,8 @@ fn well_formed(m: &Message) -> bool {
         T::MsgReadIndex | T::MsgReadIndexResp => m.entries.len() == 1,
         T::MsgTransferLeader => true,
         T::MsgStorageAppendResp | T::MsgStorageApplyResp => true,
-        // Without a term, these messages would be mistaken for local ones.
+        // All other message types must have a term, because `step` treats term 0 as a local message
+        // and skips the term checks.
         _ => m.term != 0,
     }
 }

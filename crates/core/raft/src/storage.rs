@@ -125,7 +125,8 @@ impl MemoryStorage {
         self.entries.range(at(low)..at(high).max(at(low)))
     }
 
-    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first.
+    /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
+    /// entry.
     pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let mut found = Vec::new();

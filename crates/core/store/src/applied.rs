@@ -52,19 +52,20 @@ impl Lease {
 
 /// Maximum number of keys in a range that is served inline, on the calling thread.
 const INLINE_KEYS_MAX: usize = 16;
-/// Maximum number of compares, and of ranges per branch, in a txn that is served inline.
+/// Maximum number of compares, and of ranges per branch, in a read-only txn that is cheap enough to
+/// serve directly on the calling thread.
 const INLINE_OPS_MAX: usize = 4;
 
-/// Minimum number of keys in a large range. Its stored records are copied into the response without
-/// re-encoding, and its leaf pages are not cached.
+/// Number of keys from which a range counts as large. The stored records of such a range are copied
+/// into the response without re-encoding, and their backend pages are not cached.
 const LARGE_RANGE_KEYS: usize = 256;
 
-/// Maximum number of index keys, including deleted ones, to scan when deciding whether a range can
-/// be served inline.
+/// Maximum number of index keys, including deleted ones, to scan when deciding whether a range is
+/// small enough to serve directly on the calling thread.
 const INLINE_SCAN_MAX: usize = 64;
 
-/// Converts the result of an inline read, returning `None` if the read is too expensive to finish
-/// inline.
+/// Converts the result of a read that was attempted on the calling thread. Returns `None` if the
+/// read was abandoned because it was too large or would block on the disk.
 fn inline_result<T>(result: Result<T, InlineError>) -> Option<Result<T, Error>> {
     match result {
         Ok(response) => Some(Ok(response)),
@@ -73,7 +74,8 @@ fn inline_result<T>(result: Result<T, InlineError>) -> Option<Result<T, Error>> 
     }
 }
 
-/// The hash of a finished compaction.
+/// A HashKV result: the hash of the key-value history up to `revision`, computed by a compaction or
+/// on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
     pub hash: u32,
@@ -203,11 +205,12 @@ impl Applied {
         Ok(RangeOutput::Large(encoder.finish()))
     }
 
-    /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader is
-    /// the last owner of all tree nodes replaced in the meantime. After a 100,000-key range at
-    /// 8,000 puts per second, freeing them takes 4 ms.
+    /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader
+    /// becomes the last owner of every tree node that writes have replaced in the meantime, and
+    /// freeing them all at once can take milliseconds.
     pub fn drop_throttled(self: Arc<Self>, yield_hook: YieldHook<'_>) {
-        /// Cost reported to the yield hook for freeing one leaf, which takes a few microseconds.
+        /// Amount of work, expressed in bytes, that is reported to `yield_hook` for freeing one
+        /// tree leaf, which takes a few microseconds.
         const LEAF_BYTES: usize = 4 << 10;
         let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) =
             Arc::into_inner(self)
@@ -360,8 +363,8 @@ impl Applied {
         Ok(pb::TxnResponse { header: Some(self.header()), succeeded, responses })
     }
 
-    /// Starts a RangeStream at the requested revision, or at this state's. Chunks aim for
-    /// `max_request_bytes` each.
+    /// Starts a RangeStream at the requested revision, or at the current one if none is given. Each
+    /// streamed response (chunk) aims for a size of `max_request_bytes`.
     ///
     /// # Errors
     /// `Unimplemented` for a custom sort order or a revision filter, as in Go etcd.
@@ -385,9 +388,9 @@ impl Applied {
         if request.revision <= 0 {
             request.revision = self.revision;
         }
-        // A sort target other than the key sorts the result even without a sort order, so return
-        // everything in one chunk. Go etcd loses pairs in this case, because each chunk resumes
-        // after the last key of the previous one.
+        // Start with 10 keys per response. If the sort target is not the key, return all keys in
+        // one response: the result is then sorted by that target, so resuming after the last key
+        // would lose pairs, as it does in Go etcd.
         let chunk = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
         Ok(RangeStream {
             header: self.header(),
@@ -482,9 +485,10 @@ fn load<R: RecordReader>(records: &R, item: &Item) -> Result<KeyValue, R::Error>
 /// invokes the yield hook. Finding, sorting and allocating for 100,000 keys takes 15 ms, too long
 /// to block other requests on the same CPU.
 fn step_counter<R: RecordReader>(records: &R) -> impl FnMut() {
-    /// Number of steps between yields, and the cost in bytes reported for them. They take about 10
-    /// µs.
+    /// Number of steps, such as key visits, between calls to `throttle`. They take about 10 µs in
+    /// total.
     const STEPS: u32 = 256;
+    /// Amount of work, expressed in bytes, that is reported to `throttle` for every `STEPS` steps.
     const BYTES: usize = 8 << 10;
     let mut steps = 0;
     move || {
@@ -658,7 +662,8 @@ fn find<'a, R: RecordReader>(
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
     let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
     if found.len() == LARGE_RANGE_KEYS {
-        // Reserve once, because growing the vector would copy megabytes without yielding.
+        // Reserve space for all remaining keys now, because regrowing the vector would copy
+        // megabytes without yielding to other requests.
         found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LARGE_RANGE_KEYS));
         found.extend(live);
     }
@@ -808,7 +813,7 @@ fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// A limit larger than the number of keys in any store.
+/// A range limit that means "no limit", because no store holds this many keys.
 const PAIRS_MAX: i64 = 1 << 40;
 
 /// A cursor that returns a range in chunks, all at one revision.
@@ -817,21 +822,22 @@ const PAIRS_MAX: i64 = 1 << 40;
 /// state passed in, which must not be older than the one that created the cursor.
 #[derive(Debug)]
 pub struct RangeStream {
-    /// The header of the state that created the cursor; it is sent with the last chunk.
+    /// The response header as of the start of the stream. It is sent only with the last response.
     header: pb::ResponseHeader,
     /// The request for the part of the range that has not been returned yet.
     request: pb::RangeRequest,
     /// Keys returned so far.
     sent: i64,
-    /// Maximum number of keys in the next chunk.
+    /// Maximum number of keys in the next streamed response. It is doubled or halved to keep
+    /// responses near `max` bytes.
     chunk: i64,
-    /// Target size of a chunk, in bytes.
+    /// Target size of each streamed response, in bytes.
     max: usize,
     done: bool,
 }
 
 impl RangeStream {
-    /// Returns whether the last chunk has been returned.
+    /// Returns whether the stream's last response has been returned.
     pub fn is_done(&self) -> bool {
         self.done
     }
@@ -857,8 +863,8 @@ impl RangeStream {
         self.read(applied, &applied.throttled_reader(&never_cancel), &self.next_request()).map(Some)
     }
 
-    /// Returns the next chunk if it can be read under the limits of `Applied::try_range_inline`.
-    /// Otherwise returns `None` and leaves the cursor unchanged.
+    /// Returns the stream's next response if it is small and needs no blocking disk read, as in
+    /// `Applied::try_range_inline`. Otherwise returns `None` and leaves the cursor unchanged.
     pub fn try_next_chunk_inline(
         &mut self,
         applied: &Applied,
@@ -890,8 +896,8 @@ impl RangeStream {
         if exhausted {
             self.done = true;
             part.response.header = Some(self.header);
-            // Like Go etcd, count only for the last chunk, because each count can scan the whole
-            // range.
+            // Like Go etcd, compute the total `count` only for the stream's last response, because
+            // counting can scan the whole range.
             part.count_all(&applied.keys, r, at, at >= applied.revision);
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);
@@ -958,8 +964,8 @@ impl History for Applied {
         }
         let key = Bytes::copy_from_slice(key);
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
-            // An unsynced watcher reads each old value only once, so keep these pages out of the
-            // cache.
+            // Read the value with `scan_reader`, which does not cache leaf pages, because an
+            // unsynced watcher needs each old value only once.
             Some(item) if item.version > 0 => {
                 let record = self.backend.scan_reader()?.get_record(item.rev)?;
                 Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| missing_revision(item.rev))?)?)))

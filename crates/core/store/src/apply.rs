@@ -22,12 +22,12 @@ use std::sync::Arc;
 
 /// Maximum lease TTL in seconds (`MaxLeaseTTL` in Go etcd).
 const LEASE_TTL_MAX: i64 = 9_000_000_000;
-/// Per-entry budget for looking up previous values for watchers, in bytes including lookup
-/// overhead. It allows about 500 small values, or 1 ms. Watch sync reads any others from history on
-/// another thread.
+/// Maximum number of bytes that applying one entry may read to fill in `prev_kv` for watch events,
+/// including a fixed charge per lookup. It allows about 500 small values, or 1 ms. Previous values
+/// beyond that are read later, on the watch sync thread.
 const PREV_BYTES: usize = 1 << 20;
-/// Cost of deleting a key whose previous value may have to be read from disk, relative to a plain
-/// delete.
+/// Factor by which a DeleteRange with `prev_kv` deletes fewer keys per step than one without,
+/// because each previous value may have to be read from disk.
 const PREV_KV_COST_FACTOR: usize = 16;
 
 /// The response to an applied request, with its header set.
@@ -113,7 +113,8 @@ pub enum Effect {
 /// The result of applying a normal entry.
 #[derive(Debug)]
 pub struct ApplyResult {
-    /// Number of keys deleted in the final step of a DeleteRange or LeaseRevoke.
+    /// Number of keys that a DeleteRange or LeaseRevoke deleted in the call that returned this
+    /// result. A large deletion takes several calls, and the earlier ones are not counted.
     pub deleted: usize,
     /// ID of the request, used to find the waiting client. `None` for empty and already applied
     /// entries.
@@ -267,8 +268,9 @@ impl Store {
                 let (index, term) = (entry.index, entry.term);
                 self.partial = Some(PartialApply { deletion, index, term, request_id: id, kind });
                 if is_long {
-                    // Return before deleting anything, so that the caller can publish the earlier
-                    // entries first.
+                    // The deletion needs several steps. Restore the term and return before deleting
+                    // anything, so that the caller can first publish the state left by the earlier
+                    // entries.
                     self.state.term = before;
                     return Ok(None);
                 }
@@ -623,8 +625,8 @@ impl Store {
         r: &pb::LeaseGrantRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Error> {
-        // 0 means "no lease". A member replaces it before it proposes the grant (etcd
-        // `lessor.Grant`).
+        // Reject ID 0, which means "no lease", as Go etcd's `lessor.Grant` does. If a client
+        // requests ID 0, the member picks an ID before it proposes the grant.
         if r.id == 0 {
             return Err(api::Error::LeaseNotFound.into());
         }
@@ -711,7 +713,8 @@ impl Store {
     fn save_alarm(&mut self, (member_id, alarm): (u64, i32), on: bool) {
         let key = pb::AlarmMember { member_id, alarm }.encode_to_vec();
         self.set(schema::ALARM, &key, on.then(Bytes::new));
-        // The messages match Go etcd 3.5. Later releases log nothing when an alarm changes.
+        // Log the alarm change in the words of Go etcd 3.5. Later releases log nothing when an
+        // alarm changes.
         let alarm = pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         tracing::warn!(
             alarm,

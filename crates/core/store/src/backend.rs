@@ -85,7 +85,8 @@ fn pair_bytes(key_len: usize, value: Option<&Bytes>) -> usize {
     value.map_or(0, |value| key_len + value.len() + ELEMENT_BYTES)
 }
 
-/// The overlays and the backend view of one state, newest first.
+/// The stored data of one state, in lookup order: changes not yet flushed (`active`), changes being
+/// flushed (`frozen`), and the last backend commit (`view`).
 #[derive(Clone, Debug)]
 pub struct Backend {
     pub active: Layer,
@@ -152,7 +153,7 @@ pub struct InlineReader<'a> {
     remaining: Cell<usize>,
 }
 
-/// The reason why an inline read did not complete.
+/// The reason why a non-blocking read through an `InlineReader` did not complete.
 #[derive(Debug)]
 pub enum InlineError {
     /// The read needs disk I/O or exceeds the budget.
@@ -167,9 +168,11 @@ impl From<Error> for InlineError {
 }
 
 impl<'a> InlineReader<'a> {
-    /// Default read budget in bytes, about 100 µs of work.
+    /// Default number of bytes that an `InlineReader` may read before it gives up with
+    /// `WouldBlock`. This is about 100 µs of work.
     const BUDGET: usize = 64 << 10;
-    /// Fixed cost charged for the B+tree lookup of each record, in bytes.
+    /// Number of bytes deducted from the read budget for each record, on top of its size, to
+    /// account for the B+tree lookup.
     const LOOKUP_COST: usize = 2 << 10;
 
     pub fn new(backend: &'a Backend) -> InlineReader<'a> {
@@ -287,7 +290,8 @@ impl Backend {
 
 /// Parses a key of the `key` bucket into its revision and tombstone flag.
 pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
-    // A negative number would sort after all valid revisions. `Store::open` limits `main`.
+    // Reject negative revisions, whose encoded keys would sort after all valid ones. The upper
+    // bound on `main` is checked by `Store::open`.
     let in_range = |rev: &Rev| rev.main >= 0 && (0..i64::MAX).contains(&rev.sub);
     parse_revision(key).filter(|(rev, _)| in_range(rev)).ok_or_else(|| {
         Error::Fatal(format!(

@@ -37,8 +37,8 @@ pub enum CompactionPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SweepLimit {
     pub records: usize,
-    /// Maximum size of the scanned records, in bytes. Bounds the pages held in memory and the
-    /// retained data that is rewritten.
+    /// Maximum total size of the records that one flush scans for a compaction, in bytes. It bounds
+    /// both the pages held in memory and the surviving records that must be rewritten.
     pub bytes: usize,
 }
 
@@ -47,16 +47,18 @@ pub struct SweepLimit {
 pub(crate) struct Compaction {
     revision: i64,
     phase: CompactionPhase,
-    /// Key to resume at: a user key in the index phase, then a revision key in the `key` bucket.
+    /// Key at which the compaction resumes: a user key while it compacts the key index, and a
+    /// revision key of the `key` bucket while it deletes records from the backend.
     from: Bytes,
     /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had
     /// finished when this one was requested.
     hasher: Option<KvHasher>,
-    /// Revisions to keep. Complete and shared with the sweeps once the index phase ends.
+    /// The revisions at or below `revision` that survive the compaction. They are collected while
+    /// the key index is compacted, and then tell each flush which backend records to keep.
     kept: Arc<KeepSet>,
 }
 
-/// The part of a compaction that one flush performs.
+/// One batch of a compaction's record deletions, performed as part of one backend commit.
 #[derive(Debug)]
 pub(crate) struct Sweep {
     /// State of the compaction when the flush started.
@@ -68,7 +70,8 @@ pub(crate) struct Sweep {
 #[derive(Debug)]
 pub struct SweepResult {
     revision: i64,
-    /// Key at which the next sweep starts, or `None` if the compaction is finished.
+    /// Revision key at which the next flush continues deleting records, or `None` if the compaction
+    /// is finished.
     next: Option<Bytes>,
     hasher: Option<KvHasher>,
     records: usize,
@@ -82,21 +85,22 @@ impl SweepResult {
         self.records
     }
 
-    /// Returns the compaction's revision if this sweep finished it.
+    /// Returns the compaction's revision if this flush deleted its last batch of records.
     pub fn finished(&self) -> Option<i64> {
         self.next.is_none().then_some(self.revision)
     }
 }
 
 impl Store {
-    /// Returns the phase of the running compaction, if any. A compaction runs until its last sweep
-    /// is durable.
+    /// Returns the phase of the running compaction, if any. A compaction runs until its last
+    /// deletions from the backend are durable.
     pub fn compaction_phase(&self) -> Option<CompactionPhase> {
         self.compaction.as_ref().map(|c| c.phase)
     }
 
-    /// Starts a compaction, or queues it after the running one. As in Go etcd, the running
-    /// compaction keeps its hash, but no hash is stored for a queued one.
+    /// Starts a compaction, or queues it after the running one. `previous` is the prior compaction
+    /// revision, which is needed to compute the compaction's HashKV. As in Go etcd, no hash is
+    /// stored for a queued compaction.
     pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
         assert!(
             revision <= self.state.compact_revision,
@@ -117,8 +121,9 @@ impl Store {
         });
     }
 
-    /// Runs one step of the index phase, processing at most `keys` keys or revision chunks. Does
-    /// nothing outside that phase.
+    /// Compacts the next part of the key index. `keys` limits both the keys scanned and the groups
+    /// of about 30 old revisions removed. Does nothing unless the phase is
+    /// `CompactionPhase::Index`.
     pub fn compact_index(&mut self, keys: usize) {
         let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else {
             return;
@@ -131,7 +136,8 @@ impl Store {
         };
     }
 
-    /// Records the result of a sweep once it is durable.
+    /// Advances the running compaction after a flush has durably deleted a batch of its records.
+    /// After the last batch, stores the compaction's hash and starts any queued compaction.
     pub(crate) fn finish_sweep(&mut self, swept: SweepResult) {
         let c = self
             .compaction
@@ -164,7 +170,8 @@ impl Store {
 }
 
 impl Compaction {
-    /// Returns the next sweep, or `None` if the index phase is not finished.
+    /// Returns the batch of record deletions for the next flush, or `None` while the key index is
+    /// still being compacted.
     pub fn sweep(&self, limit: SweepLimit) -> Option<Sweep> {
         (self.phase == CompactionPhase::Records).then(|| Sweep { compaction: self.clone(), limit })
     }

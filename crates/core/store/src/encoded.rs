@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 /// Size in bytes above which a range response is encoded before it is passed to a network thread.
 const LARGE: usize = 64 << 10;
-/// Size of a buffer block in bytes. A larger pair gets a block of its own size.
+/// Size in bytes of each buffer that holds encoded key-value pairs of a range response. A larger
+/// pair gets a buffer of its own size.
 const BLOCK: usize = 256 << 10;
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS_FIELD: u32 = 2;
@@ -61,7 +62,8 @@ impl RangeOutput {
 #[derive(Clone, Debug, PartialEq)]
 pub struct EncodedRange {
     parts: Arc<Parts>,
-    /// Read position, as a span index and a byte offset within that span.
+    /// Position at which the next `take` continues: an index into `parts.spans`, and a byte offset
+    /// within that span.
     next: (usize, usize),
     remaining: usize,
 }
@@ -71,12 +73,12 @@ struct Parts {
     without_pairs: pb::RangeResponse,
     blocks: Vec<Bytes>,
     spans: Vec<Span>,
-    /// Total length of all spans, in bytes.
+    /// Size of the whole encoded response, in bytes.
     bytes: usize,
 }
 
-/// A byte range within a block. 32-bit offsets suffice, because backend values are smaller than 2
-/// GiB.
+/// The location in `Parts::blocks` of one encoded key-value pair, or of the fields before or after
+/// the pairs. 32-bit offsets suffice, because backend values are smaller than 2 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Span {
     block: usize,

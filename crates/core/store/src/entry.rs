@@ -124,7 +124,8 @@ pub(crate) fn request(entry: &Entry) -> Result<pb::InternalRaftRequest, InvalidE
         Ok(request) if request.header.is_some() => Ok(request),
         decoded => match (crate::v2::translate(&entry.data), decoded) {
             (Some(translated), _) => Ok(translated),
-            // etcd 3.0 pre-releases put the ID in the request itself.
+            // Accept a request without a header if it has an ID, because etcd 3.0 pre-releases put
+            // the ID in the request itself.
             (None, Ok(request)) if request.id != 0 => Ok(request),
             (None, Ok(_)) => Err(InvalidEntry::MissingHeader),
             (None, Err(e)) => Err(InvalidEntry::Undecodable(e)),

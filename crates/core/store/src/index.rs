@@ -49,8 +49,10 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// A batch is full at this many revisions or this many key bytes, which bounds its memory use.
+    /// Number of revisions at which a batch is full. This bounds memory use while the index is
+    /// rebuilt at startup.
     const ITEMS: usize = 64 << 10;
+    /// Total size of the keys, in bytes, at which a batch is full.
     const BYTES: usize = 4 << 20;
 
     pub fn push(&mut self, key: &[u8], item: Item) {
@@ -162,9 +164,10 @@ impl KeyIndex {
         to - self.0.weight_before(span.key)
     }
 
-    /// Compacts part of the index, starting at key `from`. Scans at most `max` keys, fewer if they
-    /// need changes, and removes at most `max` revision chunks. Adds the surviving revisions to
-    /// `kept`. Returns the key to resume at, or `None` when finished.
+    /// Compacts part of the index at revision `main`, starting at key `from`. Scans at most `max`
+    /// keys, fewer if they need changes, and removes at most `max` groups of about 30 revisions.
+    /// Adds the surviving revisions to `kept`. Returns the key to resume at, or `None` when
+    /// finished.
     pub fn compact(
         &mut self,
         main: i64,
@@ -204,9 +207,9 @@ impl KeyIndex {
 pub struct KeepSet(BTreeMap<(i64, Option<i64>), u64>);
 
 impl KeepSet {
-    /// Returns the word key and bit mask for a revision. One word covers sub-revision 0 of 64 main
-    /// revisions, or 64 sub-revisions of one main revision, because a single delete can have a
-    /// million.
+    /// Returns the map key of the 64-bit word that holds the bit for `rev`, and the mask of that
+    /// bit. Revisions with sub-revision 0 are grouped by main revision. Others are grouped by
+    /// sub-revision, because one DeleteRange can create a million of them.
     fn locate(rev: Rev) -> ((i64, Option<i64>), u64) {
         match rev.sub {
             0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),

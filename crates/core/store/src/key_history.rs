@@ -18,16 +18,17 @@ use crate::packed::{self, Packed};
 use crate::tree::{Tree, Weighted};
 use std::sync::Arc;
 
-/// Size in bytes at which the tail becomes a chunk, about 30 revisions. It is small because a
-/// lookup decodes half a chunk on average, and each put decodes the whole tail.
+/// Size in bytes (about 30 revisions) at which a key's recent packed revisions, `Older::tail`, are
+/// moved into its tree as one immutable chunk. It is small because a lookup decodes half a chunk on
+/// average, and each put decodes the whole tail.
 const CHUNK: usize = 128;
 
 type Chunk = Arc<[u8]>;
 
 impl Weighted for Chunk {}
 
-/// The revisions of one key, where `version` 0 marks a tombstone. Its weight in the index is 1 if
-/// the key currently exists, and 0 otherwise.
+/// The revisions of one key, where `version` 0 marks a tombstone. Its weight is 1 if the key
+/// currently exists and 0 otherwise, so the index tree can count live keys by summing weights.
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     pub last: Item,
@@ -36,7 +37,8 @@ pub struct KeyHistory {
 
 #[derive(Clone, Debug, Default)]
 struct Older {
-    /// `None` if all older revisions fit in the tail. Boxed to keep that common case small.
+    /// The key's oldest revisions, packed in groups of about 30 and keyed by the first revision of
+    /// each group. `None` if they all fit in `tail`. Boxed to keep that common case small.
     chunks: Option<Box<Tree<Vec<Rev>, Chunk>>>,
     tail: Packed,
 }
@@ -107,9 +109,9 @@ impl KeyHistory {
         self.last.rev < self.first_kept(main)
     }
 
-    /// Removes the revisions that a compaction at `main` discards, oldest first and at most
-    /// `budget` chunks. Returns whether it finished. `last` is never removed; check
-    /// `is_fully_compacted` to drop the whole key.
+    /// Removes the revisions that a compaction at `main` discards, oldest first. Each group of
+    /// about 30 revisions uses up one unit of `budget`. Returns whether it finished within the
+    /// budget. `last` is never removed; check `is_fully_compacted` to drop the whole key.
     pub fn compact(&mut self, main: i64, budget: &mut usize) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
@@ -277,7 +279,8 @@ mod tests {
             let before = items(&history).len();
             let mut budget = 10;
             let done = history.compact(99_000, &mut budget);
-            // A packed revision takes at least two bytes.
+            // The budget allows removing 10 chunks of about `CHUNK` bytes each, and a packed
+            // revision takes at least two bytes.
             assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
             assert_eq!(
                 history.at(99_000).unwrap().rev.main,

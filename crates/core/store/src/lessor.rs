@@ -14,9 +14,11 @@ use std::collections::BTreeMap;
 /// Delay before an expired lease is reported again if it has not been revoked. Based on Go etcd's
 /// `expiredLeaseRetryInterval` and the timeout of the revoke proposal.
 const RETRY_MS: u64 = 7_000;
-/// Number of leases from which a new leader spreads out their expirations.
+/// Minimum number of leases at which a new leader staggers their expirations, so that they are not
+/// all revoked at once.
 const SPREAD_ABOVE: usize = 1_000;
-/// Maximum expirations per second after spreading: three quarters of the lease revoke rate.
+/// Maximum number of lease expirations per second when a new leader staggers them. It is three
+/// quarters of the lease revoke rate.
 const SPREAD_PER_SECOND: u64 = 750;
 /// Interval between lease checkpoints in milliseconds, as in Go etcd.
 pub const CHECKPOINT_MS: u64 = 5 * 60_000;
@@ -407,7 +409,8 @@ mod tests {
         }
     }
 
-    /// A TTL from a lease checkpoint or the backend has not passed the limit on granted TTLs.
+    /// A TTL restored from a lease checkpoint or the backend can be any value, because only
+    /// LeaseGrant enforces the maximum TTL.
     #[test]
     fn extreme_ttls_do_not_overflow() {
         for ttl in [i64::MAX / 1000, i64::MAX / 1000 + 1, i64::MAX] {

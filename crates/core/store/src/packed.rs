@@ -15,12 +15,14 @@ use smallvec::SmallVec;
 /// Describes how an item's create revision and version derive from the previous item.
 #[derive(Clone, Copy)]
 enum Tag {
-    /// An update: the same create revision and the next version.
+    /// The revision updates an existing key: its create revision is that of the previous item, and
+    /// its version is one higher.
     Next = 0,
     /// The key was created at this revision, with version 1.
     Created = 1,
     Tombstone = 2,
-    /// Both values are stored explicitly, as for the first item left by a compaction.
+    /// The create revision and version cannot be derived and are stored explicitly, as for a key's
+    /// oldest revision after a compaction.
     Other = 3,
 }
 

@@ -113,8 +113,8 @@ mod tests {
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
-                    // Test `contains_any` with both large and single-key sets, to cover both of its
-                    // strategies.
+                    // Test `contains_any` with both large and single-key sets, because it iterates
+                    // over either the keys or the ranges, whichever are fewer.
                     let outside: BTreeSet<Bytes> =
                         keys.iter().filter(|key| !spans.contains(key)).cloned().collect();
                     assert!(!spans.contains_any(&outside), "{outside:?} in {a:?} {b:?} {c:?}");

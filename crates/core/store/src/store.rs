@@ -66,7 +66,8 @@ pub struct Store {
     /// earlier ones.
     pub(crate) next_compaction: Option<i64>,
     pub(crate) dirty_bytes: usize,
-    /// Estimated memory use of the frozen overlay that is being flushed, in bytes.
+    /// Estimated memory use of the changes that the running flush is writing to the backend, in
+    /// bytes.
     frozen_bytes: usize,
     /// The consistent index in the backend, or the one that the running flush will write.
     frozen_index: u64,
@@ -76,8 +77,9 @@ pub struct Store {
     file: FileSize,
 }
 
-/// Backend sizes as of the store's current view. They are updated only by `finish_flush` and
-/// similar calls, so that flushed data is not counted in both the file and the frozen overlay.
+/// The backend's total and in-use size, in bytes. They are updated only when the store switches to
+/// a new backend view, so that data being flushed is not counted both in the file and as pending
+/// changes.
 #[derive(Clone, Copy, Debug)]
 struct FileSize {
     size: u64,
@@ -350,7 +352,7 @@ impl Store {
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
             self.begin_compaction(scheduled.unwrap_or(0), None);
         } else if let Some(finished) = finished {
-            // The last compaction finished, so the rebuilt index contains no compacted revisions.
+            // The last compaction finished before the restart, so there is none to resume.
             self.state.compact_revision = finished;
         }
         Ok(())
@@ -511,13 +513,13 @@ impl Store {
         self.freeze_and_sweep(None)
     }
 
-    /// Like `freeze`, but if a compaction is in its records phase, the flush also deletes compacted
-    /// records up to `limit`.
+    /// Like `freeze`, but the flush also deletes compacted records from the backend, up to `limit`,
+    /// if a compaction has reached `CompactionPhase::Records`.
     pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Flush> {
         assert!(!self.has_partial_apply(), "cannot flush a partially applied entry");
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
-        // The consistent index is written to the same layer as the entries' effects. It must
-        // advance even if they had none.
+        // Skip the flush only if there is nothing to write. Entries without effects still make the
+        // store dirty, because the consistent index must advance.
         if !self.is_dirty() && sweep.is_none() {
             return None;
         }
@@ -548,7 +550,8 @@ impl Store {
         Some(Flush { layer, db: self.db.clone(), index_before, revision, sweep, swept: None })
     }
 
-    /// Asserts that flushing the active overlay only moves the backend forward.
+    /// Asserts that the next flush neither lowers the consistent index or the revision, nor
+    /// rewrites revisions that are already in the backend.
     fn assert_flushable(&self) {
         let Applied { index, revision, compact_revision, .. } = self.state;
         let (frozen, flushed) = (self.frozen_index, self.flushed_revision);
@@ -576,8 +579,8 @@ impl Store {
         self.state.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
-        // The failed flush may have made empty commits. Refresh the view so that it does not pin
-        // the pages they freed.
+        // The failed flush may have made empty commits to reclaim free pages. Refresh the view so
+        // that it does not pin the pages that those commits freed.
         self.refresh_view();
     }
 
@@ -654,14 +657,15 @@ fn json_value<T: serde::de::DeserializeOwned>(bucket: &str, bytes: &[u8]) -> Res
     serde_json::from_slice(bytes).map_err(|e| decode_error(bucket, &e))
 }
 
-/// A job that writes a frozen overlay to the backend.
+/// A job that writes the changes collected by `Store::freeze` to the backend, in one commit.
 #[derive(Debug)]
 pub struct Flush {
     layer: Layer,
     db: Db,
-    /// The store's `frozen_index` before this flush, restored if the flush is aborted.
+    /// The consistent index written by the previous flush. `Store::abort_flush` resets
+    /// `frozen_index` to it.
     index_before: u64,
-    /// The store's revision when the overlay was frozen.
+    /// The store's revision when this flush was created, which is durable once the flush completes.
     revision: i64,
     sweep: Option<Sweep>,
     swept: Option<SweepResult>,
@@ -709,8 +713,8 @@ impl Flush {
                 None => drop(tx.delete(bucket.as_bytes(), key)?),
             }
         }
-        // Sweep after the puts, so that new records that are already compacted never reach the
-        // disk.
+        // Delete compacted records after the puts, so that new records that are already compacted
+        // never reach the disk.
         let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, yield_hook)).transpose()?;
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {

@@ -42,7 +42,8 @@ fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     right
 }
 
-/// Gives a value the weight that [`Tree::weight_before`] sums.
+/// Gives a value a weight, which the tree sums per subtree (see [`Tree::weight_before`]). The key
+/// index weighs each live key as 1, to count the keys in a range in O(log n).
 pub trait Weighted {
     fn weight(&self) -> usize {
         0
@@ -70,7 +71,8 @@ struct Inner<K, V> {
     children: Column<Arc<Node<K, V>>>,
 }
 
-/// A node and its weight, ready to be inserted into a parent.
+/// A node and the total `Weighted::weight` of the values below it, ready to be inserted into a
+/// parent.
 struct Branch<K, V> {
     weight: usize,
     node: Node<K, V>,
@@ -80,7 +82,8 @@ struct Branch<K, V> {
 struct Updated<R> {
     result: R,
     added: bool,
-    /// The value's weight before and after the update.
+    /// The value's `Weighted::weight` before and after the update, with which each ancestor adjusts
+    /// its subtree total.
     weights: (usize, usize),
 }
 
@@ -295,7 +298,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         }
     }
 
-    /// Updates the value of `key`. The node may then exceed `MAX` by one entry.
+    /// Inserts or updates the value of `key`. The node may then have one entry more than `MAX`, so
+    /// the caller must split it.
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         match self {
             Node::Leaf(leaf) => leaf.update(key, change),
@@ -303,8 +307,9 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
         }
     }
 
-    /// Applies the items with keys below `end`, stopping early once the node exceeds `MAX` (by at
-    /// most two). Returns the number of keys added.
+    /// Applies `change` to the leading `items` whose keys are below `end`. Stops early once the
+    /// node has more than `MAX` entries (by at most two), so that the caller can split it. Returns
+    /// the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
         end: Option<&K::Key>,
@@ -366,8 +371,8 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
                 .upper_bound(key)
                 .checked_sub(1)
                 .map(|at| (leaf.keys.get(at), leaf.values.get(at))),
-            // A child's lower bound can be less than its smallest key. The result is then the last
-            // entry of the previous child.
+            // Try the children from right to left. A child's lower bound can be less than its
+            // smallest key, so the greatest entry at or below `key` may be in the previous child.
             Node::Inner(inner) => (0..inner.lows.upper_bound(key))
                 .rev()
                 .find_map(|at| inner.children.get(at).floor(key)),
@@ -632,7 +637,8 @@ mod tests {
         }
     }
 
-    /// Builds a tree from `keys`, replacing a held clone every 100 inserts to simulate publishing.
+    /// Builds a tree from `keys`. It holds a clone that is renewed every 100 inserts, as readers of
+    /// the published state do, so that inserts must copy shared nodes.
     fn build_tree(keys: impl Iterator<Item = u64>, counter: &Arc<()>) -> Tree<Vec<u64>, Counted> {
         let mut tree = Tree::default();
         let mut published: Tree<Vec<u64>, Counted> = Tree::default();
@@ -646,7 +652,7 @@ mod tests {
         tree
     }
 
-    /// Permutes the numbers below 2^17.
+    /// Permutes the numbers below 2^17, to turn a counter into distinct keys in scattered order.
     fn spread(n: u64) -> u64 {
         n * 40_503 % (1 << 17)
     }

@@ -23,7 +23,8 @@ pub struct V2Data(BTreeMap<String, Leaf>);
 #[derive(Debug)]
 struct Leaf {
     value: Bytes,
-    /// Nanoseconds since the Unix epoch, or 0 if the key does not expire or came from the snapshot.
+    /// Expiration time in nanoseconds since the Unix epoch, or 0 if the key does not expire or was
+    /// loaded from the `.snap` file.
     expiration: i64,
 }
 
@@ -38,7 +39,7 @@ struct Tree {
 struct Node {
     path: String,
     value: String,
-    /// `None` for a leaf.
+    /// The entries of a v2 directory by name, or `None` if this node is a key.
     children: Option<BTreeMap<String, Node>>,
 }
 
@@ -101,9 +102,9 @@ impl V2Data {
 
     /// Replays one WAL entry. Entries that are not v2 requests are ignored.
     ///
-    /// Where the outcome is unknown, the key is kept: a delete that compares indexes does not
-    /// remove it, and a key from the snapshot does not expire. The count is therefore never too
-    /// low.
+    /// If a request's outcome cannot be determined, the key is kept: a delete with a `prev_index`
+    /// condition does not remove it, and a key from the `.snap` file never expires. The number of
+    /// v2 keys is therefore never underestimated.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = Request::of(entry) else { return };
         let path = String::from_utf8_lossy(&request.path).trim_end_matches('/').to_owned();
@@ -124,7 +125,8 @@ impl V2Data {
             }
             "DELETE" if request.prev_index == 0 && value_matches => {
                 self.0.remove(&path);
-                // The root of the key space cannot be deleted.
+                // A recursive delete also removes everything below the path, except for `/1`, the
+                // root of the v2 key space, which cannot be deleted.
                 if request.recursive && request.prev_value.is_empty() && path != "/1" {
                     let below = format!("{path}/");
                     self.0.retain(|path, _| !path.starts_with(&below));

@@ -52,9 +52,10 @@ struct Entry<T> {
     location: Location,
     /// Incremented each time the entry is released, to detect stale handles.
     generation: u32,
-    /// Links in the slot's doubly linked list. In a free entry, `next` points to the next free
-    /// entry.
+    /// Index of the previous timer in the wheel slot's doubly linked list, or `NONE`.
     prev: u32,
+    /// Index of the next timer in the wheel slot's list, or `NONE`. In a free entry, the index of
+    /// the next free entry.
     next: u32,
 }
 
@@ -243,7 +244,8 @@ impl<T: Copy + Ord> Wheel<T> {
         entry.is_some_and(|e| e.generation == timer.generation && e.location != Location::Free)
     }
 
-    /// Allocates an unlinked entry and returns its index.
+    /// Stores a timer in `entries`, reusing a free entry if possible, and returns its index. The
+    /// caller must then `link` it into the wheel.
     fn allocate(&mut self, deadline: u64, item: T) -> u32 {
         let index = self.free;
         if let Some(entry) = self.entries.get_mut(index as usize) {

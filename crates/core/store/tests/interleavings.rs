@@ -19,7 +19,7 @@ use world::World;
 
 const STEPS: i64 = 24;
 const LOADS_PER_READER: usize = 4;
-/// The step at which a compaction is scheduled.
+/// Iteration of the scenario's write loop in which a compaction is scheduled.
 const COMPACTION_STEP: i64 = 6;
 
 /// The expected keys and values, indexed by revision.
@@ -158,8 +158,8 @@ fn explore_schedules(seed: u64, iterations: usize, started: &Arc<AtomicUsize>) {
         started.fetch_add(1, Relaxed);
         scenario();
     };
-    // The PCT scheduler stalls threads for long periods, and the random one switches often. They
-    // find different bugs.
+    // Use two of shuttle's schedulers, because they find different bugs. PCT (probabilistic
+    // concurrency testing) stalls threads for long periods, and the random one switches often.
     Runner::new(PctScheduler::new_from_seed(seed, 3, iterations), config.clone())
         .run(counted.clone());
     Runner::new(RandomScheduler::new_from_seed(seed, iterations), config).run(counted);

@@ -189,7 +189,7 @@ impl<'a> Reader<'a> {
         if size + padding > remaining - FRAME_HEADER_BYTES {
             return self.unexpected_eof("the record extends past the end of the file");
         }
-        // The size is at most 512 MiB, so it fits in `usize`.
+        // Only the last segment can end in a record that a crash left partially written.
         let torn_possible = self.last_segment;
         let payload = self.bytes(at + FRAME_HEADER_BYTES, (size + padding) as usize)?;
         match parse(&payload[..size as usize], crc) {
@@ -272,8 +272,8 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
         .ok_or_else(|| format!("unknown record type {}", record.r#type()))?;
     let (stored, data) = (record.crc(), record.data.unwrap_or_default());
     if kind == Kind::Crc {
-        // The running CRC is still 0 if reading started at this segment, so there is nothing to
-        // compare.
+        // A segment's CRC record must equal the running CRC of the earlier segments. Skip the
+        // comparison if that is still 0, which means that reading started at this segment.
         if *crc != 0 && *crc != stored || !data.is_empty() {
             return Err(format!("crc mismatch: running crc {:08x}, stored {stored:08x}", *crc));
         }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use std::path::Path;
 
-/// Maximum number of bytes to search for valid records after a torn record. Larger than a segment.
+/// Maximum number of bytes to search for valid records after a torn record. It exceeds the segment
+/// size, so the search normally covers the rest of the segment.
 const TORN_SCAN_BYTES_MAX: u64 = 256 << 20;
 
 /// Highest term, index or segment sequence number accepted from disk. It is far above what raft

@@ -18,11 +18,13 @@ use std::path::{Path, PathBuf};
 
 const DIR_MODE: u32 = 0o700;
 const COPY_CHUNK: usize = 1 << 20;
-/// Number of bytes to zero ahead of the write offset at a time, about 1 ms of work on a slow disk.
-/// Capped at a quarter of a segment, which matters for the simulator's small segments.
+/// Number of bytes of the preallocated segment that `zero_ahead` fills with zeros at a time, to
+/// make later syncs faster. This takes about 1 ms on a slow disk. The step is capped at a quarter
+/// of a segment, for the simulator's small segments.
 const ZEROS_AHEAD: u64 = 128 << 10;
-/// Maximum size of a write that triggers zeroing ahead, in bytes. For larger writes, zeroing would
-/// double the data written and speed up only a few syncs.
+/// Largest WAL write, in bytes, after which `zero_ahead` fills the following blocks with zeros to
+/// speed up their syncs. For larger writes, zeroing would double the data written and speed up only
+/// a few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
 /// Maximum size of a WAL record excluding the entry's payload, in bytes.
 pub const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -37,13 +39,16 @@ pub struct Wal {
     /// Index of the last appended entry or snapshot record. Determines the name of the next
     /// segment.
     last_index: u64,
-    /// Locked segments; the last one is the tail.
+    /// The segments that this process has locked, oldest first. The last one, the tail, receives
+    /// appends.
     segments: Vec<Segment>,
     /// Write offset in the tail segment.
     offset: u64,
-    /// Offset up to which the tail segment has been zeroed in advance.
+    /// Offset up to which `zero_ahead` has filled the last segment with zeros, to speed up later
+    /// syncs.
     zeroed: u64,
-    /// Offset just past the header records of the tail segment.
+    /// Offset just past the CRC, metadata and other records that begin the last segment.
+    /// `cut_if_needed` never closes a segment that holds only these.
     header_end: u64,
     encoder: Encoder,
     unsynced: bool,
@@ -369,8 +374,9 @@ impl Wal {
             .file
             .write_zeros(self.offset, self.zeroed - self.offset)
             .map_err(io_at(&tail.path, "write to"));
-        // Zeroing is optional. On btrfs and zfs, preallocation does not reserve space, so the zeros
-        // may not fit although records still do.
+        // Ignore a full disk, because writing zeros ahead is only an optimization. On btrfs and
+        // zfs, preallocation does not reserve space, so the zeros may not fit although records
+        // still do.
         if result.as_ref().is_err_and(WalError::is_disk_full) {
             return Ok(());
         }
@@ -482,8 +488,9 @@ impl Recovery {
     }
 
     /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the
-    /// middle of the WAL looks like a torn final write. The caller can distinguish the two because
-    /// records from later syncs follow only the former.
+    /// middle of the WAL looks like a torn final write. The caller can tell them apart by
+    /// `TornRecord::commit`, because records from later syncs can follow corruption but not a torn
+    /// write.
     ///
     /// # Errors
     /// Fails on I/O errors.
@@ -511,8 +518,8 @@ impl Recovery {
             segments,
             offset: end.offset,
             zeroed: 0,
-            // The header size of a reopened segment is not tracked. At worst, the segment is cut
-            // early.
+            // Where the header records of a reopened segment end is not tracked. At worst,
+            // `cut_if_needed` closes a segment that holds only its header.
             header_end: 0,
             encoder: Encoder::new(end.crc),
             unsynced: false,
@@ -636,7 +643,8 @@ fn repair_tail(
     if !failpoint::mutant!("openedLogSyncSkipped") {
         tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
     }
-    // Reading cached the file in large folios, which make small appends about 20% more expensive.
+    // Evict the segment from the page cache again. Reading it made Linux cache it in large units
+    // (folios), which make small appends about 20% more expensive.
     tail.file.evict();
     if failpoint::mutant!("openedLogNamesSyncSkipped") {
         return Ok(());

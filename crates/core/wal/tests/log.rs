@@ -85,7 +85,8 @@ fn reads_segment_written_by_go() {
     assert!(replay.entries.iter().any(|e| e.data.windows(5).any(|w| w == b"hello")));
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start()]);
 
-    // Writing the same records gives the same bytes.
+    // Writing the same metadata and first entry with this crate must give the same bytes as the Go
+    // fixture.
     let (again, disk) = second_sim();
     let mut wal =
         Wal::create(disk.clone(), Path::new(DIR), replay.metadata.clone(), WalOptions::default())
@@ -188,7 +189,8 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
         (&[(4, 1..=5), (6, 6..=7), (5, 5..=5)], &[]),
         (&[(4, 1..=5), (6, 6..=7), (5, 5..=5), (8, 6..=6)], &[(8, 6)]),
         (&[(3, 1..=4), (5, 5..=6), (6, 7..=8), (7, 7..=7)], &[(5, 6), (7, 7)]),
-        // In this case the snapshot was received from the leader.
+        // No appended entry has index 5 and term 5, so here the snapshot came from the leader and
+        // replaces the whole log.
         (&[(4, 1..=6), (6, 7..=7)], &[]),
     ];
     for (history, expected) in cases {
@@ -483,7 +485,8 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
             // a higher commit index follows them.
             assert!(torn.commit > last || last >= 10, "at {at}: {torn:?}, last {last}");
             detected += usize::from(torn.commit > last);
-            // Read-only inspection reports the same result.
+            // The read-only `Wal::inspect` must report the same replay and torn record as
+            // `Recovery`.
             assert_eq!(
                 Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(),
                 (replay, Some(torn))
@@ -501,7 +504,8 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
         let (sim, disk) = sim(seed);
         let mut wal = create(&disk).unwrap();
         append_one_by_one(&mut wal, 1..=5);
-        // One unsynced batch, partly written.
+        // Write one large batch without a final sync, so that the crash below keeps only some of
+        // its sectors.
         let batch: Vec<_> = (6..=40).map(|index| entry(1, index, 700)).collect();
         wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &batch).unwrap();
         wal.flush().unwrap();
@@ -607,7 +611,7 @@ fn appends_within_capacity_succeed_on_full_disk() {
             "{index} entries of {size} bytes do not fill a segment"
         );
         drop(wal);
-        // Reopening needs no additional disk space either.
+        // The WAL must also reopen while the disk is still full.
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), index as usize);
     }
 }
@@ -622,8 +626,9 @@ fn create_ignores_lost_and_found_directory() {
 
 #[test]
 fn only_small_writes_trigger_zeroing_ahead() {
-    // 300,000 bytes plus framing span three 128 KiB zeroing steps, or all four quarters of a small
-    // segment.
+    // Each case gives the segment size, the number and size of the entries, and the expected number
+    // of zeroing writes. 300 entries of 1000 bytes span three 128 KiB steps, or four steps in the
+    // smaller segment, where a step is a quarter of its size.
     for (segment, count, size, zeroings) in
         [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
     {

@@ -30,7 +30,8 @@ pub enum Invocation {
     Run(Box<LoadedConfig>),
 }
 
-/// Settings as loaded, not yet validated.
+/// The settings read from flags, environment variables or the configuration file, before
+/// validation, with the warnings and the error from reading them.
 #[derive(Debug)]
 pub struct LoadedConfig {
     pub config: Config,
@@ -226,7 +227,8 @@ fn from_flags_and_env(
                 .into(),
         ));
     }
-    // Like Go etcd, check the values, so that an empty variable does not enable discovery.
+    // Like Go etcd, decide whether discovery is in use from the values of its settings rather than
+    // their presence, so that a setting that is given but empty does not enable it.
     let uses_discovery = !config.discovery_srv.is_empty()
         || !config.discovery_srv_name.is_empty()
         || !config.discovery_endpoints.is_empty();
@@ -234,15 +236,16 @@ fn from_flags_and_env(
         config.initial_cluster.clear();
     }
     if used.contains("listen-client-urls") && !used.contains("advertise-client-urls") {
-        // `validate` reports the missing `--advertise-client-urls`.
+        // `--listen-client-urls` requires `--advertise-client-urls`. Clear the default so that
+        // `validate` reports the missing flag.
         config.advertise_client_urls.clear();
     }
     defaults::fill(config, logs);
     Ok(())
 }
 
-/// Warns about deprecated settings. Their flags and file keys have the same names, so `is_given`
-/// may check either.
+/// Adds a warning to `logs` for each deprecated setting in use. `is_given` returns whether the user
+/// set the named setting, as a flag or as the configuration file key of the same name.
 fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut Vec<LogRecord>) {
     for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
         if is_given(name) {
@@ -293,7 +296,7 @@ fn from_env(
         }
         used.insert(flag.name);
         match flag.set(config, value) {
-            // Like Go etcd, report the last invalid variable.
+            // Like Go etcd, report only the last of several invalid environment variables.
             Err(reason) => {
                 failure = Some(format!("invalid value {} for {variable}: {reason}", quote(value)))
             }
@@ -364,11 +367,13 @@ fn from_file(config: &mut Config, path: &str, logs: &mut Vec<LogRecord>) -> Resu
     let text = "loaded server configuration, other configuration command line flags and \
                 environment variables will be ignored if provided";
     logs.push(LogRecord::new(Level::Info, text).with_str("path", path));
-    // As in Go etcd, these two timeout flags apply even when a configuration file is used.
+    // As in Go etcd, `--raft-read-timeout` and `--raft-write-timeout` apply even when a
+    // configuration file replaces all other flags.
     let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);
     *config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
     let bytes = std::fs::read_to_string(path).map_err(|e| {
-        // A directory can be opened; only reading it fails.
+        // Go's error text names the operation that failed. If the path is a directory, `open`
+        // succeeds and `read` fails.
         let operation = if e.kind() == std::io::ErrorKind::IsADirectory { "read" } else { "open" };
         LoadError::Verify(format!("{operation} {path}: {}", gocompat::format_os_error(&e)))
     })?;

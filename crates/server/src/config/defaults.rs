@@ -9,9 +9,11 @@ use std::time::Duration;
 
 const DEFAULT_HOST: &str = "localhost";
 const WARNING_UNARY: Duration = Duration::from_millis(300);
-/// etcd's `DefaultSnapshotCount` and `DefaultSnapshotCatchUpEntries`, which it uses when the flags
-/// are 0.
+/// Number of applied entries between Raft snapshots when `--snapshot-count` is 0 (etcd
+/// `DefaultSnapshotCount`).
 const SNAPSHOT_COUNT: u64 = 10_000;
+/// Number of Raft entries kept for slow followers when `--snapshot-catchup-entries` is 0 (etcd
+/// `DefaultSnapshotCatchUpEntries`).
 const SNAPSHOT_CATCHUP_ENTRIES: u64 = 5_000;
 /// Largest request that can be replicated, in bytes. A request must fit into one WAL record and one
 /// peer message, and both are limited to 512 MiB. Go members have the same limit on peer messages.
@@ -102,7 +104,8 @@ fn rehost(advertised: &Url, host: &str, listen_url: &Url) -> Url {
     url.with_host(host)
 }
 
-/// Returns the source address of the default route. Connecting a UDP socket sends no packets.
+/// Returns the local IP address of the default route. It is found by connecting a UDP socket, which
+/// selects a route without sending packets.
 fn default_host() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     // This address is reserved for documentation. It is used only for the route lookup.

@@ -173,9 +173,9 @@ fn yaml_default(flag: &Flag) -> String {
     }
 }
 
-/// Returns the section's settings that have a file key, in table order but with the keys of each
-/// nested mapping adjacent. A mapping must be written only once, because a repeated one replaces
-/// the earlier one.
+/// Returns the settings of `section` in the order for the sample YAML file: flag table order, but
+/// with the keys of each nested mapping, such as `client-transport-security`, kept together. A
+/// mapping that was written twice would lose the keys of its first occurrence.
 fn grouped(section: Section) -> Vec<&'static Flag> {
     let flags: Vec<&Flag> = flags_in(section).filter(|flag| !flag.key.is_empty()).collect();
     let first = |prefix: &str| {

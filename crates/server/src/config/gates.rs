@@ -37,9 +37,9 @@ macro_rules! gates {
 gates! {
     /// The leader periodically compares its compaction hashes with those of its followers.
     CompactHashCheck: Alpha = false,
-    /// A keepalive for a known lease skips waiting for the applied index. It can then renew a lease
-    /// whose revocation was already acknowledged, so oxetcd does this only if the gate is enabled
-    /// by name.
+    /// A keepalive for a known lease does not wait for committed entries to be applied. It can then
+    /// renew a lease whose revocation was already acknowledged, so oxetcd ignores the default and
+    /// skips the wait only if `--feature-gates` names this gate.
     FastLeaseKeepAlive: Beta = true,
     /// A restarted member compares its data hash with its peers before serving clients.
     InitialCorruptCheck: Alpha = false,
@@ -62,8 +62,8 @@ gates! {
 pub struct FeatureGates {
     on: Vec<bool>,
     explicit: Vec<bool>,
-    /// Values that the user set, by gate or stage name, including the gates set through their
-    /// stage.
+    /// Values set through `--feature-gates`, by name, for logging. `AllAlpha` and `AllBeta` have an
+    /// entry of their own and add one for each gate that they set.
     overrides: BTreeMap<&'static str, bool>,
 }
 
@@ -98,7 +98,8 @@ impl FeatureGates {
         self.enabled(gate) && self.explicit[gate as usize]
     }
 
-    /// Whether `gate` was set by its own name, rather than by default or through its stage.
+    /// Whether `--feature-gates` named `gate`, as opposed to leaving it at its default or setting
+    /// it through `AllAlpha` or `AllBeta`.
     pub fn is_explicit(&self, gate: Gate) -> bool {
         self.explicit[gate as usize]
     }

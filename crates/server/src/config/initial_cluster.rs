@@ -126,8 +126,8 @@ fn check_advertised_urls(
     let advertised = &config.initial_advertise_peer_urls;
     let Err(reason) = check_urls_equal_with(advertised, own, resolve) else { return Ok(()) };
     let name = &config.name;
-    // As in Go etcd, the last two error messages print the advertised URLs as the value of
-    // `--initial-cluster`.
+    // To match Go etcd's text, the errors below that contain `--initial-cluster=` follow it with
+    // the advertised URLs instead of that flag's real value.
     let difference = |of: &[Url], from: &[Url]| -> Vec<Url> {
         let mut difference: Vec<Url> =
             of.iter().filter(|url| !from.contains(url)).cloned().collect();
@@ -254,7 +254,8 @@ fn lookup(url: &Url, timeout: Duration) -> Result<SocketAddr, String> {
     let task = move || {
         let found =
             (gocompat::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
-        // The receiver may have timed out.
+        // Ignore a send error, which means that the caller timed out and no longer waits for the
+        // lookup.
         drop(sender.send(found));
     };
     std::thread::Builder::new().name("resolver".into()).spawn(task).map_err(|e| e.to_string())?;

@@ -7,16 +7,17 @@ use super::removed::{REMOVED, Removed};
 use super::table::{FLAGS, Flag, Section};
 use std::sync::LazyLock;
 
-/// Maximum length in bytes of a key that is compared with the known keys. The longest known key has
-/// 56 bytes.
+/// Maximum length in bytes of an unknown configuration file key for which a similar setting is
+/// searched. The longest valid key has 56 bytes.
 const KEY_BYTES_MAX: usize = 128;
 
 /// The interpretation of an unknown key in the configuration file.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyMatch {
-    /// A setting, in the wrong place or with other punctuation or case.
+    /// The key names this setting, but is in the wrong YAML section or differs in punctuation or
+    /// case.
     Setting(&'static Flag),
-    /// A setting, with a typing error.
+    /// The key names this setting with one or two typing errors.
     Typo(&'static Flag),
     /// A key that only older etcd releases support.
     Removed(&'static Removed),
@@ -24,7 +25,8 @@ pub enum KeyMatch {
     Unknown(Option<&'static Flag>),
 }
 
-/// Every accepted spelling of every setting, normalized. If two settings share one, the first wins.
+/// Pairs each accepted spelling of a configuration file key, in lower case and without punctuation,
+/// with its setting. A spelling that fits two settings belongs to the one listed first.
 static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
     let own = FLAGS
         .iter()
@@ -36,8 +38,8 @@ static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
     own.chain(other).filter(|(spelling, _)| seen.insert(spelling.clone())).collect()
 });
 
-/// Interprets a key that Go etcd would ignore. `path` has the keys of the enclosing mappings in
-/// front, joined by dots.
+/// Finds the setting that an unknown configuration file key was probably meant for. `path` is the
+/// key with its enclosing mappings, joined by dots, as in `client-transport-security.ca-file`.
 pub fn match_key(path: &str) -> KeyMatch {
     if path.len() > KEY_BYTES_MAX {
         return KeyMatch::Unknown(None);
@@ -53,8 +55,9 @@ pub fn match_key(path: &str) -> KeyMatch {
         .rsplit_once('.')
         .map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
     let by_leaf = find_exact(&normalize(leaf));
-    // A top-level setting that is indented too far. The client's TLS settings are excluded, because
-    // in the peer section they may be meant for either side.
+    // Accept a top-level setting that was indented into a `*-transport-security` section by
+    // mistake. Client TLS settings are excluded, because in the peer section they may be meant for
+    // either client or peer TLS.
     if let Some(flag) = by_leaf
         .filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client"))
     {
@@ -76,7 +79,8 @@ pub fn match_key(path: &str) -> KeyMatch {
     KeyMatch::Unknown(by_leaf.or((least <= length.div_ceil(2)).then_some(nearest)))
 }
 
-/// Returns `client` or `peer` for a TLS setting that exists once for each.
+/// Returns `client` or `peer` if `flag` configures TLS for only that kind of connection, and `None`
+/// for other settings.
 pub fn side(flag: &Flag) -> Option<&'static str> {
     let is_of = |side: &&str| flag.key.starts_with(side) || flag.name.starts_with(side);
     ["client", "peer"].into_iter().find(is_of).filter(|_| flag.section == Section::Security)
@@ -93,7 +97,8 @@ fn normalize(key: &str) -> String {
     key.strip_prefix("etcd_").unwrap_or(&key).replace(['-', '_', '.', ' '], "")
 }
 
-/// Returns the paths, other than its key and its flag's name, under which users write a setting.
+/// Returns the incorrect but plausible configuration file keys that users write for `flag`, such as
+/// `peer-transport-security.ca-file` for `--peer-trusted-ca-file`.
 fn variants(flag: &Flag) -> Vec<String> {
     let leaf = flag.key.rsplit('.').next().unwrap_or_default();
     if flag.key.starts_with("discovery-config.") {
@@ -105,8 +110,8 @@ fn variants(flag: &Flag) -> Vec<String> {
     }
     let Some(side) = side(flag) else { return Vec::new() };
     let leaves = match leaf {
-        // Go has no key for the revocation list, but reads it under its field name,
-        // `ClientTLSInfo.CRLFile`.
+        // The TLS settings without a file key are the certificate revocation lists. Go etcd still
+        // reads them under their struct field names, such as `ClientTLSInfo.CRLFile`.
         "" => vec!["crl-file", "client-crl-file"],
         "trusted-ca-file" => vec![leaf, "ca-file"],
         "allowed-cn" => vec![leaf, "cert-allowed-cn"],
@@ -114,7 +119,8 @@ fn variants(flag: &Flag) -> Vec<String> {
     };
     let mut paths: Vec<String> = leaves.iter().map(|leaf| format!("{side}-{leaf}")).collect();
     if side == "client" {
-        // As on the command line, a TLS setting without a side is the client's.
+        // As on the command line, a TLS key without a `client-` or `peer-` prefix, such as
+        // `cert-file`, applies to client connections.
         paths.extend(leaves.iter().map(|leaf| (*leaf).to_owned()));
     }
     for leaf in leaves.into_iter().chain([flag.name]).filter(|leaf| !leaf.is_empty()) {

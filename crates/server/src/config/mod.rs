@@ -119,8 +119,8 @@ impl Config {
         let retention = match gocompat::parse_int(text, 10) {
             Ok(hours) if periodic && hours >= 0 => hours.saturating_mul(HOUR_NS),
             Ok(revisions) if revisions >= 0 => revisions,
-            // Revision mode accepts a duration too, and uses its nanoseconds as the number of
-            // revisions.
+            // A retention that is not a plain number is parsed as a duration, such as `5m`. In
+            // revision mode, the duration in nanoseconds becomes the number of revisions to keep.
             _ => gocompat::parse_duration(text)
                 .map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
         };
@@ -152,7 +152,8 @@ impl Config {
         self.feature_gates.enabled(gate)
     }
 
-    /// Returns whether the user enabled a feature gate by name.
+    /// Returns whether the user enabled `gate` by naming it in `--feature-gates`, as opposed to by
+    /// default or through `AllAlpha` or `AllBeta`.
     pub fn explicitly_enabled(&self, gate: Gate) -> bool {
         self.feature_gates.explicitly_enabled(gate)
     }

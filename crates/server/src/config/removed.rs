@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 /// The replacement for a removed flag.
 #[derive(Clone, Copy, Debug)]
 pub enum Successor {
-    /// The flag of this name takes the same values.
+    /// The flag was renamed. Holds the new name, which accepts the same values.
     Flag(&'static str),
-    /// The boolean became a feature gate.
+    /// The removed boolean flag was replaced by this feature gate.
     Gate(Gate),
     /// `--debug`, which stands for `--log-level=debug` unless a level is given.
     Debug,
@@ -23,10 +23,12 @@ pub enum Successor {
     /// what to use instead.
     Obsolete(&'static str),
     /// The flag enables a feature that no longer exists, unless its value is empty, `off` or false.
+    /// Holds a hint on what to use instead.
     Unsupported(&'static str),
 }
 
-/// A removed flag. Its variable and file key are derived from the name in the usual way.
+/// A flag of an older etcd release that 3.7 no longer has. It is also recognized as an `ETCD_*`
+/// environment variable and as a configuration file key.
 #[derive(Clone, Copy, Debug)]
 pub struct Removed {
     pub name: &'static str,
@@ -116,7 +118,8 @@ impl Removed {
         REMOVED.iter().find(|removed| removed.name == name)
     }
 
-    /// Whether the flag is a boolean, which takes no following word.
+    /// Whether the flag is a boolean, which does not consume the next command-line argument as its
+    /// value.
     pub fn is_bool(&self) -> bool {
         match self.successor {
             Successor::Flag(name) => Flag::lookup(name).is_some_and(Flag::is_bool),
@@ -172,8 +175,8 @@ pub fn not_applied(error: String) -> LogRecord {
         .with_str("error", &error)
 }
 
-/// Records which spelling gave each setting its value, so that two spellings that disagree can be
-/// reported.
+/// Records which flag, environment variable or file key set each setting, so that a conflict
+/// between two names for one setting, such as a removed flag and its replacement, can be reported.
 #[derive(Debug, Default)]
 pub struct Sources(BTreeMap<&'static str, String>);
 
@@ -184,15 +187,16 @@ impl Sources {
         self.0.insert(id, spelling);
     }
 
-    /// Whether any spelling has set the setting.
+    /// Whether a flag, environment variable or file key has already set the setting `id`.
     pub fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
     }
 
-    /// Replaces `config` by `changed`, in which `spelling` has set the setting `id`.
+    /// Replaces `config` with `changed`, a copy in which the flag, environment variable or file key
+    /// named `spelling` has set the setting `id`.
     ///
     /// # Errors
-    /// Another spelling has already set a different value.
+    /// Fails if the setting already has a different value that was given under another name.
     pub fn merge(
         &mut self,
         config: &mut Config,
@@ -213,11 +217,12 @@ impl Sources {
         }
     }
 
-    /// Applies a removed flag that was given as `spelling`, and returns the warning to log. Call
-    /// this after the current flags have been applied.
+    /// Applies a removed flag to `config` and returns the warning to log. `spelling` is the flag,
+    /// environment variable or file key as the user wrote it. Call this after the supported flags
+    /// have been applied, so that conflicts with them are detected.
     ///
     /// # Errors
-    /// The value is invalid, or differs from the one that the current spelling has.
+    /// Fails if `value` is invalid or differs from the value given for the flag's replacement.
     pub fn apply_removed(
         &mut self,
         config: &mut Config,

@@ -324,12 +324,14 @@ impl Flag {
     #[cfg(test)]
     fn is_set(&self, config: &Config) -> bool {
         let mut copy = config.clone();
-        // A default always parses (tested).
+        // The result can be ignored because the test `all_defaults_parse` shows that setting a
+        // default never fails.
         let _ = self.set(&mut copy, self.default);
         copy != *config
     }
 
-    /// Sets the field from the text of a flag or variable.
+    /// Parses `text`, the value of a flag or environment variable, and stores it in this setting's
+    /// field of `config`.
     ///
     /// # Errors
     /// Returns the message that Go's `flag` package or Go etcd gives for the invalid value.

@@ -574,7 +574,8 @@ fn deprecated_and_obsolete_flags_log_warnings() {
     assert_eq!(logs_for("", &[]), []);
 }
 
-/// Loads a configuration file. `name` makes its path unique among the tests.
+/// Writes `text` to a temporary configuration file and loads it. `name` goes into the file name so
+/// that concurrent tests do not share a file.
 fn from_yaml(name: &str, text: &str) -> LoadedConfig {
     let path = std::env::temp_dir().join(format!("oxetcd-{name}-{}.yaml", std::process::id()));
     std::fs::write(&path, text).unwrap();
@@ -583,7 +584,8 @@ fn from_yaml(name: &str, text: &str) -> LoadedConfig {
     loaded
 }
 
-/// Returns the values of the fields of each warning.
+/// Returns one string for each warning from loading the configuration: its fields as sorted
+/// `name=value` pairs, without the message.
 fn warnings(loaded: &LoadedConfig) -> Vec<String> {
     let fields = |record: &LogRecord| {
         let mut values: Vec<_> =
@@ -628,7 +630,8 @@ fn removed_flags_take_effect_as_flags_variables_and_keys() {
         kubeadm.enabled(Gate::InitialCorruptCheck)
             && kubeadm.progress_interval() == Duration::from_secs(5)
     );
-    // 3.5 and 3.6 spell this key differently from its flag.
+    // In etcd 3.5 and 3.6, the file key for `--experimental-snapshot-catchup-entries` is spelled
+    // with `catch-up`, so that spelling must work too.
     assert_eq!(
         from_yaml("removed", "experimental-snapshot-catch-up-entries: 7")
             .config
@@ -711,7 +714,8 @@ fn removed_features_name_their_replacement() {
         usage_error("--experimental-corrupt-check-time=x")
             .starts_with("invalid value \"x\" for flag -experimental-")
     );
-    // These only warn, because Go etcd 3.7 starts when they are set.
+    // Enabling the removed v2 API by environment variable or file key is only a warning, unlike by
+    // flag, because Go etcd 3.7 ignores both and starts.
     for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")]
     {
         assert!(old.failure.is_none() && warnings(&old)[0].contains("use the v3 API"), "{old:?}");

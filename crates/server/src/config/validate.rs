@@ -51,7 +51,8 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})"));
     }
     tls::check_versions(config)?;
-    // Go etcd detects the following errors later, during startup.
+    // The remaining checks come last because Go etcd finds these errors only during startup, after
+    // validation. An invalid configuration thus yields the same first error.
     check_ports(config)?;
     config.auto_compaction()?;
     tls::check_cipher_suites(config)?;

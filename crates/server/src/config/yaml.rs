@@ -79,12 +79,14 @@ struct Reader<'a> {
     config: &'a mut Config,
     logs: &'a mut Vec<LogRecord>,
     sources: Sources,
-    /// Paths and values of the keys that Go ignores.
+    /// Dotted paths and values of the configuration file keys that Go etcd would ignore, saved for
+    /// `unknown_keys`.
     unknown: Vec<(String, &'a Value)>,
 }
 
 impl<'a> Reader<'a> {
-    /// Applies the keys that Go knows, and collects the others.
+    /// Applies the keys in `settings` that Go etcd recognizes, and saves all other keys in
+    /// `self.unknown`. `prefix` is the dotted path of the enclosing mapping.
     fn known_keys(
         &mut self,
         settings: &'a Map<String, Value>,
@@ -100,7 +102,8 @@ impl<'a> Reader<'a> {
                 (_, Value::Null) if flag.is_some() || is_section => {}
                 (Some(flag), _) => {
                     self.logs.extend(lenient_setting(flag, value, self.config)?);
-                    // An empty string is a placeholder, as in etcd's sample file.
+                    // A key with an empty string, as in etcd's sample file, does not count as set,
+                    // so it cannot conflict with another spelling of the same setting.
                     if value != "" {
                         self.sources.record(flag.id(), flag.key.to_owned());
                     }
@@ -123,9 +126,11 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Warns about each collected key, and applies those whose meaning is clear.
+    /// Warns about each configuration file key that Go etcd would ignore, and applies it if it is
+    /// clearly a misspelled, misplaced or renamed setting.
     fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), LoadError> {
-        // Go has ignored these keys until now, so applying one could abandon the member's data.
+        // If a WAL exists, do not apply a misspelled `name`, `data-dir` or `wal-dir` key. Go etcd
+        // ignored that key, so applying it now could point the member away from its data.
         let has_data = has_wal(self.config);
         let moves_data =
             |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
@@ -193,7 +198,9 @@ impl<'a> Reader<'a> {
         value.is_null() || (is_default && self.sources.contains(flag.id()))
     }
 
-    /// Applies a key that stands for `flag`, and returns the warning to log.
+    /// Applies the misplaced or misspelled file key `path` as the setting `flag`, and returns the
+    /// warning to log. An invalid or conflicting value is an error for TLS and auth settings, and
+    /// is ignored for others.
     fn misplaced(
         &mut self,
         path: &str,
@@ -250,16 +257,17 @@ fn ignored(path: &str, similar: Option<&Flag>) -> LogRecord {
     }
 }
 
-/// Sets `flag` from a value of the type that Go requires, or else from one that is valid on the
-/// command line. Returns a warning in the second case.
+/// Sets `flag` from a configuration file value. A value whose type Go etcd would reject is accepted
+/// if it is valid command-line syntax, such as `10m` for a duration, and a warning is returned for
+/// it.
 fn lenient_setting(
     flag: &Flag,
     value: &Value,
     config: &mut Config,
 ) -> Result<Option<LogRecord>, LoadError> {
     let Err(failure) = setting(flag, value, config) else { return Ok(None) };
-    // YAML has already changed an unquoted `010`, `1.10` or `no`, so such a value cannot serve as a
-    // name or a password.
+    // The YAML parser turns an unquoted `010`, `1.10` or `no` into a number or boolean and loses
+    // the original text, so reject such a value for a string setting like a name or password.
     let is_lossy = matches!(flag.slot, Slot::Text(_) | Slot::List(_) | Slot::Set(_))
         && (value.is_boolean() || (value.is_number() && flag.name != "auto-compaction-retention"));
     let is_map = value.is_object() && !matches!(flag.slot, Slot::Gates(_));
@@ -314,7 +322,8 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadEr
         Slot::Duration(field) => {
             *field(config) = gocompat::clamp(signed(value).ok_or_else(|| type_error(flag, value))?)
         }
-        // `validate` reports an invalid cluster state. The v2 deprecation phase is not validated.
+        // Store these strings unchecked. `validate` rejects a bad `initial-cluster-state` later,
+        // and a `v2-deprecation` from the file is never validated.
         Slot::Text(field) | Slot::State(field) | Slot::Fallback(field) | Slot::V2(field) => {
             *field(config) = text(flag, value)?.to_owned();
         }
@@ -331,7 +340,8 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), LoadEr
             if text.is_empty() {
                 return Ok(());
             }
-            // etcd names the wrong key here; scripts match on the text.
+            // Go etcd's error for `advertise-client-urls` wrongly says `advertise-peer-urls`. Keep
+            // the mistake because scripts match on the text.
             let shown = if key == "advertise-client-urls" { "advertise-peer-urls" } else { key };
             flag.set(config, text).map_err(|reason| {
                 LoadError::Print(format!("unexpected error setting up {shown}: {reason}"))

@@ -36,8 +36,8 @@ struct Scanner {
     brackets: usize,
     /// Inside a block scalar, the indentation of the line that opened it.
     block: Option<usize>,
-    /// After a plain scalar, which may continue on the next line, the indentation of the scalar's
-    /// line.
+    /// If the previous line ended in an unquoted YAML scalar, the indentation of that line. A line
+    /// that is indented further continues the scalar.
     plain: Option<usize>,
 }
 

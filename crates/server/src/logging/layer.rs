@@ -47,8 +47,8 @@ struct Line {
 }
 
 impl Line {
-    /// Adds a field. etcd separates the words of a field name with hyphens, which a Rust identifier
-    /// cannot contain.
+    /// Adds a field to the log line, replacing `_` in its name with `-`. etcd's field names use
+    /// hyphens, which a Rust identifier cannot contain.
     fn put(&mut self, field: &Field, value: Value) {
         self.fields.insert(field.name().replace('_', "-"), value);
     }

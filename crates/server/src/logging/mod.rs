@@ -26,9 +26,11 @@ use std::time::Duration;
 /// Number of records with the same level and message that are logged each second before sampling
 /// starts.
 const SAMPLE_FIRST: u64 = 100;
-/// Once sampling has started, one in this many records is logged.
+/// After a message has been logged `SAMPLE_FIRST` times within a second, only one in this many
+/// repeats is logged.
 const SAMPLE_EVERY: u64 = 100;
-/// Number of sampling counters. As in zap, messages that hash to the same slot share a counter.
+/// Number of counters that track how often each message was logged in the current second, for
+/// sampling. As in zap, messages that hash to the same slot share a counter.
 const SAMPLE_SLOTS: u64 = 4096;
 
 /// The `--log-outputs` value that selects the systemd journal.
@@ -112,7 +114,8 @@ impl LogRecord {
     }
 }
 
-/// How long a panic or fatal record waits for the output lock.
+/// How long a panic or fatal log record waits for the lock on the log outputs before it is dropped.
+/// The wait is bounded because the panicking thread may hold the lock itself.
 const FATAL_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 static LOGGER: OnceLock<Logger> = OnceLock::new();

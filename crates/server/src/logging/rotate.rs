@@ -132,7 +132,8 @@ impl RotatingFile {
     }
 
     fn request_cleanup(&self) {
-        // The cleanup thread runs until this sender is dropped.
+        // Ignore the result, because the cleanup thread keeps receiving until this sender is
+        // dropped.
         let _ = self.cleanup.send(());
     }
 

@@ -22,11 +22,11 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Bytes of new changes above which a running flush is no longer throttled, because throttling
-/// would only stall writes later. A typical flush is 4 MiB.
+/// Bytes of changes waiting for the next backend flush above which the running flush is no longer
+/// throttled, because throttling would only stall writes later. A typical flush is 4 MiB.
 const FLUSH_LAG_BYTES: usize = 16 << 20;
-/// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks
-/// flushes, and writes are rejected at 512 MiB.
+/// Bytes of unflushed changes above which a running defragmentation is no longer throttled. No
+/// flush can start until it ends, and writes are rejected once 512 MiB are unflushed.
 const DEFRAG_LAG_BYTES: usize = 128 << 20;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
@@ -112,8 +112,9 @@ impl Core {
             true => Duration::ZERO,
             false => Duration::from_millis(timer_ms).max(sleep),
         };
-        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must
-        // not appear to be serving.
+        // Let network threads serve linearizable reads directly only while the core thread is
+        // waiting for input. A core thread that is blocked on its disk must not appear to be
+        // serving.
         self.shared.status.set_can_read_locally(self.member.can_skip_read_index());
         let first = self.inbox.recv_timeout(wait).ok();
         self.shared.status.set_can_read_locally(false);
@@ -129,7 +130,8 @@ impl Core {
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
                 Message::Input(Input::Shutdown) => {
-                    // The choice of the next leader needs the current connections.
+                    // Refresh the connected peers first, because a leader that shuts down transfers
+                    // leadership to the voter that has been connected longest.
                     self.member.handle(now, Input::ActivePeers(self.peers.active_since_ms(now)))?;
                     self.member.handle(now, Input::Shutdown)?;
                 }

@@ -169,8 +169,8 @@ impl Checker {
     }
 }
 
-/// Returns the IDs of the peers whose hash is comparable with `own`, and the IDs of the other
-/// peers.
+/// Returns the IDs of the peers whose hash is comparable with `local` because it has the same
+/// compact revision, and the IDs of the other peers.
 fn split_comparable(local: KvHash, responses: &PeerHashes) -> (Vec<String>, Vec<String>) {
     let ids = |comparable: bool| {
         let is_comparable = |peer: &Option<PeerHash>| {
@@ -310,8 +310,9 @@ impl Monitor {
                 follower_peer_id = peer.map(|_| hex(id)),
                 "{reason}"
             );
-            // Go always blames the follower. If a quorum agrees, blame the members outside it,
-            // which may be the leader: operators wipe the member that the alarm names.
+            // Choose the member that the CORRUPT alarm names, which matters because operators wipe
+            // it. Go etcd always names the follower. Here, if a quorum agrees on a hash, name the
+            // members outside that quorum, which may include the leader.
             match compare_compaction(self.checker.member_id, before, &responses) {
                 HashComparison::Corrupt(minority) if minority != [0] => {
                     minority.into_iter().for_each(|id| self.alarm(id))

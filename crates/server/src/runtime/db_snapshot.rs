@@ -20,18 +20,21 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 use store::DbSnapshot;
 
-/// A database snapshot that pins fewer backend bytes than this is not copied to a spool file,
-/// unless the quota is nearly reached.
+/// An open database snapshot keeps freed backend pages from being reused. While those total fewer
+/// bytes than this, the snapshot is not copied to a temporary (spool) file to release them, unless
+/// the quota is nearly reached.
 const PINNED_MIN: u64 = 64 << 20;
-/// Database snapshots may pin 1/N of the space left under the quota. The rest absorbs writes while
-/// they are spooled.
+/// A database snapshot may keep freed backend pages from being reused up to 1/N of the space left
+/// under the quota. It is then copied to a temporary (spool) file, and the remaining space absorbs
+/// writes during the copy.
 const HEADROOM_DIVISOR: u64 = 4;
-/// A receiver counts as stalled after this long without a read, which matters only when spool space
-/// runs out.
+/// Time without a read after which the receiver of a database snapshot counts as stalled. Its
+/// snapshot may then be aborted if space for temporary (spool) files runs out.
 const STALLED: Duration = Duration::from_millis(500);
 /// A snapshot is aborted after this long without a read, because it holds disk space.
 const IDLE_MAX: Duration = Duration::from_secs(300);
-/// Interval between checks while snapshots are open and nothing is committed.
+/// Interval at which the spooler thread checks the open database snapshots if no backend commit
+/// wakes it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counter for unique spool file names. The files are unlinked right after creation.
@@ -48,10 +51,12 @@ pub struct DbSnapshots {
 
 #[derive(Debug)]
 struct State {
-    /// The source of reads; `None` once aborted.
+    /// The data being sent, read from the backend's pages or from a spool file; `None` once the
+    /// snapshot is released or aborted.
     source: Option<Arc<DbSnapshot>>,
-    /// A second handle on the same pages, so that the spooler can copy them without blocking reads.
-    /// `None` once spooling has been attempted.
+    /// A second handle on the same backend pages as `source`, so that the spooler thread can copy
+    /// them to a file without blocking the receiver's reads. `None` once that copy has been
+    /// attempted.
     spare: Option<DbSnapshot>,
     /// Size of the spool file in bytes; 0 without one.
     spooled: u64,
@@ -62,12 +67,15 @@ struct State {
     finished: bool,
 }
 
-/// Limits for one pass of the spooler, in bytes.
+/// Limits on the backend space and temporary file space that open database snapshots may use, in
+/// bytes. They are recomputed for each check.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    /// How much a snapshot may pin before the quota is at risk.
+    /// Bytes of freed backend pages that one database snapshot may keep from being reused before
+    /// the storage quota is at risk.
     pinned: u64,
-    /// Total size of all spool files.
+    /// Maximum total size of the temporary (spool) files that hold database snapshots for slow
+    /// receivers.
     spool: u64,
 }
 
@@ -98,7 +106,8 @@ impl fmt::Display for ReadError {
     }
 }
 
-/// Runs the spooler for the life of the process.
+/// Runs the spooler thread for the life of the process. It copies database snapshots with slow
+/// receivers to temporary files, or aborts them, so that they do not make the backend grow.
 pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> i64) {
     loop {
         let timeout = if snapshots.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
@@ -106,7 +115,8 @@ pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> 
         let _ = snapshots.woken.recv_timeout(timeout);
         let quota = u64::try_from(quota).unwrap_or(u64::MAX);
         let in_use = db_in_use().unsigned_abs();
-        // Twice the quota, so that a snapshot of a full database fits beside another.
+        // Allow spool files to total twice the quota, so that two snapshots of a full database fit
+        // at once.
         let limits = Limits {
             pinned: quota.saturating_sub(in_use) / HEADROOM_DIVISOR,
             spool: quota.saturating_mul(2),
@@ -184,8 +194,8 @@ impl DbSnapshots {
         self.open.lock().retain(|state| state.lock().source.is_some());
     }
 
-    /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns
-    /// whether it succeeded.
+    /// Copies the unread part of a database snapshot (`rest` bytes from `offset`) to a spool file,
+    /// and releases its backend pages. Returns whether it succeeded.
     fn spool(&self, state: &Mutex<State>, offset: u64, rest: u64) -> bool {
         let disk = RealDisk::shared();
         // Use at most half of the free disk space, leaving the rest for the WAL and the backend.
@@ -244,7 +254,8 @@ impl OutgoingSnapshot {
         source.read_at(buffer, offset).map_err(|e| ReadError::Disk(e.into()))?;
         let mut state = self.state.lock();
         (state.offset, state.last_read) = (offset + buffer.len() as u64, Instant::now());
-        // A peer keeps the handle until it has stored the snapshot, which can take minutes.
+        // Finish at the last byte instead of on drop, because a transfer to a peer keeps this
+        // handle until the peer has stored the snapshot, which can take minutes.
         state.finished = state.offset == self.size;
         Ok(())
     }
@@ -252,7 +263,8 @@ impl OutgoingSnapshot {
 
 impl Drop for OutgoingSnapshot {
     fn drop(&mut self) {
-        // The spooler releases the snapshot, because this may be a network thread.
+        // Leave releasing the snapshot to the spooler thread, because closing a large spool file is
+        // slow and `drop` may run on a network thread.
         self.state.lock().finished = true;
         wake(&self.wake);
     }

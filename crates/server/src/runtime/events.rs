@@ -13,7 +13,8 @@ const RECOMMENDED_QUOTA_MAX: i64 = 8 << 30;
 /// Bytes of the SHA-256 checksum that follows a database snapshot.
 const CHECKSUM_BYTES: u64 = 32;
 
-/// Path of the backend file. Errors from reading a page occur on many threads and do not know it.
+/// Path of the backend file, for fatal log lines. It is global because page read errors can occur
+/// on many threads and do not carry the path.
 static BACKEND_PATH: OnceLock<String> = OnceLock::new();
 
 fn hex(id: u64) -> String {

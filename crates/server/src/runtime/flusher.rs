@@ -7,8 +7,9 @@ use member::{Input, JobKind};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Factor by which a low-priority compaction pass is charged against the background CPU share. With
-/// the full share on one busy CPU, put p99 latency was 20% above the baseline.
+/// Multiplier for the work time that the throttle charges to a low-priority compaction pass, which
+/// therefore gets half the usual background CPU share. With the full share on one busy CPU,
+/// compaction raised put p99 latency by 20%.
 const LOW_PRIORITY_WEIGHT: u32 = 2;
 
 /// Runs the flush thread, which executes flush jobs one at a time.

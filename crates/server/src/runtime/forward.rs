@@ -97,7 +97,7 @@ async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox
         }
         Job::Versions => Input::Versions(versions(&shared, &client).await),
     };
-    // A member that has stopped needs no result.
+    // Sending fails only if the member has stopped, in which case it no longer needs the result.
     drop(inbox.send(input.into()));
 }
 

@@ -35,8 +35,8 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records a heartbeat. If more than two intervals have passed since the previous one, returns
-    /// the excess.
+    /// Records an outgoing heartbeat. If the previous one to the same peer in the same term was
+    /// more than two heartbeat intervals ago, returns by how much that limit was exceeded.
     fn record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let (term, last) = self.last.insert(message.to, (message.term, now))?;
         let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;

@@ -27,7 +27,8 @@ const INPUT_MAX: usize = 4096;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
 /// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
-/// Timer interval of the watch hub while no stream is blocked.
+/// How long the watch hub waits for input before it checks for due progress notifications, while no
+/// stream's outbox is full.
 const IDLE_MS: u64 = 50;
 /// How long the watch hub sleeps while there are no streams.
 const NO_STREAMS_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -51,7 +52,8 @@ const MIN_FREE_SLOTS: usize = 48;
 /// Polling interval while waiting for a watch client to read its responses.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// An input to the service. A request holds one of its stream's [`REQUESTS_MAX`] permits.
+/// An input to the `WatchService`. A client's watch request holds one of its stream's
+/// [`REQUESTS_MAX`] permits until it is handled.
 type Input = watch::Input<OwnedSemaphorePermit>;
 /// A function that delivers the result of a history read to the hub.
 type HistoryReply = Box<dyn FnOnce(HistoryResult) + Send>;
@@ -60,7 +62,8 @@ type HistoryReply = Box<dyn FnOnce(HistoryResult) + Send>;
 pub struct Hooks {
     /// Starts a history read on a reader thread.
     pub read_history: Box<dyn Fn(HistoryJob, HistoryReply) + Send>,
-    /// Sets whether the applier captures previous values.
+    /// Sets whether applying an entry records each key's previous value, which watchers with
+    /// `prev_kv` need.
     pub capture_prev: Box<dyn Fn(bool) + Send>,
 }
 
@@ -99,7 +102,8 @@ impl Feed {
         self.state.borrow_mut().mark_gap();
     }
 
-    /// Notifies the hub of skipped changes, once its queue has capacity again.
+    /// If changes were not delivered to the watch hub, tells it to read them from history. If its
+    /// queue is still full, the next call tries again.
     pub fn resync_if_needed(&self, applied: &Applied) {
         let update = self.state.borrow_mut().resync(applied);
         self.try_send(update);
@@ -284,9 +288,9 @@ pub struct Runner {
     outboxes: BTreeMap<u64, Outbox>,
     /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
-    /// Current interval for checking whether clients have consumed responses. It drops to 1 ms
-    /// while they do, because a stream can have many more watchers with distinct events than outbox
-    /// slots.
+    /// Current interval for checking whether clients have consumed their watch responses. It drops
+    /// to 1 ms while they are consuming, to refill outboxes quickly: a stream can have many more
+    /// watchers with pending events than its outbox has slots.
     poll_interval_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
@@ -355,8 +359,8 @@ impl Runner {
         if let Message::Input(Input::Update(_)) = message {
             match self.service.hub().only_waits_for_history() {
                 true => std::thread::sleep(BATCH_DELAY),
-                // These writes also woke a network thread. If it shares this CPU, let it send their
-                // responses first.
+                // The writes behind this update also woke a network thread. If it shares this CPU,
+                // let it respond to the writers before watch events are fanned out.
                 false => std::thread::yield_now(),
             }
         }
@@ -380,8 +384,9 @@ impl Runner {
         if self.outboxes.is_empty() {
             return NO_STREAMS_TIMEOUT;
         }
-        // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use
-        // that as the signal.
+        // An outbox can be full by response count or by bytes, but only `Hub` tracks the bytes.
+        // Reaching the byte limit makes watchers unsynced, so any unsynced watcher means that an
+        // outbox may be full.
         let may_be_full =
             |outbox: &Outbox| self.service.hub().has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
         let is_blocked =
@@ -408,8 +413,8 @@ impl Runner {
         self.execute_effects(effects);
     }
 
-    /// Returns flow control credit to the hub for consumed responses. The result is whether there
-    /// were any.
+    /// Tells the watch hub how many responses each stream's transport has consumed, so that it can
+    /// send more. Returns whether any were consumed.
     fn give_credit(&mut self, effects: &mut Effects) -> bool {
         let mut credits = Vec::new();
         let outboxes = &mut self.outboxes;
@@ -426,7 +431,8 @@ impl Runner {
         if credits.is_empty() {
             return false;
         }
-        // Credit does not change the subscription, so these steps can share one state.
+        // Load the published state once for all credits. It must be reloaded only after a step that
+        // subscribes to the `Feed`, and `Input::Credit` never does.
         let (now_ms, applied) = (self.clock.now_ms(), self.shared.applied.load());
         for (stream, n) in credits {
             self.service.step(now_ms, &applied, Input::Credit { stream, n }, effects);
@@ -452,7 +458,9 @@ impl Runner {
                 Effect::Send { stream, response } => self.send(stream, response),
                 Effect::SendBurst { stream, burst } => self.send_burst(stream, burst),
                 Effect::ReadHistory { job } => {
-                    // The result bypasses the queue limit, because only one read runs at a time.
+                    // Return the history read's result with `send`, which ignores the queue's
+                    // capacity. The queue stays bounded, because only one history read runs at a
+                    // time.
                     let inbox = self.feed.inbox.clone();
                     let reply =
                         move |result| drop(inbox.send(Message::Input(Input::History(result))));
@@ -465,8 +473,8 @@ impl Runner {
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
         let Some(outbox) = self.outboxes.get_mut(&stream.0) else { return };
-        // In Go etcd, create and cancel responses take a separate path that does not reach this
-        // failpoint.
+        // Skip the `beforeSendWatchResponse` failpoint for create and cancel responses, because Go
+        // etcd sends those on a path that does not reach it.
         let is_control = response.created || response.canceled;
         if !is_control {
             failpoint::point!("beforeSendWatchResponse");

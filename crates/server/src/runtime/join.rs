@@ -53,9 +53,9 @@ pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootst
     }
 }
 
-/// Resolves the flags when a WAL exists, without contacting peers. They are needed only if a crash
-/// interrupted the bootstrap of a new cluster. The WAL stores the IDs, and a joining member waits
-/// for the leader.
+/// Resolves the bootstrap flags when a WAL exists, without contacting peers. The flags matter only
+/// if a crash interrupted the bootstrap of a new cluster: otherwise the WAL stores the IDs, and a
+/// joining member gets the membership from the leader.
 fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String> {
     if uses_discovery(config) {
         tracing::warn!(

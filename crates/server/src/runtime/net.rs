@@ -231,7 +231,7 @@ pub fn close_connections_during<T>(
     let closer = super::threads::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
     let result = work();
     drop(working);
-    // A panic in that thread has already been logged.
+    // Ignore the join error, because a panic in the `peer-closer` thread has already been logged.
     drop(closer.join());
     Ok(result)
 }

@@ -31,8 +31,9 @@ use tokio::sync::oneshot;
 /// resends them.
 const MESSAGES_MAX: usize = 8192;
 
-/// Maximum size of the entries in a message that the peer thread validates itself, in bytes.
-/// Decoding more could take milliseconds, and that thread also carries heartbeats.
+/// Maximum total entry size, in bytes, of a raft message that is validated on the peer transport's
+/// thread. Larger messages go to the validation thread, because decoding them could take
+/// milliseconds and delay heartbeats.
 const INLINE_VALIDATION_MAX: usize = 64 << 10;
 
 /// Tells the sender of a raft message whether it was processed.
@@ -61,14 +62,16 @@ pub enum PeerEvent {
 #[derive(Clone)]
 pub struct PeerHandler {
     inputs: Sender<PeerEvent>,
-    /// Number of queued raft messages. Transport reports are rare and do not count against the
-    /// limit.
+    /// Number of raft messages queued for the core thread, limited to `MESSAGES_MAX`. Other events,
+    /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
     /// Whether the core thread has been notified since it last drained the peer queue.
     notified: Arc<AtomicBool>,
-    /// Messages for the validation thread. They count against `waiting`.
+    /// Queue to the thread that decodes and validates the entries of large raft messages. Messages
+    /// in it are included in `waiting`.
     to_validate: Sender<(Message, Option<Ack>)>,
-    /// Number of messages that the validation thread has yet to pass on.
+    /// Number of raft messages that the validation thread has not yet passed to the core thread.
+    /// While it is nonzero, small appends and proposals take that route too, to stay in order.
     validating: Arc<AtomicUsize>,
     inbox: Inbox,
     shared: Arc<Shared>,
@@ -195,7 +198,8 @@ impl Peers {
         for (id, urls) in &current {
             let outcome = match self.known.get(id) {
                 None => transport.add_peer(*id, urls),
-                // Add the peer first, because it was never added if its previous URLs were invalid.
+                // The peer's URLs changed. Call `add_peer` before `update_peer`, because the
+                // transport does not know the peer if its previous URLs were invalid.
                 Some(before) if before != urls => {
                     transport.add_peer(*id, urls).and_then(|()| transport.update_peer(*id, urls))
                 }
@@ -234,8 +238,8 @@ impl Peers {
 impl PeerHandler {
     fn send_to_core(&self, input: PeerEvent) -> bool {
         let sent = self.inputs.send(input).is_ok();
-        // No wakeup is needed if the inbox is full: the core is about to run, and it drains the
-        // peer queue first.
+        // Wake the core thread through its inbox, unless that was already done. A full inbox can be
+        // ignored: the core thread is then about to run, and it drains the peer queue first.
         if !self.notified.swap(true, Ordering::SeqCst) {
             drop(self.inbox.try_send(CoreMessage::Peers));
         }

@@ -249,8 +249,8 @@ mod tests {
         assert_eq!(Arc::strong_count(&payload), 1);
     }
 
-    /// Each receiver waits at a barrier after taking one message, so a lost wakeup blocks the
-    /// round.
+    /// In each round, every receiver takes one message and then waits at a barrier for the other
+    /// receivers. A lost wakeup therefore makes the round time out.
     #[test]
     fn each_message_wakes_one_receiver() {
         const RECEIVERS: usize = 3;

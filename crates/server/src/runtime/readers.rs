@@ -32,10 +32,11 @@ const QUEUE_MAX: usize = 16_384;
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
-/// Factor by which watch history reads are charged against the background CPU share. It accounts
-/// for the hub and network threads that forward the events.
+/// Multiplier for the work time that the background throttle charges to a watch history read. The
+/// extra charge accounts for the CPU that the hub and network threads spend forwarding the events.
 const HISTORY_WEIGHT: u32 = 2;
-/// Throttling cost of sending a shared result to one more client, expressed in bytes of work.
+/// Work charged to the throttle, in equivalent bytes read, for each additional client that receives
+/// the result of a coalesced range read.
 const RESPONSE_COST_BYTES: usize = 4 << 10;
 
 /// A job for a reader thread.
@@ -49,7 +50,7 @@ pub enum Job {
         job: HistoryJob,
         reply: Box<dyn FnOnce(HistoryResult) + Send>,
     },
-    /// Reads the next chunks of a RangeStream or Snapshot stream.
+    /// Reads the data for the next response messages of a RangeStream or Snapshot RPC.
     Step(Box<dyn FnOnce(YieldHook<'_>) + Send>),
 }
 
@@ -138,7 +139,7 @@ impl Readers {
         }
     }
 
-    /// Runs one step of a RangeStream on a reader thread.
+    /// Runs `step`, which reads the next part of a RangeStream response, on a reader thread.
     pub async fn range_step<T: Send + 'static>(
         &self,
         step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
@@ -146,8 +147,8 @@ impl Readers {
         run_step(&self.lists, step).await
     }
 
-    /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists
-    /// can delay a backup.
+    /// Runs `step`, which reads the next part of a database snapshot for a Snapshot RPC. Snapshots
+    /// have their own threads, so that range reads cannot delay a backup.
     pub async fn snapshot_step<T: Send + 'static>(
         &self,
         step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
@@ -166,7 +167,8 @@ async fn run_step<T: Send + 'static>(
             drop(out.send(step(yield_hook)));
         }
     }));
-    // The queue limit does not apply, because each open stream has at most one step queued.
+    // Bypass the queue limit with `send`. The queue stays bounded, because each open RangeStream or
+    // Snapshot stream queues at most one job at a time.
     pool.send(Task::Job(job)).map_err(|_| api::Error::Stopped)?;
     result.await.unwrap_or(Err(api::Error::Stopped))
 }

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Bytes to free per truncation, during which WAL syncs are blocked. Steps of 4 MiB took 1 to 4 ms
-/// and raised put p99 latency.
+/// Bytes by which a deleted file is shortened at a time. It is small because each truncation blocks
+/// WAL syncs: steps of 4 MiB took 1 to 4 ms and raised put p99 latency.
 const TRUNCATE_BYTES: u64 = 1 << 20;
 /// Minimum pause after each truncation. The pause is twice the truncation time if that is longer.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
@@ -24,8 +24,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 const LOW_SPACE_BYTES: u64 = 1 << 30;
 /// Interval between checks of whether a deleted file is still open elsewhere.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for other handles to close. After that, the last close frees the file all at
-/// once.
+/// How long to wait for other handles to a deleted file to close before giving up on freeing it
+/// gradually. The last close then frees the file all at once.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// Frees the disk space of deleted files on a background thread.
@@ -57,7 +57,8 @@ impl Reclaimer {
         path: &Path,
         unlink: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        // A file that is missing, small or cannot be opened is left to the file system.
+        // Keep a large file open across the unlink, so that its space can be freed gradually. One
+        // that is small or cannot be opened is freed by the file system as usual.
         let file =
             File::options().write(true).open(path).ok().filter(|file| size(file) > TRUNCATE_BYTES);
         unlink()?;

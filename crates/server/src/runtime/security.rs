@@ -40,7 +40,8 @@ impl Credentials {
         ];
         let is_needed = urls.into_iter().flatten().any(Url::is_tls);
         let clients = match (!clients.is_empty()).then(|| CertStore::open(clients)).transpose() {
-            // Go etcd does not read files that no listener uses.
+            // Do not fail on unusable client TLS files if no listener needs them, because Go etcd
+            // does not even read them in that case.
             Err(error) if !is_needed => {
                 warn!(error, "ignoring unusable client TLS files because no client URL uses TLS");
                 None
@@ -53,8 +54,8 @@ impl Credentials {
         Ok(Credentials { clients, peers, connector })
     }
 
-    /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a
-    /// certificate are omitted.
+    /// Returns expiry and reload metrics for the client and the peer TLS files. A side that has no
+    /// certificate is omitted.
     pub fn stats(&self) -> Vec<KeyFileStats> {
         let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
         let stats = |(side, live): (&'static str, &Arc<CertStore>)| KeyFileStats {
@@ -179,8 +180,9 @@ fn client_settings(config: &Config) -> Result<Settings, Fatal> {
     match config.auto_tls && settings.is_empty() {
         true => {
             let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
-            // Go etcd also ignores an explicit CA, and so serves the clients that the operator
-            // meant to keep out.
+            // With `--auto-tls`, keep verifying client certificates if `--trusted-ca-file` is set.
+            // Go etcd ignores that CA, and so serves the clients that the operator meant to keep
+            // out.
             let settings = if settings.trusted_ca.is_empty() {
                 without_verification(config, &settings, "client")
             } else {

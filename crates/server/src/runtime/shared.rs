@@ -37,9 +37,11 @@ pub struct Limits {
     pub timeout: Duration,
     /// The backend size quota in bytes.
     pub quota: i64,
-    /// An apply that takes longer counts as slow.
+    /// Duration above which applying an entry or executing a read is logged as slow
+    /// (`--warning-apply-duration`).
     pub slow_apply: Duration,
-    /// Maximum request size in bytes. It also sets the chunk size of RangeStream.
+    /// Maximum request size in bytes. It also sets the target size of each RangeStream response
+    /// message.
     pub max_request_bytes: usize,
     /// Maximum number of operations in a transaction. Nested transactions count against their
     /// parent's limit.
@@ -51,7 +53,8 @@ pub struct Limits {
 /// The applied state that readers see.
 pub struct AppliedState {
     state: Published,
-    /// Signaled after publishing a state in which users, roles or the auth switch have changed.
+    /// Signaled after publishing a state in which users or roles have changed, or auth was enabled
+    /// or disabled.
     auth_changed: watch::Sender<()>,
 }
 
@@ -70,7 +73,8 @@ impl AppliedState {
         self.state.load_full()
     }
 
-    /// Subscribes to changes of users, roles and the auth switch.
+    /// Returns a receiver that is notified when users or roles change, or auth is enabled or
+    /// disabled.
     pub fn watch_auth(&self) -> watch::Receiver<()> {
         self.auth_changed.subscribe()
     }

@@ -127,16 +127,17 @@ impl Drop for Collector {
     }
 }
 
-/// Returns the timeout of an export. The exporter applies these variables only to channels that it
-/// creates itself.
+/// Returns the span export timeout from the standard `OTEL_EXPORTER_OTLP_*TIMEOUT` environment
+/// variables. They are read here because the OTLP exporter applies them only to gRPC channels that
+/// it creates itself, and this module supplies its own.
 fn export_timeout() -> Duration {
     let variables = [otlp::OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, otlp::OTEL_EXPORTER_OTLP_TIMEOUT];
     let millis = variables.iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
     millis.map_or(otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis)
 }
 
-/// Connects to the collector as grpc-go does: through `HTTPS_PROXY` if that applies, and to port
-/// 443 by default.
+/// Opens TCP connections to the OpenTelemetry collector as grpc-go does: through the proxy in
+/// `HTTPS_PROXY` if one applies to the address, and to port 443 if the address has no port.
 struct Dialer;
 
 impl Service<http::Uri> for Dialer {
@@ -179,7 +180,8 @@ fn resource(config: &Config) -> Resource {
 #[derive(Debug)]
 struct Recorder {
     tracer: SdkTracer,
-    /// Has Go etcd's instrumentation scope, which queries may select by.
+    /// The tracer for spans nested inside an RPC's span. It uses Go etcd's instrumentation scope
+    /// name, `go.etcd.io/etcd`, because trace queries may filter by it.
     child_tracer: Arc<SdkTracer>,
     propagator: TraceContextPropagator,
 }

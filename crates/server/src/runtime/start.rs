@@ -33,14 +33,15 @@ use tracing::{info, warn};
 /// Maximum number of requests queued for the core thread. Further requests fail with
 /// `too many requests`.
 const INBOX_MAX: usize = 65_536;
-/// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much
-/// memory.
+/// Bytes of unflushed new records that trigger a backend flush. Changes that are mostly deletions
+/// trigger one only at four times this amount of memory.
 const FLUSH_BYTES: usize = 2 << 20;
 /// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until
 /// then.
 const FLUSH_INTERVAL_MS: u64 = 5_000;
-/// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a
-/// short script.
+/// Default for [`Tuning::idle_flushes`], the number of backend flushes that an idle member may
+/// start ahead of schedule. It is enough to flush promptly the entries written at startup and a few
+/// client writes, such as those of a short script.
 const IDLE_FLUSHES: u64 = 16;
 /// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it,
 /// writes fail with `too many requests`.
@@ -60,7 +61,8 @@ const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 pub fn run(config: Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let (sender, exits) = std::sync::mpsc::channel();
     let fatal = FatalSender(sender.clone());
-    // This thread only waits, so that it notices a fatal error even during a shutdown.
+    // Run the server on another thread and only wait on this one, so that a fatal error is noticed
+    // even during a shutdown.
     spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal))))?;
     let exit =
         exits.recv().map_err(|_| Fatal::Internal("the acceptor thread panicked".into()))??;
@@ -261,7 +263,7 @@ fn boot_config(
     let wall_ms =
         millis(wall.map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))?);
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-    // As in etcd, 0 selects the default for both snapshot settings.
+    // As in Go etcd, 0 selects the default for `--snapshot-count` and `--snapshot-catchup-entries`.
     let defaults = Config::default();
     let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
@@ -294,7 +296,8 @@ fn boot_config(
                 config.snapshot_catchup_entries,
                 defaults.snapshot_catchup_entries,
             ),
-            // etcd also compacts the in-memory log with every snapshot that it writes to disk.
+            // Compact the in-memory raft log at least every `snapshot_count` entries, because Go
+            // etcd compacts it with every raft snapshot that it writes to disk.
             release_entries: member::RELEASE_ENTRIES.min(snapshot_count),
             release_delay_ms: member::RELEASE_DELAY_MS,
             max_snapshots: size(config.max_snapshots),

@@ -86,8 +86,8 @@ impl MetricsRecorder {
         if let Some(took) = took {
             metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
         }
-        // The store's compact revision may already be that of a later compaction, which is still
-        // queued.
+        // Log the revision of the compaction that just finished. The store's compact revision
+        // cannot be used, because it may already be that of a later, queued compaction.
         let compact_revision = counts.last_compaction;
         info!(
             compact_revision,

@@ -22,8 +22,9 @@ pub struct Status {
     started: Instant,
     /// Whether this member has been removed from the cluster.
     removed: AtomicBool,
-    /// Whether the core thread is idle and `applied` can serve linearizable reads directly
-    /// ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
+    /// Whether the core thread is idle and the published state can serve linearizable reads
+    /// directly ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core
+    /// thread.
     can_read_locally: AtomicBool,
     /// Whether backend flushes are falling behind writes, in which case they are not throttled.
     flush_lagging: AtomicBool,

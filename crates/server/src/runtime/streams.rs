@@ -24,16 +24,17 @@ use store::{Applied, RangeStream, YieldHook};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-/// A step of a RangeStream ends once it has read this many bytes. The first chunks are small, and
-/// would otherwise each cost a round trip to a reader thread.
+/// Bytes of RangeStream response messages after which one job on a reader thread ends. A job may
+/// read several messages, because a stream's first messages are small and would otherwise each cost
+/// a round trip to a reader thread.
 const RANGE_STEP_BYTES: usize = 64 << 10;
 /// Bytes in one message of a Snapshot stream (etcd's `snapshotSendBufferSize`).
 const SNAPSHOT_MESSAGE_BYTES: usize = 32 << 10;
-/// Bytes that one step of a Snapshot stream reads.
+/// Bytes of the database snapshot that one job on a reader thread reads for a Snapshot RPC.
 const SNAPSHOT_STEP_BYTES: usize = 8 * SNAPSHOT_MESSAGE_BYTES;
 
-/// Returns the chunks of `request`. `admitted` completes when the published state is new enough for
-/// it.
+/// Returns the stream of response messages for a RangeStream `request`. Reading starts when
+/// `admitted` yields the caller's principal, which signals that the published state is new enough.
 pub fn range(
     shared: Arc<Shared>,
     readers: Readers,
@@ -63,10 +64,11 @@ pub fn range(
         });
         let rest =
             stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
-                // The transport has taken the chunks of the previous step.
+                // The stream is polled again, so the transport has taken the previously read
+                // messages. Stop counting their bytes as unsent.
                 drop::<Option<Unsent>>(unsent);
                 let Some(reader) = reader else { return Ok(None) };
-                // Dropping the set cancels the task.
+                // Spawn the read in a `JoinSet`, so that it is canceled if the stream is dropped.
                 let mut task = JoinSet::new();
                 task.spawn(reader.step_when_memory_allows(readers.clone()));
                 let Some(Ok(step)) = task.join_next().await else {
@@ -108,7 +110,8 @@ impl RangeReader {
         Ok((chunks, reader, unsent))
     }
 
-    /// Reads the next chunks, and returns the reader too unless they were the last.
+    /// Reads the next response messages of the RangeStream. Also returns `self` if more remain to
+    /// be read.
     fn step(
         mut self,
         yield_hook: YieldHook<'_>,
@@ -184,7 +187,8 @@ struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Reads the next messages, and returns the reader too unless they were the last.
+    /// Reads the next response messages of the Snapshot stream. Also returns `self` if more remain
+    /// to be read.
     fn step(
         mut self,
         yield_hook: YieldHook<'_>,

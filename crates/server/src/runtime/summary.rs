@@ -20,8 +20,8 @@ fn urls(urls: &[Url]) -> Vec<String> {
 }
 
 fn platform(note: LogRecord, _: &Config) -> LogRecord {
-    // Like Go etcd, report both the CPU count that the quota allows and the number of CPUs
-    // available.
+    // Like Go etcd, report both the number of CPUs that the cgroup quota allows (`max-cpu-set`) and
+    // the number in the process's affinity mask (`max-cpu-available`).
     let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
     let available = rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count());
     note.with_str("etcd-version", api::version::SERVER)
@@ -72,7 +72,8 @@ fn limits(note: LogRecord, config: &Config) -> LogRecord {
         .with("max-learners", config.max_learners)
         .with("pre-vote", config.pre_vote)
         .with_str("feature-gates", &config.feature_gates.to_string())
-        // This field is always `write-only`, regardless of the flag.
+        // Always log `v2-deprecation` as `write-only`, regardless of the value of
+        // `--v2-deprecation`.
         .with_str("v2-deprecation", "write-only")
 }
 

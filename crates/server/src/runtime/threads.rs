@@ -4,8 +4,9 @@ use member::Fatal;
 use std::io;
 use std::thread::JoinHandle;
 
-/// The `nice` value of background threads. Under CPU contention it gives the WAL, apply and network
-/// threads three times their share. A higher value would let backend flushes fall behind writes.
+/// The `nice` value of background threads. Under CPU contention, a WAL, apply or network thread
+/// then gets three times as much CPU time as a background thread. A higher value would let backend
+/// flushes fall behind writes.
 const BACKGROUND_NICE: i32 = 5;
 
 /// Spawns a low-priority thread for long-running work that writes do not wait for.

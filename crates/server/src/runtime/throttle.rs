@@ -24,14 +24,17 @@ use std::time::{Duration, Instant};
 /// CPU time that background work runs before yielding, which bounds how long it can delay a
 /// request.
 const SLICE: Duration = Duration::from_micros(100);
-/// Background time slice under continuous requests, each of which may wait for several slices. It
-/// slows background work by 25 to 50%.
+/// CPU time that background work runs before yielding while client requests arrive continuously. It
+/// is shorter than `SLICE` because one request may have to wait for several slices. The cost is
+/// that background work is 25 to 50% slower.
 const SHORT_SLICE: Duration = Duration::from_micros(35);
-/// Oversleeping by more than this means the CPU is saturated. Requests then mostly wait for each
-/// other, and short slices would starve background work.
+/// If a background thread oversleeps by more than this, the CPU is saturated and `SHORT_SLICE` is
+/// not used. Client requests then mostly wait for each other, and short time slices would only
+/// starve background work.
 const MAX_OVERSLEEP: Duration = Duration::from_micros(500);
-/// How long to keep throttling after the last observed request. A request that is waiting for this
-/// CPU cannot record its activity.
+/// How long to keep throttling background work after the last observed client request. Throttling
+/// cannot stop at once, because a request that is waiting for this CPU has had no chance to record
+/// its activity.
 const ACTIVITY_WINDOW: Duration = Duration::from_millis(5);
 /// Maximum sleep between time slices, so that every background thread makes progress.
 const MAX_SLEEP: Duration = Duration::from_millis(2);
@@ -39,7 +42,8 @@ const MAX_SLEEP: Duration = Duration::from_millis(2);
 const SHARE_DIVISOR: u32 = 8;
 /// Bytes to process between reads of the CPU clock; about 10 µs of work.
 const CLOCK_CHECK_BYTES: usize = 4 << 10;
-/// Fixed cost of one unit of background work, expressed as an equivalent number of bytes.
+/// Fixed cost that each `Throttle::step` call adds to its byte count, so that work on many tiny
+/// items is throttled too.
 const STEP_OVERHEAD_BYTES: usize = 128;
 
 /// The process-wide request activity counter and the CPU budget for background work.
@@ -48,7 +52,8 @@ pub struct Activity {
     /// Incremented whenever a thread handles client requests.
     count: AtomicU64,
     /// Time until which the background CPU budget is used up, in nanoseconds after `start`. It is
-    /// an atomic because a lock holder could be descheduled.
+    /// an atomic and not a mutex, because a thread could be descheduled while holding the lock and
+    /// block the others.
     spent_until: AtomicU64,
     start: Instant,
     cpus: u32,
@@ -71,8 +76,8 @@ impl Activity {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Charges `cpu_time` to the background budget, and returns the time until budget is available
-    /// again. The charge extends the debt at most `max_debt` beyond `now`.
+    /// Charges `cpu_time` to the CPU budget that all background work shares, and returns the time
+    /// until budget is available again. This charge does not raise that wait above `max_debt`.
     fn spend(&self, cpu_time: Duration, now: Instant, max_debt: Duration) -> Duration {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let now = nanos(now - self.start);
@@ -117,8 +122,9 @@ impl ActivityObserver {
         })
     }
 
-    /// Returns how long the core thread should sleep after background work. Any request wakes it
-    /// early, and other threads would pay its debt, so the debt is capped at one time slice.
+    /// Returns how long the core thread should sleep after `cpu_time` of background work. Its
+    /// charge to the shared background CPU budget is capped at one time slice, because any request
+    /// wakes it early and the background threads would have to sleep off the remainder.
     pub fn core_sleep_time(
         &mut self,
         cpu_time: Duration,
@@ -184,8 +190,8 @@ impl Throttle {
         self.weight.set(1);
     }
 
-    /// Charges the current job `weight` times its CPU time, for example because it causes work on
-    /// unthrottled threads.
+    /// Makes the current job's CPU time count `weight` times against the background CPU budget, for
+    /// example because the job causes further work on unthrottled threads.
     pub fn set_weight(&self, weight: u32) {
         self.weight.set(weight);
     }

@@ -84,8 +84,8 @@ fn revision(response: &Response) -> String {
         .map_or_else(String::new, |header| format!("response_revision:{}; ", header.revision))
 }
 
-/// Formats the steps that took more than an equal share of `TRACE_THRESHOLD`. Each step is given as
-/// its name and end time.
+/// Formats the steps of a request that took longer than `TRACE_THRESHOLD / (steps.len() + 1)`. Each
+/// step is given as its name and end time.
 fn long_steps(started: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
     let share = TRACE_THRESHOLD / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
     let mut before = started;

@@ -11,17 +11,21 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Environment variable that overrides the decision, with `always` or `never`.
+/// Environment variable that forces hints and progress lines on (`always`) or off (`never`),
+/// wherever the output goes.
 const VARIABLE: &str = "OXETCD_HINTS";
 
 static MACHINE_READABLE: AtomicBool = AtomicBool::new(false);
 
-/// Records the value of `--write-out`.
+/// Records whether the `--write-out` format is machine-readable, in which case hints are kept off a
+/// terminal that stdout and stderr share.
 pub fn set_output_format(format: &str) {
     MACHINE_READABLE.store(matches!(format, "json" | "fields" | "protobuf"), Ordering::Relaxed);
 }
 
-/// Returns whether advice may be printed to standard error.
+/// Returns whether hints and progress lines may be printed to stderr. Unless `OXETCD_HINTS`
+/// overrides it, they may if stderr is separate from stdout, or is a terminal and the output format
+/// is not machine-readable.
 pub fn is_enabled() -> bool {
     match std::env::var(VARIABLE).as_deref() {
         Ok("always") => true,
@@ -33,7 +37,8 @@ pub fn is_enabled() -> bool {
     }
 }
 
-/// Prints `hint: TEXT` to standard error if advice is wanted.
+/// Prints `hint: TEXT` to stderr, unless hints are disabled by `OXETCD_HINTS` or could mix with
+/// output that a script parses.
 pub fn hint(text: impl std::fmt::Display) {
     if is_enabled() {
         crate::eprint_line(format!("hint: {text}"));

@@ -10,8 +10,11 @@ use std::ffi::OsString;
 
 /// Shells for which a completion script is available.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
-/// cobra's `ShellCompDirectiveDefault` and `ShellCompDirectiveNoFileComp`.
+/// Completion directive that lets the shell complete file names if there are no candidates (cobra's
+/// `ShellCompDirectiveDefault`).
 const FILES: u8 = 0;
+/// Completion directive that stops the shell from completing file names (cobra's
+/// `ShellCompDirectiveNoFileComp`).
 const NO_FILES: u8 = 4;
 
 /// Runs `completion SHELL`, which prints the completion script. The shell name has already been
@@ -48,7 +51,8 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
     let (path, positional) = completion_context(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
     if let Some(values) = values(&path, &previous, &last) {
-        // Like cobra, return all values and let the shell filter them.
+        // Like cobra, return every candidate for the flag's value and let the shell filter them by
+        // what the user has typed.
         return (values.iter().map(|value| ((*value).to_owned(), String::new())).collect(), FILES);
     }
     if last.starts_with('-') {

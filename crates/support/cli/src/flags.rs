@@ -206,7 +206,8 @@ impl Parsed {
 
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
-/// Returns the flags of the last command in `path`, followed by the inherited ones.
+/// Returns all flags that the invoked command accepts: its own, the persistent flags of every
+/// command in `path`, and `--help`. `path` leads from the root command to the invoked one.
 pub fn for_command(path: &[&'static Command]) -> Vec<&'static Flag> {
     let own = path.last().map(|c| c.flags).unwrap_or_default();
     let inherited = path.iter().rev().flat_map(|c| c.persistent);

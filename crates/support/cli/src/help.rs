@@ -5,7 +5,7 @@ use super::{Command, Flag, Kind, Program, command_path};
 /// Minimum width of the name column in a command list.
 const NAME_WIDTH: usize = 11;
 
-/// Returns the `--help` text of the last command in `path`.
+/// Returns the `--help` text of a command. `path` leads from the root command to that command.
 pub fn help(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
     let about = if command.long.is_empty() { command.short } else { command.long };
@@ -94,7 +94,8 @@ fn flag_blocks(path: &[&'static Command]) -> String {
     text
 }
 
-/// Returns whether to hide `--help`, which is the case on a root command with hidden global flags.
+/// Returns whether the help text should omit the `--help` flag from its flag list. Only a root
+/// command with hidden global flags omits it.
 fn help_is_hidden(path: &[&'static Command]) -> bool {
     path.len() == 1 && path.iter().any(|c| c.persistent.iter().any(|flag| flag.hidden))
 }

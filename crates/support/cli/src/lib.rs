@@ -55,7 +55,8 @@ pub struct Command {
     pub range_args: (usize, Option<usize>),
     /// Whether to omit the command from help and suggestions.
     pub hidden: bool,
-    /// Whether the command exists only in oxetcd. Such commands are excluded from prefix matching.
+    /// Whether the command exists only in oxetcd. Such a command cannot be abbreviated, so that it
+    /// never makes an abbreviation of a Go command ambiguous.
     pub is_extension: bool,
     /// The command's handler. If `None`, the command prints its help.
     pub run: Option<Run>,
@@ -229,7 +230,9 @@ pub fn run_with(program: &'static Program, mut args: Vec<OsString>, before_error
     finish(action(&mut call).inspect_err(|_| before_error()))
 }
 
-/// If `arg` is one of cobra's hidden completion commands, returns whether it includes descriptions.
+/// Recognizes the hidden commands that cobra's shell completion scripts call. Returns whether the
+/// candidates should have descriptions (`__complete`) or not (`__completeNoDesc`), or `None` for
+/// any other `arg`.
 fn completion_mode(arg: &OsStr) -> Option<bool> {
     match arg.to_str() {
         Some("__complete") => Some(true),
@@ -379,8 +382,8 @@ fn unknown_command(program: &'static Program, arg: &str, args: &[OsString]) -> u
     }
     eprint_line(format!("Error: {text}\nRun '{root} --help' for usage."));
     program.repeats_errors.print(&text);
-    // Also check the flags, because an unknown flag may have consumed the command name as its
-    // value.
+    // Look for removed flags as well as removed commands. A removed flag may have consumed the real
+    // command name as its value, which causes this "unknown command" error.
     let flags = args.iter().filter_map(|arg| arg.to_str()).filter(|arg| arg.starts_with('-'));
     hint_removed(program, &[], &[arg].into_iter().chain(flags).collect::<Vec<_>>());
     1

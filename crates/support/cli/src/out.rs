@@ -40,7 +40,8 @@ pub fn eprint_line(text: impl Display) {
 pub fn eprint(text: impl AsRef<[u8]>) {
     match io::stderr().lock().write_all(text.as_ref()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => exit_with_sigpipe(),
-        // Other errors cannot be reported, because stderr itself failed.
+        // Ignore write errors other than a closed pipe, because there is nowhere to report that
+        // stderr failed.
         Ok(()) | Err(_) => {}
     }
 }
@@ -90,8 +91,8 @@ fn failed(e: &io::Error) -> Exit {
 
 /// Terminates the process with SIGPIPE, the status that shell pipelines expect.
 fn exit_with_sigpipe() -> ! {
-    // PID 1 does not receive signals that it has no handler for, so it exits with the equivalent
-    // code.
+    // PID 1, as in a container, cannot be killed by a signal that it has no handler for. It skips
+    // raising SIGPIPE and exits with the equivalent status, 141.
     if std::process::id() != 1 {
         // This does not return, because SIGPIPE's default action terminates the process.
         drop(emulate_default_handler(SIGPIPE));

@@ -12,14 +12,16 @@ pub fn command_line() -> Vec<String> {
 pub fn redact_flag_value(flag: &str, value: &str) -> String {
     match value.split_once(':') {
         _ if flag.contains("password") => REDACTED.to_owned(),
-        // The value has the form `name:password`.
+        // `--discovery-user` may be given as `name:password`. Keep the name and redact the
+        // password.
         Some((name, _)) if flag == "discovery-user" => format!("{name}:{REDACTED}"),
         _ => value.to_owned(),
     }
 }
 
-/// Treats every argument both as a flag and as the value of the preceding flag, because it is not
-/// known here which flags take a value.
+/// Returns the command-line arguments with passwords redacted. Each argument is checked both as
+/// `--flag=value` and as the value of the preceding flag, because this function does not know which
+/// flags take a value.
 fn redact_args(args: impl Iterator<Item = String>) -> Vec<String> {
     let mut previous_flag = String::new();
     let redact = |arg: String| {

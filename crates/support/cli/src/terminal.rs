@@ -26,7 +26,8 @@ impl Modes {
 
 impl Drop for Modes {
     fn drop(&mut self) {
-        // Ignore errors. They are unlikely, because `stty` ran when the guard was created.
+        // Ignore a failure to restore the terminal modes. It is unlikely, because `stty` worked
+        // when they were changed.
         drop(stty(&[&self.before]));
     }
 }

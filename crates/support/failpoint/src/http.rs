@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a request body in bytes. Larger requests get status 413.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of 4 KiB reads used to drain a rejected request.
+/// Maximum number of 4 KiB reads that discard the rest of a rejected request. Closing the socket
+/// with unread data would reset the connection and lose the error response.
 const DRAINS_MAX: usize = 64;
 /// Time limit for a request, so that an idle client cannot block the single-threaded server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,8 +98,8 @@ impl Response {
         let headers = match code {
             204 => String::new(),
             200 => format!("{kind}Content-Length: {}\r\n", body.len()),
-            // gofail intends to list three methods in `Allow` but overwrites the header, leaving
-            // only the last.
+            // Send only `Allow: PUT`, although `GET` and `DELETE` work too. This matches gofail,
+            // which overwrites the header for each method instead of appending to it.
             405 => format!(
                 "Allow: PUT\r\n{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n",
                 body.len()
@@ -156,7 +157,8 @@ fn get(registry: &Registry, key: &str) -> Response {
     }
     match registry.status(key) {
         Ok((term, _)) => Response::ok(format!("{term}\n")),
-        // gofail also writes the empty term after the error, hence the second newline.
+        // The body ends in two newlines to match gofail, which writes the error line and then still
+        // writes the failpoint's empty setting as another line.
         Err(e) => Response { code: 404, body: format!("failed to GET: {e}\n\n") },
     }
 }
@@ -213,8 +215,8 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, RequestError> {
     Ok(Request { method: method.to_owned(), target: target.to_owned(), body })
 }
 
-/// Reads the headers. Returns the body framing and whether the client sent
-/// `Connecting: 100-continue`.
+/// Reads the request headers, up to `remaining` bytes. Returns how the body is delimited and
+/// whether the client sent `Expect: 100-continue`.
 fn read_headers(
     reader: &mut Reader<'_>,
     mut remaining: usize,
@@ -251,7 +253,8 @@ fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, RequestError> {
             return Err(too_large(413));
         }
         if n == 0 {
-            // Skip the trailers.
+            // Skip the HTTP trailer fields after the last chunk, up to the blank line that ends the
+            // request.
             while !reader.line(&mut remaining)?.is_empty() {}
             return Ok(body);
         }

@@ -49,9 +49,10 @@ macro_rules! mutant {
     }};
 }
 
-/// Declares a failpoint. `point!("name")` may pause or terminate the process.
-/// `point!("name", |v| expression)` also runs the expression, which may `return`, when a `return`
-/// term yields a value of the failpoint's type.
+/// Declares a failpoint, where a test can make the process pause or exit: `point!("name")`. The
+/// form `point!("name", |v| expression)` can also inject an error. If the test sets the failpoint
+/// to `return(value)`, the expression runs with `v` bound to that value and may return from the
+/// enclosing function.
 ///
 /// Expands to nothing unless the calling crate enables its `failpoints` feature, which must enable
 /// the same feature of this crate.

@@ -6,7 +6,8 @@
 
 use std::cell::Cell;
 
-/// The name and description of each mutant that the simulator must detect.
+/// The name and description of each mutant, a deliberately injected bug that the simulator must
+/// detect.
 pub const MUTANTS: &[(&str, &str)] = &[
     ("voteBeforeSync", "a vote is sent before it is durable"),
     ("ackBeforeSync", "entries are acknowledged before they are durable"),
@@ -128,8 +129,9 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Mutants that fail only under certain thread interleavings. The interleaving checker covers them,
-/// because the simulator is single-threaded.
+/// Deliberately injected bugs that show only under certain thread interleavings, as
+/// `(name, description)`. The single-threaded simulator cannot detect them, so the checker that
+/// explores thread schedules must.
 pub const INTERLEAVED: &[(&str, &str)] = &[
     ("viewCountedLate", "a read view captures its pages before it is registered as a reader"),
     (
@@ -142,7 +144,8 @@ thread_local! {
     static ON: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Enables the named mutant on this thread and disables all others.
+/// Enables the named mutant (a deliberately injected bug) on this thread and disables all others.
+/// `None` disables all of them.
 ///
 /// # Errors
 /// Fails if no mutant has this name.

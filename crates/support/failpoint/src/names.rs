@@ -14,7 +14,8 @@ pub enum Kind {
 /// The definition of a failpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Point {
-    /// Path of the Go package, which was part of the name before gofail 0.1.0.
+    /// Import path of the Go package that defines the same failpoint. Before gofail 0.1.0,
+    /// failpoints were named `package/name`, and that form is still accepted.
     pub package: &'static str,
     /// The failpoint's name, as gofail lists it.
     pub name: &'static str,
@@ -109,7 +110,8 @@ mod tests {
     fn used_in(dir: &Path, found: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(dir).expect("the sources can be listed") {
             let path = entry.expect("the sources can be listed").path();
-            // Tests and this crate's examples do not count as uses.
+            // Skip test directories and the `failpoint` crate itself, because their `point!` calls
+            // are not failpoints of the server.
             if path.ends_with("tests") || path.ends_with("support/failpoint") {
                 continue;
             }

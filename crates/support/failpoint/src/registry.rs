@@ -43,14 +43,15 @@ struct Slot {
 
 struct Armed {
     text: String,
-    /// Number of hits that executed a term, including `off` terms.
+    /// Number of times that this failpoint was reached and ran an action, including the no-op
+    /// action `off`. Reported by `GET /name/count`.
     count: AtomicU64,
     terms: Mutex<Terms>,
 }
 
 impl Registry {
     /// Creates a registry with all failpoints disabled. `seed` seeds the random numbers for
-    /// percentage terms.
+    /// probabilistic actions such as `25%panic`.
     pub fn new(points: &'static [Point], seed: u64) -> Registry {
         let slots = points
             .iter()
@@ -72,7 +73,8 @@ impl Registry {
         }
     }
 
-    /// Sets a failpoint's terms and resets its count.
+    /// Enables a failpoint with the gofail terms in `text`, such as `2*sleep(100)->panic`, and
+    /// resets its execution count.
     pub fn enable(&self, name: &str, text: &str) -> Result<(), RegistryError> {
         let slot = self.slot(name)?;
         let Some(terms) = Terms::parse(text) else {
@@ -94,7 +96,8 @@ impl Registry {
         armed.take().map(drop).ok_or(RegistryError::Disabled)
     }
 
-    /// Returns a failpoint's terms and execution count.
+    /// Returns the text that a failpoint was enabled with, such as `sleep(100)`, and how many times
+    /// it has run an action since.
     pub fn status(&self, name: &str) -> Result<(String, u64), RegistryError> {
         let armed = self.slot(name)?.armed().ok_or(RegistryError::Disabled)?;
         Ok((armed.text.clone(), armed.count.load(Ordering::Relaxed)))
@@ -150,7 +153,8 @@ impl Slot {
     }
 }
 
-/// Splits `name=term;name=term`. If a name repeats, the last term wins.
+/// Splits a list of failpoint settings, such as `a=panic;b=sleep(100)`, into a map from failpoint
+/// name to gofail term. If a name repeats, the last term wins.
 ///
 /// # Errors
 /// Returns gofail's message for a malformed pair. A term cannot contain `;` or `=`, even inside

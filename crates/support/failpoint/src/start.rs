@@ -38,6 +38,7 @@ pub fn start() -> Result<(), String> {
         let settings =
             split_settings(&text).map_err(|e| format!("fail to parse failpoint: {e}"))?;
         for (name, term) in settings {
+            // As in gofail, an unknown failpoint or an invalid action does not prevent startup.
             // `enable` has already printed any parse error.
             let _refused = REGISTRY.enable(name, term);
         }

@@ -81,7 +81,8 @@ struct Term {
     action: Action,
 }
 
-/// A chain of failpoint terms, with their remaining counts.
+/// A parsed failpoint setting such as `2*sleep(100)->panic`: a chain of actions (gofail's "terms"),
+/// each with an optional probability or remaining count.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Terms(Vec<Term>);
 
@@ -98,7 +99,8 @@ impl Terms {
         (!chain.is_empty()).then_some(Terms(chain))
     }
 
-    /// Returns the action of the first allowed term. `random` must return a number in `[0, 1)`.
+    /// Returns the action of the first term that passes its probability check and has not used up
+    /// its count, and decrements that count. `random` must return a number in `[0, 1)`.
     pub fn evaluate(&mut self, random: &mut dyn FnMut() -> f64) -> Option<Action> {
         self.0.iter_mut().find_map(|t| {
             t.modifiers.iter_mut().all(|m| m.allows(random)).then(|| t.action.clone())

@@ -73,7 +73,8 @@ impl MemberUrl {
             text: url.to_string(),
             scheme,
             host: host.to_owned(),
-            // etcd checks the range only when it listens or dials.
+            // An out-of-range port becomes 0 instead of an error, because Go etcd rejects such a
+            // port only when it listens or dials.
             port: port.parse().unwrap_or(0),
             path: if url.opaque.is_empty() { url.path } else { url.opaque },
             authority: url.host,

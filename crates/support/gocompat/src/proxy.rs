@@ -15,7 +15,8 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    /// Returns the settings of this process. The environment is read once, as in Go.
+    /// Returns the proxy settings from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or their
+    /// lowercase forms. The environment is read only once, as in Go.
     pub fn from_env() -> &'static Proxies {
         static PROXIES: LazyLock<Proxies> = LazyLock::new(|| {
             let variable = |name: &str| {
@@ -27,8 +28,8 @@ impl Proxies {
         &PROXIES
     }
 
-    /// Builds settings from the values of the three variables. A proxy without a scheme is an HTTP
-    /// proxy. An invalid one is ignored, as in Go.
+    /// Builds settings from the values of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`. A proxy
+    /// address without a scheme gets `http://`. An invalid proxy address is ignored, as in Go.
     pub fn parse(http: &str, https: &str, no_proxy: &str) -> Proxies {
         let proxy = |text: &str| {
             let with_host = |text: &str| Url::parse(text).ok().filter(|url| !url.host.is_empty());

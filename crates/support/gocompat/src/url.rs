@@ -24,7 +24,8 @@ pub struct Url {
     text: String,
 }
 
-/// The component being decoded or encoded. Each allows different characters.
+/// The part of a URL that is being percent-decoded or percent-encoded. Each part allows different
+/// characters unescaped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Component {
     Host,
@@ -52,8 +53,8 @@ impl Url {
         Ok(url)
     }
 
-    /// Returns the host without brackets, and the port, which may be empty (Go's `Hostname` and
-    /// `ServerState`).
+    /// Returns the host without brackets, and the port, which may be empty (Go's `URL.Hostname` and
+    /// `URL.Port`).
     pub fn host_and_port(&self) -> (&str, &str) {
         let has_port = |(_, port): &(&str, &str)| port.bytes().all(|b| b.is_ascii_digit());
         let (host, port) = self.host.rsplit_once(':').filter(has_port).unwrap_or((&self.host, ""));
@@ -158,7 +159,8 @@ fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     Ok(("", text))
 }
 
-/// Fills in the user and the host of `url`, and appends them to its text.
+/// Parses `user:password@host:port` into `url.user` and `url.host`, and appends its normalized form
+/// to `url.text`, the URL as it is printed.
 fn parse_authority(url: &mut Url, authority: &str) -> Result<(), String> {
     let (user, host) =
         authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
@@ -193,7 +195,8 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
         Some(0) => {}
         Some(_) => return Err("invalid IP-literal".into()),
         None => {
-            // Only HTTP forbids a second colon in the host.
+            // For `http` and `https`, the port starts at the first colon, so a second colon is an
+            // error. Other schemes allow colons in the host, as in `unix://a:b:1`.
             let colon =
                 if matches!(scheme, "http" | "https") { host.find(':') } else { host.rfind(':') };
             check_port(colon.map_or("", |colon| &host[colon..]))?;
@@ -202,7 +205,7 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
     }
     let (literal, port) = host[1..].rsplit_once(']').ok_or("missing ']' in host")?;
     check_port(port)?;
-    // RFC 6874: the zone follows a percent sign, which is itself percent-encoded.
+    // An IPv6 zone follows `%25`, the encoded percent sign, as in `[fe80::1%25eth0]` (RFC 6874).
     let (address, zone) = literal.split_at(literal.find("%25").unwrap_or(literal.len()));
     let (address, zone) = (unescape(address, Component::Host)?, unescape(zone, Component::Zone)?);
     let address_text = String::from_utf8_lossy(&address);
@@ -215,8 +218,8 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
             quote([address, zone].concat())
         ));
     }
-    // Go accepts such a zone, but prints it with escapes that it then refuses to parse, so no peer
-    // could use the URL.
+    // Reject a non-ASCII IPv6 zone. Go accepts it, but prints it with escapes that Go itself cannot
+    // parse, so no peer could use the URL.
     if !zone.is_ascii() {
         return Err(format!("invalid host: the zone {} is not ASCII", quote(&zone[1..])));
     }
@@ -251,7 +254,8 @@ fn unescape(text: &str, component: Component) -> Result<Vec<u8>, String> {
         let digit = |at: usize| sequence.get(at).and_then(|digit| char::from(*digit).to_digit(16));
         let byte =
             digit(1).zip(digit(2)).and_then(|(high, low)| u8::try_from(high << 4 | low).ok());
-        // Encoding must not smuggle in ASCII characters that a host cannot contain.
+        // Reject percent escapes such as `%2F` in a host or IPv6 zone, because they could smuggle
+        // in ASCII characters that are forbidden there.
         let byte = byte.filter(|byte| match component {
             Component::Host => !byte.is_ascii() || *byte == b'%',
             Component::Zone => matches!(byte, b'%' | b' ') || is_allowed(*byte, component),
@@ -275,8 +279,8 @@ fn escape(bytes: &[u8], component: Component) -> String {
     text
 }
 
-/// Returns `original` if it is a valid encoding of a path or fragment, and the default encoding of
-/// `decoded` if not.
+/// Returns a URL path or fragment for printing: `original`, as the user wrote it, if it needs no
+/// further escaping, and otherwise `decoded` with percent-encoding applied.
 fn reencode(original: &str, decoded: &[u8], component: Component) -> String {
     let is_valid =
         original.bytes().all(|b| is_allowed(b, component) || b"!$&'()*+,;=:@[]%".contains(&b));

@@ -85,8 +85,8 @@ pub fn latency(parsed: &ParsedArgs) -> CommandResult {
         watchers_per_stream: parsed.size("watchers-per-stream"),
         prev_kv: parsed.is_true("prevkv"),
         value_size: parsed.size("val-size"),
-        // etcd's `benchmark` tool allows a burst of one second of puts for this command, and a
-        // burst of one for all others.
+        // etcd's `benchmark` tool gives the rate limiter a burst of one second's worth of puts for
+        // `watch-latency`, and of a single request for every other command.
         pace: session.pace(rate, rate.max(1))?,
         origin: LatencyOrigin::Acknowledged,
         ..plan(&session)

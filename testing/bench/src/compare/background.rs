@@ -18,9 +18,11 @@ use std::time::Duration;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, timeout_at};
 
-/// Number of clients that list all keys.
+/// Number of clients that repeatedly read all keys as background load in the `open-put-list`
+/// benchmarks.
 const LIST_CLIENTS: usize = 20;
-/// Interval for polling whether the measured load has started.
+/// Interval at which the background workload's thread checks whether the measured puts have
+/// started.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A background workload that competes with the measured puts.
@@ -39,7 +41,8 @@ pub enum BackgroundLoad {
     /// Twenty clients that repeatedly list all keys.
     List {
         keys: u64,
-        /// Whether every list request is made different from all others.
+        /// Whether each Range request is made unique, so that the server cannot serve several from
+        /// one shared read.
         distinct: bool,
     },
 }
@@ -163,8 +166,9 @@ fn watch_all_request(start_revision: i64) -> Bytes {
     watch::framed(create)
 }
 
-/// A workload that lists all keys and counts them as they arrive. Buffering twenty responses would
-/// cost the load generator 600 MB of newly allocated memory.
+/// A workload that reads all keys with one Range request and counts them as they arrive. Buffering
+/// a whole response for each of the `LIST_CLIENTS` clients would cost the load generator 600 MB of
+/// newly allocated memory.
 struct Lists {
     keys: u64,
     distinct: bool,

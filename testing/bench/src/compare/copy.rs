@@ -40,8 +40,8 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let (source, copy) = (File::open(from)?, File::create(to)?);
     let metadata = source.metadata()?;
     reserve(&copy, &metadata)?;
-    // Disable readahead, because preallocated space that is in the page cache would look like data
-    // to the next copy.
+    // Disable readahead on the source. It would pull preallocated, unwritten space into the page
+    // cache, where `SEEK_DATA` reports it as data the next time the file is copied.
     fadvise(&source, 0, None, Advice::Random)?;
     let mut offset = 0;
     while let Some(start) = next_data_offset(&source, offset)? {
@@ -86,7 +86,8 @@ mod tests {
         );
         fs::create_dir(from.path().join("wal"))?;
         let mut wal = File::create(from.path().join("wal/0.wal"))?;
-        // If the file system does not support `fallocate`, the WAL is sparse too.
+        // Ignore a failure: without `fallocate` support, the test's WAL file is simply sparse, like
+        // its `db` file.
         let _ = fallocate(&wal, FallocateFlags::empty(), 0, LEN);
         wal.set_len(LEN)?;
         wal.write_all(b"a record")?;

@@ -37,7 +37,8 @@ const WATCH_STREAMS: usize = 10;
 const WATCH_CONNS: usize = 10;
 /// Maximum measurement time, even if the background workload runs longer.
 const BACKGROUND_RUN_MAX: Duration = Duration::from_secs(120);
-/// Pause between rounds, so that tearing down one round's watchers does not affect the next.
+/// Pause when a run switches between its baseline and its phase with watchers or background load,
+/// so that one phase's teardown does not affect the next measurement.
 const ROUND_GAP: Duration = Duration::from_millis(100);
 
 /// Name prefix of each run's data directory.
@@ -50,8 +51,8 @@ pub struct RowRunner {
     pub env: ServerEnv,
     pub duration: Duration,
     pub warmup: Duration,
-    /// Approximate duration of each round when a run alternates between the baseline and the loaded
-    /// case.
+    /// Approximate duration of each phase when a run alternates between puts without watchers (the
+    /// baseline) and puts with watchers.
     pub round: Duration,
     /// Puts per second in the open-loop benchmarks.
     pub open_rate: f64,
@@ -115,8 +116,8 @@ impl RunStats {
         }
     }
 
-    /// Adds the ratio of the loaded p99 to the baseline p99 as metric `name`, and the baseline's
-    /// p50, p90 and p99 as `names`.
+    /// Adds the metric `name`: the p99 latency with watchers or background load (`loaded`) divided
+    /// by the p99 without (`baseline`). Also adds the baseline's p50, p90 and p99 as `names`.
     fn add_baseline_ratio(
         &mut self,
         name: &'static str,
@@ -158,16 +159,22 @@ impl RunStats {
     }
 }
 
-/// Names of the metrics that are compared with the transport and disk floors or with performance
-/// targets.
+/// Name of the throughput metric: successful requests or watch events per second.
 pub const RATE: &str = "rate /s";
+/// Name of the median latency metric.
 pub const P50: &str = "p50 ms";
+/// Name of the 99th percentile latency metric.
 pub const P99: &str = "p99 ms";
-/// Names of the metrics that compare a server with itself in the same run: with fewer clients,
-/// without background load, or without watchers.
+/// Name of the metric that divides a benchmark's throughput by the same server's throughput with
+/// `REFERENCE_CLIENTS` clients. Reported only for benchmarks with more clients than that.
 pub const RATE_TO_REFERENCE: &str = "rate ÷ that of 1000 clients";
+/// Name of the metric that divides the put p99 during a background workload by the put p99 without
+/// it.
 pub const P99_TO_BASELINE: &str = "p99 ÷ undisturbed";
+/// Name of the metric that divides the put p99 during a compaction by the put p99 after it has
+/// finished.
 pub const P99_TO_BASELINE_AFTER: &str = "p99 ÷ undisturbed after";
+/// Name of the metric that divides the put p99 with watchers by the put p99 without them.
 pub const PUT_P99_TO_BASELINE: &str = "put p99 ÷ unwatched";
 const BASELINE: [&str; 3] = ["baseline: p50 ms", "baseline: p90 ms", "baseline: p99 ms"];
 const AFTER: [&str; 3] = ["after: p50 ms", "after: p90 ms", "after: p99 ms"];
@@ -311,7 +318,8 @@ impl RowRunner {
         Ok(stats)
     }
 
-    /// Returns the number of rounds in a run and the duration of each.
+    /// Splits the run's duration into equal rounds of about `self.round`, and returns their number
+    /// and length. Each round measures puts without and then with watchers.
     fn rounds(&self) -> (u32, Duration) {
         let rounds =
             (self.duration.div_duration_f64(self.round.max(ROUND_GAP)).round() as u32).max(1);
@@ -319,8 +327,8 @@ impl RowRunner {
     }
 
     /// Measures open-loop puts. With a background workload, the puts run for as long as it does and
-    /// are compared with a baseline taken just before. Workloads that can be stopped at any time
-    /// alternate with the baseline in rounds.
+    /// are compared with a baseline of puts alone, taken just before. The watch workload can be
+    /// stopped at any time, so it alternates with the baseline several times.
     fn measure_open_loop(
         &self,
         row: &Row,
@@ -373,8 +381,8 @@ impl RowRunner {
                 }
             }
         }
-        // Extend the baseline to the length of the loaded run, because a longer run is more likely
-        // to include a host stall.
+        // If the background workload overran, measure more puts without it, so that the baseline
+        // covers as much time. A longer measurement is more likely to include a host stall.
         let after = |duration| {
             std::thread::sleep(ROUND_GAP);
             run_baseline(duration).map(|outcome| merged_samples(&outcome))
@@ -388,8 +396,9 @@ impl RowRunner {
         }
         stats.add_rate_and_latency(&loaded, elapsed);
         stats.add_baseline_ratio(P99_TO_BASELINE, &loaded, &baseline, BASELINE);
-        // Take a second baseline after the compaction. The first one follows the copy of a large
-        // database, and a disk that is still busy with it makes the ratio look too good.
+        // Measure puts without background load again after the compaction. The earlier baseline
+        // follows the copying of a large database, and a disk that is still busy with that inflates
+        // its p99, which understates the compaction's effect.
         if compacts {
             stats.add_baseline_ratio(P99_TO_BASELINE_AFTER, &loaded, &after(elapsed)?, AFTER);
         }

@@ -359,8 +359,9 @@ fn free_port() -> io::Result<u16> {
     Err(io::Error::other("no free port"))
 }
 
-/// Distance between the first ports of processes with consecutive PIDs. It exceeds the number of
-/// ports that a typical run tries.
+/// Multiplier that turns the process ID into the first port that `free_port` tries. It exceeds the
+/// number of ports that a typical run tries, so concurrent runs with consecutive PIDs do not
+/// collide.
 const PORT_STRIDE: u32 = 211;
 
 #[cfg(test)]

@@ -42,7 +42,8 @@ const HALF: f64 = 0.5;
 /// hypervisor determines the p99.
 const STOLEN_MAX: f64 = 1.0;
 
-/// Targets for the first server's metric divided by the second server's in the same benchmark.
+/// Performance targets for the ratio of the `--a` server's metric to the `--b` server's in the same
+/// benchmark.
 const AGAINST_SECOND: &[Target] = &[
     (&["put-1000", "put-one-1000"], RATE, AtLeast(3.0)),
     (&["put-64", "put-one-64"], RATE, AtLeast(2.0)),
@@ -63,7 +64,8 @@ const AGAINST_SECOND: &[Target] = &[
     (&["load"], RESTART, AtMost(THIRD)),
 ];
 
-/// Targets for ratios of the first server to its own baseline.
+/// Performance targets that compare the `--a` server with itself: p99 latency with versus without
+/// background load or watchers, and throughput with 16,000 versus 1,000 clients.
 const AGAINST_ITSELF: &[Target] = &[
     (&["open-put-*"], P99_TO_BASELINE, AtMost(1.2)),
     (&["open-put-compact"], P99_TO_BASELINE_AFTER, AtMost(1.2)),
@@ -71,8 +73,8 @@ const AGAINST_ITSELF: &[Target] = &[
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_REFERENCE, AtLeast(0.8)),
 ];
 
-/// Targets for multi-member clusters, relative to a cluster of the same size that runs the second
-/// server.
+/// Performance targets for multi-member clusters: the ratio of a cluster of `--a` servers to an
+/// equally large cluster of `--b` servers.
 const CLUSTER_TARGETS: &[Target] = &[
     (&["put-1000"], RATE, AtLeast(2.5)),
     (&["put-1000"], SERVER_CPU, AtMost(0.4)),
@@ -103,7 +105,8 @@ pub fn table(results: &Results, members: usize) -> String {
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
-            // Ignore the second server's runs, so that its errors do not count against the first.
+            // This target compares the `--a` server with itself, so errors in the `--b` server's
+            // runs must not count against it.
             let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
             write_line(&mut lines, target, &row.name, "", median(&values), &runs);
         }
@@ -242,8 +245,8 @@ mod tests {
             let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_BASELINE, &[(ratio, 1.0); 3]);
             for ((a, b), stolen) in pairs.iter_mut().zip(stolen) {
                 a.metrics.push((STOLEN, stolen));
-                // The second server's steal time must be ignored, because this ratio involves only
-                // the first server.
+                // Steal time in server `b`'s runs must not trigger the warning, because this target
+                // compares server `a` only with itself.
                 b.metrics.push((STOLEN, 50.0));
             }
             let found = target_lines(&vec![(row, pairs)]);

@@ -8,8 +8,9 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use std::io;
 use tokio::net::{TcpListener, TcpStream};
 
-/// HTTP/2 flow-control windows in bytes, the same as the oxetcd server's.
+/// HTTP/2 flow-control window per stream in bytes, the same as the oxetcd server's.
 const STREAM_WINDOW: u32 = 1 << 20;
+/// HTTP/2 flow-control window per connection in bytes, the same as the oxetcd server's.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// Serves HTTP/2 connections until the process exits.

@@ -40,9 +40,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, LocalSet};
 
-/// Key size in bytes of the puts sent to the minimal servers. Key and value sizes match the
-/// defaults of `compare`.
+/// Key size in bytes of the puts sent to the minimal HTTP/2 and gRPC servers. It matches the
+/// `compare` command, so that the results are comparable.
 const KEY_SIZE: usize = 32;
+/// Value size in bytes of the puts sent to the minimal servers. It matches the default of
+/// `compare --val-size`.
 const VALUE_SIZE: usize = 256;
 const CONNS_MAX: usize = 100;
 
@@ -61,13 +63,15 @@ pub struct Floor {
     pub p99: f64,
 }
 
-/// The baseline measurements of each layer, keyed by client count.
+/// The performance of bare HTTP/2, gRPC and group commit without any etcd logic, keyed by client
+/// count.
 #[derive(Clone, Debug, Default)]
 pub struct Floors {
     pub http2: BTreeMap<usize, Floor>,
     pub grpc: BTreeMap<usize, Floor>,
     pub commit: BTreeMap<usize, Floor>,
-    /// The baseline for streaming watch events. Its rate and CPU time are per event.
+    /// The performance of a bare gRPC server that streams watch events, if measured. Its rate and
+    /// CPU time are per event.
     pub events: Option<Floor>,
 }
 
@@ -290,8 +294,8 @@ fn measure_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> 
     }
 }
 
-/// The put workload for the minimal servers. It does not expect the revision to increase, because
-/// they return a fixed one.
+/// A workload that sends the same put repeatedly to a minimal HTTP/2 or gRPC server. It does not
+/// check that the revision increases, because those servers always return the same response.
 struct FixedPut {
     framed: Bytes,
 }

@@ -10,8 +10,8 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// Size in bytes of the gRPC message prefix: the compression flag and the length.
 pub(super) const PREFIX: usize = 5;
-/// Maximum number of bytes reserved based on a declared length. Beyond this, the buffer grows only
-/// as data arrives.
+/// Maximum number of bytes to preallocate for a gRPC message or protobuf field, whatever length the
+/// server declares for it. Beyond this, the buffer grows only as data arrives.
 const RESERVED_MAX: usize = 4 << 20;
 
 /// A run of complete protobuf fields from one message.
@@ -101,8 +101,9 @@ impl Deframer {
         Ok(message_len(&self.partial)?.inspect(|_| self.partial.clear()))
     }
 
-    /// Takes the current message's complete fields from the chunk. Returns `None` if there are none
-    /// or a partial field is pending.
+    /// Takes the current gRPC message's complete protobuf fields from the current HTTP/2 DATA
+    /// frame. Returns `None` if there are none, or if a field from an earlier frame is still
+    /// incomplete.
     fn take_complete_fields(&mut self) -> Option<Bytes> {
         if !self.partial.is_empty() {
             return None;
@@ -115,8 +116,8 @@ impl Deframer {
         (len > 0 || self.remaining == 0).then(|| self.chunk.split_to(len))
     }
 
-    /// Buffers a field that spans chunks and returns it once complete. A malformed field extends to
-    /// the end of its message.
+    /// Buffers a protobuf field that spans several HTTP/2 DATA frames and returns it once complete.
+    /// A malformed field is taken to extend to the end of its gRPC message.
     fn take_split_field(&mut self) -> Option<Bytes> {
         loop {
             let wanted = skim::field_len(&self.partial)
@@ -132,8 +133,8 @@ impl Deframer {
         }
     }
 
-    /// Moves bytes from the current chunk into `partial` until it has `wanted` bytes or the chunk
-    /// is empty.
+    /// Moves bytes from the current HTTP/2 DATA frame into `partial`, until `partial` holds
+    /// `wanted` bytes or the frame is used up.
     fn gather(&mut self, wanted: usize) {
         let missing = wanted.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.reserve(wanted.min(RESERVED_MAX).saturating_sub(self.partial.len()));

@@ -30,8 +30,8 @@ const STREAM_WINDOW: u32 = 16 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Maximum accepted HTTP/2 frame size, in bytes.
 const FRAME_MAX: u32 = 1 << 20;
-/// Bytes that a connection reads before it yields to its calls. This is well below the size of an
-/// L2 cache.
+/// Number of bytes that the HTTP/2 connection task reads before it yields to the tasks that process
+/// responses. It is well below the size of an L2 cache, so the data is still cached when they run.
 const READ_BUDGET: usize = 128 << 10;
 /// Maximum number of streams to open before the server has announced its limit.
 const INITIAL_MAX_STREAMS: usize = 1 << 20;

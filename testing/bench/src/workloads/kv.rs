@@ -157,7 +157,8 @@ pub struct Range {
     pub space: Option<KeySpace>,
     /// Number of key-value pairs that each response must contain.
     pub expected: Option<u64>,
-    /// The pre-encoded request, used if it is the same for every call.
+    /// `request` encoded as a gRPC message in advance. Used when `space` is `None`, because every
+    /// call is then identical.
     pub framed: Bytes,
 }
 
@@ -368,8 +369,9 @@ pub struct TxnMixed {
 /// The key range that the reads of [`TxnMixed`] request.
 #[derive(Clone, Debug)]
 pub enum MixedRead {
-    /// A fixed range, as a pre-encoded transaction. Each response must contain either `limit` keys
-    /// or all keys in the range.
+    /// Every read requests the same key range. `txn-mixed` sends its reads as Txn requests, so
+    /// `framed` holds that Txn, encoded once. Each response must contain either `limit` keys or all
+    /// keys in the range.
     Fixed { framed: Bytes, limit: u64, serializable: bool },
     /// A random run of adjacent keys, all of which must exist.
     Window(Window),
@@ -417,7 +419,7 @@ impl Window {
         }
     }
 
-    /// Returns the number of valid start positions for the window.
+    /// Returns the number of indexes in the sorted keys at which a range of `width` keys can start.
     fn positions(&self) -> u64 {
         (self.keys - self.width + 1) as u64
     }

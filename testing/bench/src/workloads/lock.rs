@@ -18,8 +18,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 const NAME: &str = "stmlock";
-/// TTL of a session's lease, in seconds. The TTL and the renewal interval match clientv3.
+/// TTL of a lock session's lease, in seconds, as in clientv3.
 const TTL: i64 = 60;
+/// Interval between renewals of a lock session's lease, as in clientv3.
 const RENEWAL: Duration = Duration::from_secs(20);
 
 /// The locking mechanism selected by `--stm-locker`.

@@ -40,7 +40,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 pub const REOPEN_DELAY: Duration = Duration::from_millis(100);
 /// Size in bytes of the sequence number at the start of each value.
 const SEQUENCE_BYTES: usize = 8;
-/// Number of puts that the watcher thread caches, enough for a few batches of replayed history.
+/// Number of puts whose send and response times the watcher thread caches, so that it need not lock
+/// the shared `PutLog` for every event. It covers a few batches of events replayed to a lagging
+/// watcher.
 const PUT_CACHE_SIZE: usize = 4096;
 
 /// The instant from which an event's latency is measured.
@@ -527,7 +529,8 @@ impl Listener {
                 self.deliver(&mut response);
             }
         };
-        // Count the events of an incomplete response too, because the watchers resume after them.
+        // Record latencies for the events of a partly received response too, because the reopened
+        // watch resumes after them and will not deliver them again.
         self.deliver(&mut response);
         error
     }
@@ -606,8 +609,8 @@ impl Listener {
         self.last_event.set(Some(now));
     }
 
-    /// Validates an event and returns the instant to measure its latency from, or `None` if that is
-    /// a put response that has not arrived yet.
+    /// Validates a watch event and returns the instant to measure its latency from. Returns `None`
+    /// if latency is measured from the put's response and the event arrived before that response.
     fn check_event(
         &self,
         watcher: &mut Watcher,
@@ -635,8 +638,9 @@ impl Listener {
         })
     }
 
-    /// Looks up the put that caused an event. Uses a cache to avoid the shared lock, because puts
-    /// need it and this low-priority thread may be descheduled while holding it.
+    /// Looks up the send and response times of put `number`, which caused an event. A cache avoids
+    /// locking the `PutLog`, because the put thread would stall if this low-priority thread were
+    /// descheduled while holding the lock.
     fn lookup_put(&self, number: u64, key: usize) -> Option<PutRecord> {
         let slot = &mut self.put_cache.borrow_mut()[number as usize % PUT_CACHE_SIZE];
         let is_usable =

@@ -99,7 +99,8 @@ async fn catch_up(
 ) -> Result<(), Failure> {
     loop {
         match replay_history(&mut conn, watchers, events, first_revision).await {
-            // Restart from the first revision, because progress is not tracked per watcher.
+            // After an outage, replay all events again from `first_revision`, because progress is
+            // not tracked per watcher.
             Err(failure) if failure.is_outage() => tokio::time::sleep(REOPEN_DELAY).await,
             result => return result,
         }

@@ -17,14 +17,19 @@ const PROTO_FILES: [&str; 4] = [
     include_str!("../../../../proto/health.proto"),
 ];
 
-/// Fixture lease IDs, in order: attached to a key under `k/`, to a root-only key, and to no key;
-/// used for a lock, and for an election campaign.
+/// ID of the fixture lease attached to `k/shared`, a key that the non-root users `reader` and
+/// `writer` have permissions for.
 const SHARED: i64 = 1001;
+/// ID of the fixture lease attached to a key that only root may access.
 const SECRET: i64 = 1002;
+/// ID of the fixture lease that has no keys attached.
 const EMPTY: i64 = 1003;
+/// ID of the fixture lease used in Lock requests.
 const LOCK: i64 = 1004;
+/// ID of the fixture lease used in election Campaign requests.
 const CAMPAIGN: i64 = 1005;
-/// First of the lease IDs that callers try to revoke. Caller `n` uses this ID plus `n`.
+/// Base ID of the leases used to test LeaseRevoke permissions. Test identity `n` (no token, reader,
+/// root and so on) tries to revoke its own lease, `REVOCABLE + n`.
 const REVOCABLE: i64 = 1100;
 
 /// The password of all test users.
@@ -179,7 +184,8 @@ async fn set_up_fixture(session: &ScriptSession) {
         &pb::PutRequest { lease: SECRET, ..request::put("secret", "v") },
     )
     .await;
-    // Elect a leader, because an authorized Observe call would otherwise block.
+    // Give the `k/election` election a leader, because an authorized Observe call would otherwise
+    // block until there is one.
     let campaign =
         elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
     setup_call(session, "", "/v3electionpb.Election/Campaign", &campaign).await;
@@ -187,8 +193,8 @@ async fn set_up_fixture(session: &ScriptSession) {
     setup_call(session, "", ENABLE, &pb::AuthEnableRequest {}).await;
 }
 
-/// Returns all RPCs for caller `n`. The names and IDs that they modify include `n`, so that callers
-/// do not interfere.
+/// Returns the RPCs to send as test identity `n` (no token, reader, root and so on). The names and
+/// IDs that the RPCs modify include `n`, so that one identity's changes do not affect the next.
 fn calls(n: usize) -> Vec<Call> {
     let number = i64::try_from(n).expect("caller index should fit in i64");
     [keys(n), leases(number), members(), maintenance(), management(n), recipes(), health()].concat()
@@ -262,7 +268,8 @@ fn leases(n: i64) -> Vec<Call> {
         let keep_alive = pb::LeaseKeepAliveRequest { id };
         calls.push(stream(request::KEEP_ALIVE, &keep_alive, RecordMode::First));
         for keys in [false, true] {
-            // Record only the outcome, because the remaining TTL can differ by a second.
+            // Record only whether LeaseTimeToLive succeeds, because the remaining TTL can differ by
+            // a second between the compared servers.
             calls.push(outcome(request::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys }));
         }
     }
@@ -364,7 +371,7 @@ fn management(n: usize) -> Vec<Call> {
             GRANT_PERMISSION,
             &grant_permission_request(&role_name, permission(Type::Read, "y", "x")),
         ),
-        // etcd #15619: a permission with an empty key.
+        // Regression case for etcd #15619: try to grant a permission whose key is empty.
         call(
             GRANT_PERMISSION,
             &grant_permission_request(&role_name, permission(Type::Read, "", "")),
@@ -454,8 +461,8 @@ fn health() -> Vec<Call> {
     ]
 }
 
-/// Path of AuthDisable. Each caller sends it last, and root goes last, because its call disables
-/// auth.
+/// gRPC path of AuthDisable. `permission_matrix` sends it after each user's other RPCs and tests
+/// root last, because root's call succeeds and turns auth off.
 pub const DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
 
 /// Returns the `/package.Service/Method` path of every RPC in the proto files.
@@ -476,7 +483,8 @@ fn all_paths() -> Vec<String> {
     paths
 }
 
-/// Sends every RPC as every kind of caller, and records the responses.
+/// Sends every RPC with no token, with an invalid token, and as the users `nobody`, `reader`,
+/// `writer` and `root`, and records the responses.
 pub async fn permission_matrix(session: &mut ScriptSession) {
     let covered: Vec<&str> = calls(0).iter().map(|(path, ..)| *path).chain([DISABLE]).collect();
     let missing: Vec<String> =
@@ -604,7 +612,8 @@ fn format_response(response: &Bytes) -> String {
     format!("at revision {}: {rest:?}", header.revision)
 }
 
-/// Tests each kind of key range against each kind of range permission (GHSA-xg4h-6gfc-h4m8).
+/// Checks authorization of single-key, bounded, open-ended and inverted key ranges while a user is
+/// granted more and more range permissions (security advisory GHSA-xg4h-6gfc-h4m8).
 pub async fn ranges(session: &mut ScriptSession) {
     let shapes = [
         ("c", ""),

@@ -66,8 +66,8 @@ async fn malformed(session: &mut ScriptSession) {
     ];
     for (label, path, message) in cases {
         let response = session.wire.bytes(path, Bytes::copy_from_slice(message), &[]).await;
-        // Go varies the space after `proto:` between builds, to keep callers from matching on the
-        // text.
+        // Replace non-breaking spaces in the error text. Go's protobuf library puts either a normal
+        // or a non-breaking space after `proto:`, depending on the build.
         let text = match response {
             Ok(_) => "accepted".to_owned(),
             Err(e) => format!("{:?}: {}", e.code(), e.message().replace('\u{a0}', " ")),

@@ -94,8 +94,8 @@ async fn ranges(session: &mut ScriptSession) {
     }
 }
 
-/// Records the merged chunks of a RangeStream call, because servers may split the result
-/// differently.
+/// Calls RangeStream and records its response messages merged into one result, because Go etcd and
+/// oxetcd may split the keys across messages differently.
 async fn stream(session: &mut ScriptSession, request: pb::RangeRequest) {
     let label = format!("{} {request:?}", request::RANGE_STREAM);
     let (chunks, end) =
@@ -183,8 +183,9 @@ async fn compactions(session: &mut ScriptSession) {
     put(session, request::put("after", "1")).await;
     let request = pb::CompactionRequest { revision: 14, physical: false };
     let _: Result<pb::CompactionResponse, _> = session.call(request::COMPACT, request).await;
-    // Use physical compactions to wait for the asynchronous one above, whose hash is stored only
-    // when it finishes.
+    // Wait for the background compaction at revision 14 by sending physical (blocking) compactions.
+    // The HashKV calls below need this, because a compaction's hash is stored only when it
+    // finishes.
     compact(session, 14).await;
     compact(session, 15).await;
     hash_kv(session, 0).await;

@@ -1,5 +1,5 @@
-//! Randomly generated requests on a few keys, with every option and extreme numbers. The same seed
-//! sends the same requests to both servers.
+//! Script of random requests on a few keys, with every request option and extreme revisions and
+//! limits. The same seed sends the same requests to Go etcd and to oxetcd.
 //!
 //! Requests that trigger bugs in old Go etcd versions are avoided. See [`known_bugs`].
 
@@ -17,8 +17,8 @@ const KEYS: [&str; 8] = ["a", "aa", "b", "b/1", "b/2", "c", "\u{7f}", "zz"];
 pub const LEASES: i64 = 5;
 const ENDS: [&str; 8] = ["", "\0", "b", "b0", "c", "zz", "a", "zzz"];
 
-/// Sends `count` requests generated from `seed`. `oldest` is the minor version of the oldest member
-/// in the cluster.
+/// Sends `count` random requests generated from `seed`. `oldest` is the oldest etcd version in the
+/// cluster, such as `3.5`. Requests that trigger known bugs in that version are avoided.
 pub async fn run(session: &mut ScriptSession, seed: u64, count: u64, oldest: &str) {
     let mut rng = Rng::new(seed);
     // Track the store revision, so that generated revisions fall near the valid range.

@@ -43,7 +43,8 @@ async fn compares(session: &mut ScriptSession) {
                     request::txn(vec![compare], vec![], vec![request::get("a").op()]).op()
                 })
                 .collect();
-            // Nest the transactions, so that one request covers 18 comparisons.
+            // Each entry of `ops` is a nested transaction with one comparison, so this one request
+            // reports 18 results (six operator values times three keys).
             txn(session, request::txn(vec![], ops, vec![])).await;
         }
     }
@@ -175,7 +176,8 @@ async fn limits(session: &mut ScriptSession) {
         )
         .await;
     }
-    // With a limit of 128 operations, one outer operation leaves 127 for the nested transaction.
+    // Test both sides of the `--max-txn-ops` limit of 128. A nested transaction counts as one
+    // operation of its parent, so it may contain only 127 itself.
     for n in [127, 128] {
         txn(
             session,

@@ -279,7 +279,8 @@ async fn fragments(session: &mut ScriptSession) {
         };
     }
     record_event_summaries(session, &mut stream, 7).await;
-    // Replay all seven events at once, which exceeds the size limit of a single response.
+    // Watch again from the first put. The seven 400 kB events together exceed the size limit of a
+    // response, so the server splits them if `fragment` is set.
     for fragment in [true, false] {
         let replay = pb::WatchCreateRequest {
             fragment,

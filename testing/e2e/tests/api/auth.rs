@@ -226,8 +226,8 @@ async fn check_auth_consistency(reference: &Reference, binaries: [PathBuf; 3]) {
     let (mut n, mut tokens) = (0, Vec::new());
     for login_member in 0..3 {
         let root = login_to_all(&clients, login_member, "root").await;
-        // Grant many permissions, some with equal keys. Every member must sort them in the same
-        // order as Go etcd.
+        // Grant one role many permissions, some with the same start key. A role's permissions are
+        // stored sorted by key, and oxetcd must break ties exactly as Go etcd does.
         for end in 0..20 {
             let key = format!("k{}", end % 5);
             let perm = auth::permission(Type::Read, &key, &format!("m{}{end}", login_member));
@@ -381,8 +381,9 @@ async fn db_snapshot_transfers_users_and_roles() {
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (oxetcd_binary(), reference.program("3.7", "etcd"));
     let flags = [MIN_BCRYPT_COST, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
-    // Use a new cluster for each implementation, because a leader delays raft log compaction after
-    // sending a database snapshot.
+    // Let the lagging member be oxetcd (0) and then Go etcd (1). Each case needs a new cluster,
+    // because a leader that has just sent a database snapshot delays the raft log compaction that
+    // would force another one.
     for offline in [0, 1] {
         let dir = TempDir::for_cluster("auth-snapshot");
         let mut cluster = TestCluster::bootstrap(
@@ -404,7 +405,8 @@ async fn db_snapshot_transfers_users_and_roles() {
             call_with_token(&online, &root, auth::ROLE_ADD, &auth::role("new"))
                 .await
                 .expect("request as root failed");
-        // Write more than the 100 raft log entries that a leader always retains.
+        // Write more than the 100 raft log entries that a leader always retains, so that the
+        // stopped member needs a database snapshot to catch up.
         for n in 0..300 {
             put(&online, &root, &format!("k/{n}"))
                 .await
@@ -456,8 +458,9 @@ async fn db_snapshot_transfers_users_and_roles() {
     }
 }
 
-/// A resumed member applies a password change, which invalidates the user's tokens, and the next
-/// login in one batch. The new token must remain valid.
+/// A follower is paused (SIGSTOP) while a user changes their password and logs in again, so it
+/// applies both in one batch when it resumes. The password change invalidates the user's old
+/// tokens, but must not invalidate the new one.
 #[tokio::test]
 async fn resumed_member_accepts_token_issued_after_password_change() {
     let dir = TempDir::for_cluster("auth-still");

@@ -97,7 +97,8 @@ fn websockets_count_against_connection_limit() {
         MAX_CONNECTIONS,
         "connections beyond the limit should wait"
     );
-    // Closing the accepted connections lets the waiting ones in.
+    // Close the accepted WebSockets. That takes the server below its connection limit, so it must
+    // now serve the ten that were waiting.
     let (accepted, waiting): (Vec<_>, Vec<_>) = all.into_iter().partition(has_response);
     drop(accepted);
     wait(&waiting, 10);
@@ -242,7 +243,8 @@ fn oversized_json_request_is_rejected() {
     let body = format!(r#"{{"x":[{}"#, "{},".repeat(1 << 19));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
-    // Streaming calls also return the error instead of silently ignoring the request.
+    // Streaming calls must also report an oversized JSON request as an error instead of silently
+    // ignoring it.
     for path in ["/v3/watch", "/v3/lease/keepalive"] {
         let reply = web::post(&server.client_address(), path, &body);
         assert!(

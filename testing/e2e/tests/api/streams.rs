@@ -17,7 +17,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// Upper bound for something that must happen; only a failing test waits this long.
+/// Maximum time to wait for an expected response, key or log line. Only a failing test waits this
+/// long.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -76,9 +77,9 @@ async fn client_can_create_many_watches_before_reading() {
     }
 }
 
-/// A new watch receives no event for a put that has already returned, and misses no later one. This
-/// is tested with and without another open watch stream, because events are not dispatched when
-/// there is none.
+/// A new watch receives no event for a put that has already returned, and misses no later put. The
+/// test runs with and without a second, idle watch stream, because the server skips event dispatch
+/// entirely while no watch stream is open.
 #[tokio::test]
 async fn new_watch_starts_at_next_revision() {
     oxetcd_e2e::long_test!();
@@ -136,8 +137,9 @@ async fn check_watch_start(data: &std::path::Path, with_other_watch: bool) {
     }
 }
 
-/// Concurrent puts are applied in a batch before their events are sent. That must not make the
-/// watcher unsynced, which would show up as several revisions in one response.
+/// The server applies concurrent puts in a batch before it sends their events. Such a burst must
+/// not make a watcher fall behind (become unsynced). The test detects that because a watcher that
+/// catches up gets several revisions in one response.
 #[tokio::test]
 async fn a_watcher_keeps_up_with_a_thousand_puts_at_once() {
     const PUTS: usize = 1000;
@@ -190,7 +192,8 @@ async fn all_watchers_at_compacted_revision_are_canceled() {
         })
     };
     let mut stream = client.stream(request::WATCH, create(1).encode_to_vec().into(), &[]);
-    // Create more watchers than the stream's outbox can hold responses for.
+    // Create more watchers than the server's per-stream response queue can hold, to check that no
+    // cancellation is lost when that queue is full.
     for n in 2..=3000 {
         stream.send(&create(n));
     }
@@ -319,7 +322,8 @@ async fn shutdown_waits_for_slow_reader() {
             .release_capacity(data.len())
             .expect("failed to release flow-control capacity");
         if received % (1 << 20) < data.len() {
-            // Pause briefly after each MiB, with one long pause.
+            // Simulate a slow client: pause for 20 ms after each MiB of the response, and once for
+            // 1.5 s.
             let pause = if received >> 20 == 5 { 1500 } else { 20 };
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }

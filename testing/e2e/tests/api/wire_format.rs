@@ -62,7 +62,8 @@ fn split_fields(mut message: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(fields)
 }
 
-/// Returns a field with a random wire type and a number that many messages use.
+/// Returns an encoded protobuf field with a random wire type. Its field number is usually low, so
+/// that it is likely to collide with a real field of the request.
 fn random_field(rng: &mut Rng) -> Vec<u8> {
     let number = *rng.pick(&[1, 1, 2, 2, 3, 3, 4, 5, 6, 7, 8, 64, (1 << 29) - 1]);
     let mut encoded = Vec::new();
@@ -91,7 +92,8 @@ fn random_field(rng: &mut Rng) -> Vec<u8> {
     encoded
 }
 
-/// Changes one field of `message`, or of a message inside it.
+/// Returns the encoded protobuf `message` with one random field duplicated, removed, corrupted or
+/// inserted, possibly inside a nested message.
 fn mutate(message: &[u8], rng: &mut Rng) -> Vec<u8> {
     let Some(mut fields) = split_fields(message).filter(|fields| !fields.is_empty()) else {
         return [message, &random_field(rng)].concat();
@@ -160,7 +162,8 @@ fn valid_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
 /// Returns the error text if the server could not decode the request.
 fn decode_error(result: &Result<Bytes, Status>) -> Option<String> {
     let message = result.as_ref().err()?.message();
-    // Go varies the space after `proto:` between builds.
+    // Replace non-breaking spaces in the error text. Go's protobuf library puts either a normal or
+    // a non-breaking space after `proto:`, depending on the build.
     message.contains("error unmarshalling request").then(|| message.replace('\u{a0}', " "))
 }
 
@@ -180,7 +183,8 @@ async fn send_mutations_through(version: &str) {
             Bytes::from((0..=rng.below(3)).fold(valid, |request, _| mutate(&request, &mut rng)));
         let at_go = go.bytes(path, request.clone(), &[]).await;
         accepted += u64::from(at_go.is_ok());
-        // Earlier releases use another protobuf library, whose rules for clients differ.
+        // Compare decoding errors only with Go etcd 3.7. Earlier releases use another protobuf
+        // library, which accepts and rejects different client requests.
         if version == "3.7" {
             let at_ours = ours.bytes(path, request.clone(), &[]).await;
             assert_eq!(decode_error(&at_ours), decode_error(&at_go), "{path} {request:?}");
@@ -191,7 +195,8 @@ async fn send_mutations_through(version: &str) {
         .await
         .expect("the default --max-txn-ops allows 127 levels");
 
-    // One member replays the entries from its WAL, and the other loads their results from its
+    // Restart both oxetcd members to cover both recovery paths. The killed member replays the
+    // mutated requests from its WAL, and the gracefully stopped member loads their results from its
     // backend.
     cluster.kill(1);
     cluster.start(1);
@@ -232,7 +237,8 @@ async fn a_go_directory_with_unusual_entries_can_be_migrated() {
     let client = Wire::connect(&server.client_url()).await;
     client.bytes(request::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("Go ignores the field");
     client.bytes(request::TXN, nested_put(49), &[]).await.expect("transaction failed");
-    // Go stores the unknown field of the options in its backend.
+    // Add a user whose `UserAddOptions` has an extra field with the wrong wire type. Go etcd keeps
+    // it as an unknown field and stores it in the backend, which oxetcd must then be able to load.
     let user = [field(1, b"alice"), field(3, b"\x08\x01\x0a\x00")].concat();
     client.bytes(USER_ADD, user.into(), &[]).await.expect("Go ignores the field");
     server.stop();

@@ -21,8 +21,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use table::{FORMATS, Line, Scenario, load_scenarios};
 
-/// Number of retries when the two tools' outputs differ against a shared server, whose state may
-/// change between the two runs.
+/// Number of times to rerun a command if Go's etcdctl and oxetcd's print different output for the
+/// same server. The server's state may have changed between their requests.
 const RETRIES: usize = 3;
 
 /// Returns the number of output formats to run each command with.
@@ -34,7 +34,8 @@ fn rounds() -> usize {
     }
 }
 
-/// Results of comparing the two tools' outputs.
+/// Results of running the same command lines with Go's and oxetcd's etcdctl or etcdutl: the numbers
+/// of matches and known differences, and the unexpected mismatches.
 #[derive(Default)]
 struct Tally {
     equal: usize,
@@ -119,7 +120,8 @@ fn run_scenarios(names: &[&str]) {
     tally.finish(&names.join(", "));
 }
 
-/// Runs a scenario with a separate server for each tool.
+/// Runs a scenario's commands with Go's etcdctl and with oxetcd's, each against its own server, and
+/// compares the outputs.
 fn run_with_separate_servers(
     programs: &[PathBuf; 2],
     scenario: &Scenario,
@@ -139,7 +141,8 @@ fn run_with_separate_servers(
     }
 }
 
-/// Runs a scenario with both tools against the same server.
+/// Runs a scenario's commands with Go's etcdctl and with oxetcd's against the same server, and
+/// compares the outputs.
 fn run_with_shared_server(
     programs: &[PathBuf; 2],
     scenario: &Scenario,
@@ -159,8 +162,8 @@ fn run_with_shared_server(
             continue;
         }
         let [mut go_result, mut ours] = run_both(&mut runners, line, round);
-        // Retry, because the server's state may change between the two runs, for example when it
-        // flushes the backend.
+        // Rerun the command if the outputs differ, because the server's state may change between
+        // the requests of Go's etcdctl and oxetcd's, for example when it flushes the backend.
         for _ in 0..RETRIES {
             if go_result == ours || line.marks.differs.is_some() {
                 break;
@@ -171,7 +174,8 @@ fn run_with_shared_server(
     }
 }
 
-/// Runs a command with both tools concurrently. Returns Go's output first.
+/// Runs a command line concurrently with Go's and oxetcd's version of the tool, and returns their
+/// outputs in that order.
 fn run_both(runners: &mut [Runner; 2], line: &Line, round: usize) -> [CommandOutput; 2] {
     let [go, ours] = runners;
     std::thread::scope(|scope| {

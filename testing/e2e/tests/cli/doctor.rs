@@ -226,8 +226,8 @@ fn doctor_ignores_member_list_of_stale_first_endpoint() {
         );
         cluster.assert_consistent().await;
         let stale = cluster.url(0);
-        // m1 is cut off and keeps the old member list, while m2 goes on as a cluster of one on
-        // other ports.
+        // Leave m1 without a quorum, so that it keeps its outdated three-member list. m2 restarts
+        // on other ports as a single-member cluster (`--force-new-cluster`).
         cluster.kill(2);
         cluster.stop(1);
         let moved = Launch::new(&oxetcd_binary(), &cluster.launch(1).data_dir.clone());

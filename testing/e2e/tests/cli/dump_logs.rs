@@ -177,7 +177,8 @@ fn check_stream_decoders(dir: &TempDir) {
         let fields: Vec<&str> = line.split('\t').collect();
         assert!(fields[4] == status && fields[5].contains(data), "{line}");
     }
-    // This decoder writes more to standard error than a pipe holds before it responds.
+    // This `-stream-decoder` script overfills its stderr pipe before it responds. `etcd-dump-logs`
+    // must not deadlock on it.
     let script = "yes noise | head -n 200000 >&2; while read line; do echo 'OK|'; done";
     std::fs::write(dir.join("decoder.sh"), script).expect("failed to write the file");
     let noisy = dump(dir, "-stream-decoder 'sh decoder.sh' data");

@@ -84,8 +84,8 @@ impl Comparison {
         lines.iter().for_each(|line| self.compare(line, "", &[]));
     }
 
-    /// Runs both tools against the same server, for output with server-specific bytes, sizes or
-    /// indexes.
+    /// Runs Go's etcdctl and oxetcd's against the same server and asserts equal output. This is for
+    /// output that would differ between two servers, such as raw IDs, sizes or raft indexes.
     fn compare_on_one_server(&mut self, line: &str) {
         let endpoint = self.ours.server.client_address();
         let arguments = split_args(&format!("--endpoints={endpoint} {line}"));
@@ -293,7 +293,8 @@ fn leases() {
         "lease keep-alive 1234",
         "lease grant -- -5",
     ]);
-    // Lease IDs differ between the servers, so each tool uses its own.
+    // Grant one lease with Go's etcdctl and one with oxetcd's. Each has its own server, so the IDs
+    // that replace `LEASE` in the commands below differ.
     let ids: Vec<String> = [&comparison.go, &comparison.ours]
         .map(|fixture| {
             let arguments = split_args(&format!(
@@ -321,7 +322,8 @@ fn leases() {
         let mut go_result = comparison.go.run(&line.replace("LEASE", &ids[0]), "", &[]);
         let mut ours = comparison.ours.run(&line.replace("LEASE", &ids[1]), "", &[]);
         if line.contains("timetolive") {
-            // The remaining TTL depends on how long each tool has taken since the grant.
+            // Round the remaining TTL of the 1000 s lease to 999 before comparing, because it
+            // depends on how long the commands since the grant took.
             for ttl in 990..999 {
                 go_result.out = go_result.out.replace(&ttl.to_string(), "999");
                 ours.out = ours.out.replace(&ttl.to_string(), "999");
@@ -542,7 +544,8 @@ fn users_and_roles() {
     for format in ["simple", "fields", "json", "table"] {
         ROLES.iter().for_each(|line| comparison.compare(&format!("-w {format} {line}"), "", &[]));
     }
-    // Use one server for protobuf output, because it contains server-specific IDs.
+    // Create a role and a user for the `-w protobuf` comparisons below. Those run Go's etcdctl and
+    // oxetcd's against one server, because protobuf output contains server-specific IDs.
     for line in [
         "role add r",
         "role grant-permission r write a z",
@@ -687,8 +690,8 @@ fn accepts_legacy_usage_that_go_rejects() {
             && old.err.contains("open nowhere"),
         "{old:?}"
     );
-    // Precedence: the legacy flag, then the current environment variable, then the legacy
-    // environment variable.
+    // The legacy flag `--ca-file` overrides `ETCDCTL_CACERT`, which overrides the legacy variable
+    // `ETCDCTL_CA_FILE`.
     let old =
         etcdctl("--ca-file=typed get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open typed: "), "{old:?}");
@@ -696,8 +699,8 @@ fn accepts_legacy_usage_that_go_rejects() {
     let old = etcdctl("get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open set: "), "{old:?}");
     assert!(old.err.contains("ETCDCTL_CA_FILE is a deprecated alias of ETCDCTL_CACERT"), "{old:?}");
-    // If the lock key cannot be printed, the lock is released. Go etcdctl exits while holding it,
-    // which blocks the next client for a minute.
+    // `lock` cannot print its key in table format, so it must fail and release the lock. Go etcdctl
+    // exits while holding the lock, which blocks the next client for a minute.
     let lock = etcdctl(&format!("--endpoints={endpoint} -w table lock name"), &[]);
     assert_eq!((lock.code, lock.out.as_str()), (Some(4), ""), "{lock:?}");
     let left = etcdctl(&format!("--endpoints={endpoint} get name --prefix"), &[]);
@@ -885,7 +888,8 @@ fn failed_snapshot_rename_removes_partial_file() {
     assert!(!dir.join("taken.part").exists());
 }
 
-/// Uses `script` to run etcdctl in a pseudo-terminal.
+/// `snapshot save` shows its progress when run in a terminal. The `script` utility provides the
+/// pseudo-terminal.
 #[test]
 fn snapshot_save_shows_progress_on_terminal() {
     let dir = TempDir::new("share");

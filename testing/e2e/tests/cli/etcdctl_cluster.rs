@@ -14,7 +14,8 @@ use oxetcd_e2e::temp::TempDir;
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// A cluster shared by both tools, and the number of commands whose outputs matched.
+/// A Go etcd cluster on which Go's etcdctl and oxetcd's are compared, and the number of commands
+/// whose outputs matched.
 struct Fixture {
     reference: Reference,
     cluster: Cluster,
@@ -114,8 +115,8 @@ impl Fixture {
         });
     }
 
-    /// Asserts that both tools produce identical output, ignoring timestamps and durations on
-    /// stderr.
+    /// Asserts that Go's etcdctl and oxetcd's produce identical output for `line`, ignoring
+    /// timestamps and durations on stderr.
     fn compare_exact(&mut self, line: &str) {
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let output = self.run(tool, line);
@@ -125,15 +126,17 @@ impl Fixture {
         self.equal += 1;
     }
 
-    /// Asserts that both tools produce the same output, ignoring IDs, durations and line order.
+    /// Asserts that Go's etcdctl and oxetcd's produce the same output for `line`, ignoring IDs,
+    /// durations and line order.
     fn compare_normalized(&mut self, line: &str) {
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| normalize(self.run(tool, line)));
         assert_eq!(go_result, ours, "etcdctl {line}");
         self.equal += 1;
     }
 
-    /// Compares a mutating command. For each tool, `prepare` sets up the state and returns the
-    /// command, and `undo` reverts its effect.
+    /// Compares Go's etcdctl and oxetcd's on a command that changes the cluster. Before each run,
+    /// `prepare` sets up the state and returns the command line. After each run, `undo` reverts the
+    /// change.
     fn compare_mutation(
         &mut self,
         name: &str,
@@ -383,8 +386,8 @@ fn membership_commands_match_go() {
     ] {
         fixture.compare_exact(line);
     }
-    // Use a single endpoint, because these commands fail on the server and the client logs that
-    // server's address.
+    // Use a single endpoint (`ONE`), because etcdctl logs the address of the member that rejects a
+    // request. Go's etcdctl and oxetcd's could otherwise log different members.
     for line in [
         "ONE member add x --peer-urls=PEER1",
         "ONE member add x --learner --peer-urls=PEER2",
@@ -411,8 +414,8 @@ fn additions(fixture: &mut Fixture, urls: &mut Urls) {
     for line in
         ["", "--learner", "-w json", "--learner -w json", "--hex -w json", "-w fields", "-w table"]
     {
-        // Give each tool its own URL and mask it in the output, because the same URL cannot be
-        // added twice within one second.
+        // Use a new peer URL for each etcdctl implementation, and mask it in the output. Reusing a
+        // URL within one second would generate the ID of the member that was just removed.
         let [go_result, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let url = urls.next();
             let output =

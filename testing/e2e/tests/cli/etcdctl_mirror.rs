@@ -64,7 +64,8 @@ impl Mirrors {
         )
     }
 
-    /// Waits until both destinations have the key.
+    /// Waits until both `make-mirror` processes (Go's and oxetcd's) have copied `key` to their
+    /// destination servers.
     fn wait_for(&self, key: &str) {
         for side in &self.sides {
             let endpoint = side.destination.client_address();
@@ -74,9 +75,9 @@ impl Mirrors {
         }
     }
 
-    /// Runs both mirrors, applies `changes` to the source and compares the destinations. The
-    /// destination key `first` marks the end of the initial sync, and `last` marks the final
-    /// change.
+    /// Runs `make-mirror` with Go's etcdctl and oxetcd's, applies `changes` to the source cluster,
+    /// and asserts that the two destinations have the same data. The key `first` appearing at a
+    /// destination signals the end of the initial sync, and `last` signals the final change.
     fn compare(&self, flags: &str, first: Option<&str>, changes: &[&str], last: &str) {
         self.compare_with_flags([flags, flags], first, changes, last);
     }
@@ -102,14 +103,15 @@ impl Mirrors {
         let [go_result, ours] = self.sides.each_ref().map(|side| self.copied(side));
         assert!(ours.contains("\"kvs\""), "{ours}");
         assert_eq!(go_result, ours, "make-mirror {flags:?}");
-        // SIGINT kills both tools, so neither has an exit code.
+        // Stop both `make-mirror` processes. SIGINT must terminate them by signal, so neither has
+        // an exit code.
         assert_eq!(running.map(RunningTool::interrupt), [None, None], "make-mirror {flags:?}");
         for side in &self.sides {
             self.run_at(&side.destination.client_address(), "del '' --prefix", "");
         }
     }
 
-    /// Asserts that a command fails with the same output from both tools.
+    /// Asserts that a command fails with the same output from Go's etcdctl and oxetcd's.
     fn compare_failure(&self, line: &str) {
         let [go_result, ours] = self.sides.each_ref().map(|side| {
             let endpoint = side.destination.client_address();
@@ -135,7 +137,8 @@ fn mirrored_data_matches_go() {
         mirrors.run_at(&mirrors.source.endpoints(), "txn", &format!("\n{}\n\n\n", part.join("\n")));
     }
     mirrors.change(&["put a/1 one", "put a/2 two", "put a/a/3 three", "put b x"]);
-    // The initial sync spans three pages of keys and is followed by live changes.
+    // Mirror all keys. Copying the 2100 existing keys takes three paginated Range requests, after
+    // which `make-mirror` must follow live changes.
     mirrors.compare(
         "",
         Some("bulk/2099"),
@@ -150,7 +153,9 @@ fn mirrored_data_matches_go() {
         .expect("no revision in the output")
         .to_owned();
     let mut equal = 1;
-    // Each round ends by writing a unique marker key, `a/end<n>`.
+    // Each case lists the `make-mirror` flags, the destination key that signals the end of the
+    // initial sync, and the destination prefix of the marker key `a/end<n>`, which the test writes
+    // last.
     for (flags, first, last) in [
         ("--prefix a/", Some("a/a/3"), "a/end"),
         ("--prefix a/ --dest-prefix b/", Some("b/a/3"), "b/end"),
@@ -162,7 +167,8 @@ fn mirrored_data_matches_go() {
         ("--rev=REVISION --prefix a/ --no-dest-prefix", None, "end"),
         ("--rev=REVISION --max-txn-ops=2", None, "a/end"),
     ] {
-        // A revision with several changes, one of them to a key outside the prefix.
+        // Input for `etcdctl txn` that changes several keys in one revision, including one outside
+        // the mirrored prefix `a/`.
         let many =
             format!("\nput a/5 {equal}\nput a/6 x\nput a/7 x\nput a/8 x\nput b {equal}\n\n\n");
         let flags = flags.replace("REVISION", &revision);
@@ -173,7 +179,9 @@ fn mirrored_data_matches_go() {
         mirrors.compare(&flags, first, &changes, &format!("{last}{equal}"));
         equal += 1;
     }
-    // With `--rev`, Go etcdctl drops the prefix unless `--dest-prefix` is given explicitly.
+    // With `--rev`, Go's `make-mirror` strips `--prefix` from the mirrored keys unless
+    // `--dest-prefix` is given. oxetcd's keeps the prefix, so only Go's needs that flag for the
+    // results to match.
     let plain = format!("--rev={revision} --prefix a/");
     let explicit = format!("{plain} --dest-prefix a/");
     mirrors.compare_with_flags([&explicit, &plain], None, &["put a/last x"], "a/last");

@@ -41,8 +41,8 @@ fn create_snapshot(dir: &TempDir) {
     etcdctl("snapshot save image.db");
 }
 
-/// Runs a command with both tools, each on its own copy of the files. Returns their directories and
-/// outputs, Go's first.
+/// Runs a command with Go's etcdutl and with oxetcd's, each on its own copy of the database
+/// snapshots in `source`. Returns their working directories and outputs, Go's first.
 fn run_both(
     reference: &Reference,
     source: &TempDir,
@@ -147,7 +147,8 @@ fn restored_data_dir_works_with_both_servers() {
         );
         let (dirs, [go_result, ours]) = run_both(&reference, &source, &line);
         assert_eq!(go_result, ours, "etcdutl {line}");
-        // Equal hashes mean that both restored backends have identical buckets.
+        // Compare the backends restored by Go's etcdutl and by oxetcd's. `snapshot status` hashes
+        // every bucket, so equal hashes mean identical contents.
         let hash = |dir: &TempDir| {
             let db = dir.join("restored/member/snap/db");
             run_tool(
@@ -322,7 +323,8 @@ fn snapshot_status_refuses_what_restore_refuses() {
     let intact = run("snapshot status", &snapshot_bytes);
     assert_eq!((intact.code, intact.err.as_str()), (Some(0), ""), "{intact:?}");
 
-    // A changed byte inside a value leaves the structure intact.
+    // Flip a bit inside a stored value. The bbolt structure stays valid, so only the database
+    // snapshot's SHA-256 checksum reveals the damage.
     let mut changed = snapshot_bytes.clone();
     changed[snapshot_bytes
         .windows(7)
@@ -350,7 +352,8 @@ fn errors_about_a_database_name_its_path() {
     create_snapshot(&source);
     let db = source.join("source/member/snap/db");
     let mut bytes = std::fs::read(&db).expect("failed to read the file");
-    // Keeps the two meta pages, so that the file opens and its first page read fails.
+    // Overwrite everything except bbolt's two meta pages, so that opening the database succeeds but
+    // reading any data page fails.
     let page_size =
         u32::from_le_bytes(bytes[24..28].try_into().expect("the slice has four bytes")) as usize;
     bytes[2 * page_size..].fill(0xff);
@@ -369,8 +372,8 @@ fn errors_about_a_database_name_its_path() {
     assert!(fatal.contains("source/member/snap/db"), "{failure}");
 }
 
-/// Compares only the first and last lines of stderr. Both hold the error; the usage text between
-/// them may differ from Go's.
+/// Invalid etcdutl command lines fail as in Go etcdutl. Only the first and last lines of stderr,
+/// which hold the error, are compared, because the usage text between them may differ.
 #[test]
 fn usage_errors_match_go() {
     let Some(reference) = Reference::find() else { return };
@@ -431,8 +434,8 @@ fn removed_backup_command_hints_at_snapshot_save() {
     );
 }
 
-/// Like Go's tools, every tool exits on SIGPIPE when its output is closed. The commands cover each
-/// output path.
+/// Like their Go counterparts, etcdutl and the dump tools exit on SIGPIPE when their output pipe is
+/// closed. The listed commands cover each code path that prints output.
 #[test]
 fn closed_stdout_causes_sigpipe_exit() {
     oxetcd_e2e::long_test!();

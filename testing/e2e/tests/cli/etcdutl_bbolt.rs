@@ -246,8 +246,9 @@ fn bbolt_surgery_matches_go() {
     println!("bbolt surgery: {equal} equal command lines");
 }
 
-/// For commands whose output file is not byte-identical to Go's, checks that Go's `bbolt` accepts
-/// the file.
+/// Go's `bbolt` can read the files that `etcdutl bbolt` writes when it rebuilds a freelist,
+/// compacts a database or clears page elements. These files are not byte-identical to Go's, so they
+/// cannot be compared directly.
 #[test]
 fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
     oxetcd_e2e::long_test!();
@@ -295,7 +296,8 @@ fn go_bbolt_reads_rebuilt_compacted_and_edited_files() {
     }
 }
 
-/// Both tools report the same errors after one leaf page is copied over another.
+/// oxetcd's `bbolt check` and `snapshot status` report the same errors as Go's for a database that
+/// is corrupted by copying one leaf page over another.
 #[test]
 fn corruption_reports_match_go() {
     oxetcd_e2e::long_test!();
@@ -312,8 +314,8 @@ fn corruption_reports_match_go() {
             .lines()
             .filter(|line| line.contains("leaf") && line.split_whitespace().count() == 3)
             .filter_map(|line| line.split_whitespace().next())
-            // Skip leaves with bucket entries, because Go's `bbolt` looks those up by name and
-            // misses them in a misplaced page.
+            // Skip leaf pages that point to buckets (`<pgid=`). Go's `bbolt` looks buckets up by
+            // name, so it misses them once their page has been copied to the wrong place.
             .filter(|page| !run(&go, dir, &format!("page listed {page}")).out.contains("<pgid="))
             .collect();
         // Copy only leaves, because a branch page copied over a leaf could send Go's `bbolt` into
@@ -405,8 +407,8 @@ fn dump_db_output_matches_go() {
                 );
             }
         }
-        // Run `scan-keys` first, because it also prints free pages, and Go's other commands
-        // overwrite one of them with the freelist.
+        // Run the `scan-keys` commands first, because their output includes the contents of free
+        // pages. The other commands of Go's `etcd-dump-db` overwrite a free page with the freelist.
         lines.sort_by_key(|line| !line.starts_with("scan-keys"));
         for line in lines {
             let go_result =
@@ -451,8 +453,8 @@ fn bbolt_bench_reports_operations_and_cleans_up() {
         assert_eq!(output.code, Some(0), "{flags}: {output:?}");
         let lines: Vec<&str> = output.out.lines().collect();
         assert!(lines[0].starts_with("# Write\t300(ops)\t"), "{flags}: {output:?}");
-        // The read count is a multiple of the write count. A random key that was written twice is
-        // also read twice.
+        // The benchmark reads one key per write in each pass, even if random keys repeat. The
+        // number of reads must therefore be a multiple of the 300 writes.
         let reads = lines[1]
             .strip_prefix("# Read\t")
             .and_then(|rest| rest.split_once("(ops)"))

@@ -32,8 +32,8 @@ impl Fixture {
             "compaction 9 --physical".to_owned(),
             "snapshot save image.db".to_owned(),
         ];
-        // Go etcd persists the storage version shortly after it starts serving. Without it, the
-        // files would look like 3.5's.
+        // Wait for Go etcd to persist its storage version, which happens shortly after it starts
+        // serving. A data directory without a storage version would be treated as etcd 3.5's.
         assert!(server.wait_for_log(
             "\"new-storage-version\":\"3.7.0\"",
             std::time::Duration::from_secs(120)
@@ -85,8 +85,8 @@ impl Fixture {
     }
 }
 
-/// Restores the database snapshot for each member with both tools and asserts equal output and
-/// files. The data directories are `<name><n>-go` and `<name><n>-ours`.
+/// Restores the database snapshot for each member with Go's etcdutl and with oxetcd's, and asserts
+/// equal output and files. The data directories are `<name><n>-go` and `<name><n>-ours`.
 fn restore_with_both(fixture: &Fixture, name: &str, launches: &[Launch], extra_flags: &str) {
     for (n, launch) in (1..).zip(launches) {
         let line = format!(

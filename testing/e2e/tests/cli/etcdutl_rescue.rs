@@ -150,7 +150,8 @@ fn reset_root_creates_missing_root_user() {
     succeeds(&dir, &server.client_address(), "--user root:new put key value");
 }
 
-/// Uses `script` to run etcdutl in a pseudo-terminal, where the prompt must not wait for EOF.
+/// On a terminal, `auth reset-root` asks for the new password twice, without echoing it or waiting
+/// for EOF. The `script` utility provides the pseudo-terminal.
 #[test]
 fn reset_root_prompts_twice_without_echo() {
     if Command::new("script").arg("--version").output().is_err() {
@@ -469,8 +470,9 @@ fn frames(segment: &[u8]) -> Vec<usize> {
     all
 }
 
-/// A bit flip in a frame length resembles a torn write, except that committed entries follow it.
-/// `recover` must report it as corruption.
+/// A bit flip in the length field of a WAL record looks like an incomplete last write, but
+/// committed entries follow it. `etcdutl recover` must report corruption and must not claim that
+/// the member has all acknowledged writes.
 #[test]
 fn corrupted_wal_does_not_count_toward_quorum() {
     let dir = TempDir::new("recover-damaged");
@@ -491,8 +493,8 @@ fn corrupted_wal_does_not_count_toward_quorum() {
         std::fs::File::options().write(true).open(&path).expect("failed to open the file"),
     );
     segment.write_all_at(&[bytes[at + 3] ^ 0x08], at as u64 + 3).expect("write failed");
-    // The exact report depends on timing: if the backend was flushed past the corrupted entry, the
-    // directory is unusable.
+    // Check only that `recover` reports the WAL damage and its offset. Whether it also calls the
+    // directory unusable depends on whether the backend was flushed past the corrupted entry.
     let damaged = utl(&dir, "recover data", "").out;
     let is_reported = damaged.contains("damaged") && damaged.contains(&format!("at offset {at}"));
     assert!(is_reported && !damaged.contains("has all acknowledged writes"), "{damaged}");

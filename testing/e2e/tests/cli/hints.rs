@@ -21,8 +21,8 @@ const LOCAL_HOSTS: &[&str] = &["localhost", "127.0.0.1"];
 /// Sets the minimum bcrypt cost to keep password hashing fast.
 const MIN_BCRYPT_COST: &str = "--bcrypt-cost=4";
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A short command timeout. If a stalled machine prevents the diagnosis in that time, the test
-/// retries.
+/// A short etcdctl timeout for commands that are expected to time out. If a stalled machine keeps
+/// etcdctl from printing the expected hint in that time, the test reruns the command.
 const SHORT_TIMEOUT: &str = "--command-timeout=2s";
 /// An expired JWT with a dummy signature, whose only claim is `{"exp":1000000000}`.
 const EXPIRED_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJleHAiOjEwMDAwMDAwMDB9.c2ln";
@@ -40,7 +40,8 @@ fn mistake<'a>(name: &'a str, line: impl Into<String>, expected: &[&str]) -> Mis
     Mistake { name, line: line.into(), input: Vec::new(), expected }
 }
 
-/// Checks all cases concurrently, because most of them wait for their command timeout.
+/// Runs each failing etcdctl command in `mistakes` and asserts that it prints the expected hints.
+/// The commands run concurrently, because most of them wait for their timeout.
 fn assert_hints(dir: &Path, mistakes: &[Mistake<'_>]) {
     std::thread::scope(|scope| {
         for mistake in mistakes {
@@ -80,7 +81,8 @@ fn assert_hint(dir: &Path, mistake: &Mistake<'_>) {
     }
 }
 
-/// Splits standard error into Go's lines and the hints.
+/// Splits etcdctl's stderr into the error lines that Go etcdctl also prints and the `hint:` lines
+/// that oxetcd adds.
 fn split(err: &str) -> (String, String) {
     (without_hints(err), err.split_inclusive('\n').filter(|line| line.starts_with(HINT)).collect())
 }
@@ -521,7 +523,8 @@ fn last_error_line_and_exit_code_match_go() {
                 let ToolOutput { code, out, err } =
                     run_tool(&program, dir.path(), &[], &split_args(&line), b"");
                 let is_timed = out.contains("took");
-                // `endpoint status` fails without an `Error:` line.
+                // If there is no `Error:` line, as with `endpoint status`, a hint may come last.
+                // Remove the hints in that case before comparing the last line with Go's.
                 let err = if err.contains("Error: ") { err } else { without_hints(&err) };
                 let err = err.lines().last().map(str::to_owned);
                 (code, if is_timed { String::new() } else { out }, err)
@@ -661,8 +664,8 @@ fn hints_are_omitted_where_a_script_parses_them() {
         out.contains(HINT)
     };
     let failing = "$CTL --endpoints=unix:///no/such/socket --command-timeout=1s alarm disarm";
-    // On a stalled machine the timeout may expire before the first dial, and then there is no cause
-    // to report.
+    // Retry until etcdctl prints a hint. On a stalled machine, its timeout may expire before it
+    // first tries to connect, so it has no connection error to explain.
     wait_until("a hint on a separate standard error", || {
         has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(())
     });

@@ -1,4 +1,4 @@
-//! etcdctl, etcdutl and the dump tools.
+//! End-to-end tests of the command-line tools: etcdctl, etcdutl and the dump tools.
 
 mod command_lines;
 mod doctor;

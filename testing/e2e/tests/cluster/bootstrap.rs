@@ -257,8 +257,8 @@ async fn join_accepts_equivalent_urls_and_different_names() {
     assert_eq!(members(&pair.first).await.len(), 2);
 }
 
-/// Starts a member beside a different cluster and returns the hint that it logs. Then stops it and
-/// removes its data.
+/// Starts a member whose `--initial-cluster` lists a peer that belongs to a different cluster, and
+/// returns the hint that the member logs about this. Then kills the member and removes its data.
 fn bootstrap_hint(launch: &Launch) -> String {
     let server = launch.spawn();
     assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
@@ -310,7 +310,8 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
     }
     servers.remove(1).kill();
     std::fs::remove_dir_all(&launches[1].data_dir).expect("failed to remove the directory");
-    // The restart makes the survivor forget how much of the log the other member had acknowledged.
+    // Restart the surviving member, so that it forgets how much of the raft log the wiped member
+    // had acknowledged and replicates the log to it again.
     servers.remove(0).stop();
     let survivor = launches[0].spawn();
     assert!(survivor.wait_for_log("starting etcd server", TIMEOUT), "{}", survivor.log());
@@ -347,7 +348,8 @@ async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
         second.peer_url()
     );
     assert!(text.ends_with(&hint), "no {hint:?} in {text}");
-    // Following the hint must work.
+    // Do what the logged hint says (`member add`, then `--initial-cluster-state=existing`) and
+    // check that the member joins.
     pair.add_learner(&second.peer_url()).await;
     let text = bootstrap_hint(&launch);
     assert!(text.contains(", and start it with --initial-cluster-state=existing"), "{text}");
@@ -408,7 +410,9 @@ async fn mismatched_bootstrap_flags_log_a_hint() {
     put_with_retry(&second, "k").await;
 }
 
-/// The peer proxy of etcd's robustness suite stops accepting for good after 16 refused connections.
+/// A starting member must accept connections on its peer port while it is still querying its peers.
+/// The proxy that etcd's robustness tests put in front of that port gives up permanently after 16
+/// refused connections.
 #[test]
 fn peer_port_accepts_connections_during_peer_probing() {
     for state in ["new", "existing"] {

@@ -265,7 +265,8 @@ fn check_discovery_errors(dir: &TempDir) {
     ] {
         let n = if flag == "--name=d" { 1 } else { 0 };
         let mut extra_flags = vec![flag];
-        // The SRV records of the `alone` service do not include member b's address.
+        // To make member b miss its own SRV record, use `--discovery-srv-name=alone`, for which the
+        // fake DNS server lists only member a.
         extra_flags.extend((n == 1).then_some("--discovery-srv-name=alone"));
         match member(dir, n, &oxetcd_binary(), &extra_flags).try_start() {
             Err(failure) => {

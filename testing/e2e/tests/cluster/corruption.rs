@@ -117,7 +117,8 @@ async fn check_runtime_detection(binaries: [PathBuf; 3], index: usize, flags: &[
             .await
             .expect("compaction failed");
     }
-    // The periodic check needs no trigger, so it may have raised the alarm already.
+    // Wait for the CORRUPT alarm. The compaction hash check runs after the compaction above,
+    // whereas the periodic check runs on a timer and may have raised the alarm already.
     wait_for_corrupt_alarm(&cluster, member).await;
     let refused =
         call::<pb::PutResponse>(&cluster.members[0], request::PUT, &request::put("k", "v")).await;
@@ -198,8 +199,8 @@ async fn initial_check_does_not_pass_without_comparing() {
     cluster.assert_consistent().await;
     cluster.stop(0);
     cluster.stop(1);
-    // A member serves its peers only after its own check, so at least the one that finishes first
-    // has compared nothing.
+    // Start both members together. A member answers hash requests only after its own initial
+    // corruption check, so the one that finishes first had no peer hash to compare with.
     cluster.start_members(&[0, 1]);
     let logs = [0, 1].map(|n| cluster.server(n).log());
     let unchecked =
@@ -213,7 +214,8 @@ async fn corrupted_leader_is_blamed_instead_of_a_follower() {
     let dir = TempDir::for_cluster("corrupted-leader");
     let mut cluster = start_cluster(&dir, ours(), &[]).await;
     let (member, launch) = corrupt_member(&mut cluster, 0).await;
-    // Only this member runs the check, and only while it leads.
+    // Enable the periodic corruption check only on the corrupted member. Only leaders run the
+    // check, so it cannot run before the test makes this member the leader.
     cluster.members.push(
         launch
             .with_flags(PERIODIC_CHECK_FLAGS)

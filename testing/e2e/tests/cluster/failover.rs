@@ -66,8 +66,8 @@ async fn leader_transfers_leadership_on_sigterm() {
         );
         cluster.start(leader);
     }
-    // Require only one clean transfer, because a machine stall can cause a regular election
-    // instead.
+    // Require a leadership transfer in only one of the SIGTERM rounds, because a machine stall can
+    // cause a regular election instead.
     assert!(transfers > 0, "no leader transferred leadership before exiting\n{}", cluster.logs());
     let summary = verify_history(&cluster, &load.finish().await).await;
     println!("{summary:?}, {transfers} leadership transfers");

@@ -52,7 +52,8 @@ async fn assert_alive(cluster: &TestCluster, id: i64, granted_ttl: i64, key: &st
     for n in cluster.running() {
         let lease = time_to_live(&cluster.retrying(n), id).await.expect("LeaseTimeToLive failed");
         assert_eq!((lease.granted_ttl, lease.keys), (granted_ttl, vec![key.to_owned().into()]));
-        // A new leader extends every lease by one election timeout.
+        // The remaining TTL may exceed the granted TTL by 1 s, because a new leader extends every
+        // lease by one election timeout.
         assert!((granted_ttl - 15..=granted_ttl + 1).contains(&lease.ttl), "{}", lease.ttl);
     }
 }
@@ -152,14 +153,16 @@ async fn leases_survive_leader_changes() {
     check_leases([oxetcd_binary(), oxetcd_binary(), oxetcd_binary()]).await;
 }
 
-/// A session manager renews all of its leases at once. They arrive faster than a follower can
-/// forward them.
+/// Sends 6000 keepalives at once, like a client that renews all of its leases together. They arrive
+/// faster than the follower can forward them to the leader, so it must queue them instead of
+/// rejecting them.
 #[tokio::test]
 async fn a_follower_queues_a_burst_of_keepalives() {
     oxetcd_e2e::long_test!();
     const PER_STREAM: usize = 1000;
     let dir = TempDir::for_cluster("keepalive-burst");
-    // The request timeout grows with the election timeout.
+    // Use a long election timeout so that queued keepalives do not time out, because the server
+    // derives its request timeout from it.
     let cluster = TestCluster::bootstrap(
         &[oxetcd_binary(), oxetcd_binary()],
         dir.path(),

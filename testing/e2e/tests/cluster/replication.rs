@@ -32,11 +32,12 @@ async fn check_leader_failover(binaries: &[PathBuf]) {
         cluster.start(leader);
         cluster.assert_consistent_at(revision).await;
     }
-    // In a mixed cluster, one of members 0 and 1 runs oxetcd and the other runs Go etcd.
+    // Test membership changes with member 0 and then member 1 as the leader. In a mixed cluster,
+    // that covers both an oxetcd leader and a Go etcd leader.
     for leader in [0, 1] {
         cluster.ensure_leader(leader).await;
-        // A new leader drops membership changes until it has applied the entries from before its
-        // election.
+        // Complete a put first, because a new leader drops membership changes until it has applied
+        // the entries from before its election.
         cluster.put_with_retry(leader, "settled").await;
         for via in [0, 1] {
             cluster.change_members(via).await;
@@ -305,8 +306,8 @@ async fn raft_snapshot_without_db_is_dropped() {
     for n in 0..3 {
         ids.push(cluster.id(n).await);
     }
-    // First send it to a follower in the leader's name. Then send it to the leader with a higher
-    // term, as a new leader would.
+    // Send a forged `MsgSnap` that has no database file: first to a follower, as if from the
+    // leader, and then to the leader with a higher term, as if from a new leader.
     for term_offset in [0, 1] {
         let leader = cluster.leader().await;
         let target = if term_offset == 0 { (leader + 1) % 3 } else { leader };

@@ -53,8 +53,8 @@ async fn lease(cluster: &TestCluster, id: i64, ttl: i64) -> String {
     key
 }
 
-/// Asserts that every member reports the long lease with its key and a plausible remaining TTL. The
-/// check allows a range, because a new leader resets the TTL.
+/// Asserts that every member reports `LONG_LEASE` with its key and a plausible remaining TTL. The
+/// TTL may be higher than the time since `granted` suggests, because each new leader resets it.
 async fn assert_long_lease_alive(cluster: &TestCluster, granted: Instant) {
     for n in cluster.running() {
         let request = pb::LeaseTimeToLiveRequest { id: LONG_LEASE, keys: true };
@@ -95,8 +95,9 @@ async fn wait_for_short_lease_expiry(cluster: &TestCluster, key: &str, granted: 
     }
 }
 
-/// Applies `change` while a short lease is active, then checks consistency, workload progress and
-/// the lease's expiry.
+/// Runs one step of a rolling replacement: grants a lease with `SHORT_TTL` and calls `change` to
+/// replace a member. Then checks that the members are consistent, writes still succeed, and the
+/// lease expires.
 async fn run_step(
     cluster: &mut TestCluster,
     load: &Recorder,
@@ -118,9 +119,9 @@ async fn run_step(
     println!("step {step}: took {changed:.1?}, lease expired after {:.1?}", granted.elapsed());
 }
 
-/// Stops the workload and verifies its history. Each client may have one write with an unknown
-/// outcome per leader change, or per step without a leader change. Reads, and writes known not to
-/// have been proposed, are retried and must succeed.
+/// Stops the workload and verifies that its history is linearizable. Also asserts that only
+/// in-flight writes failed: per replacement step, each client may have one write with an unknown
+/// outcome, or one per leader change if there were several.
 async fn finish(cluster: &TestCluster, load: Recorder, start: Instant) {
     load.mark(cluster.term().await);
     let record = load.finish().await;
@@ -177,7 +178,8 @@ async fn downgrade(cluster: &TestCluster) {
         let result: Result<pb::DowngradeResponse, _> =
             cluster.wire(leader).unary(request::DOWNGRADE, &request).await;
         let Err(error) = result else { break };
-        // The request may have succeeded even though its response was lost.
+        // Check the leader's status before retrying, because the downgrade may have been enabled
+        // even though the request returned an error.
         let is_enabled =
             |status: pb::StatusResponse| status.downgrade_info.is_some_and(|info| info.enabled);
         if cluster.status(leader).await.is_ok_and(is_enabled) {
@@ -239,8 +241,9 @@ const UPGRADE_THEN_DOWNGRADE: [Step; 7] = [
     Step::Go(2),
 ];
 
-/// Rolls one member back midway. This works while an old Go etcd member remains, because the
-/// cluster version has not yet risen to 3.7.
+/// Steps that migrate all members to oxetcd, but switch member 1 back to Go etcd once on the way.
+/// That needs no downgrade, because the cluster version does not rise to 3.7 while an older Go etcd
+/// member remains.
 const UPGRADE_WITH_ROLLBACK: [Step; 5] =
     [Step::Ours(0), Step::Ours(1), Step::Go(1), Step::Ours(1), Step::Ours(2)];
 

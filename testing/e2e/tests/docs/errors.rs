@@ -15,7 +15,8 @@ const SERVER_SOURCES: [&str; 7] = [
     "crates/core/wal/src",
     "crates/server/src",
 ];
-/// Constructors of fatal errors.
+/// Source patterns that construct a fatal error. The string literal after each match is a message
+/// that docs/errors.md must list.
 const FATAL_CALLS: [&str; 6] = [
     "Fatal::new(",
     "Fatal::Config(",
@@ -24,12 +25,15 @@ const FATAL_CALLS: [&str; 6] = [
     "Fatal::Internal(",
     "Error::Fatal(",
 ];
-/// Source directories with startup errors caused by invalid configuration.
+/// Source directories that are scanned for startup error messages about invalid configuration, each
+/// of which docs/errors.md must list.
 const STARTUP_ERRORS: [&str; 2] = ["crates/server/src/runtime/join", "crates/server/src/config"];
-/// Source files of the URL parser, whose errors also abort startup.
+/// Source files of the URL parser. Its errors abort server startup, so docs/errors.md must list
+/// them.
 const URLS: [&str; 2] =
     ["crates/support/gocompat/src/url.rs", "crates/support/gocompat/src/member_url.rs"];
-/// Source directory of the logging setup, whose errors also abort startup.
+/// Source directory of the logging setup. Its errors abort server startup, so docs/errors.md must
+/// list them.
 const LOGGING: &str = "crates/server/src/logging";
 const PROXIES: [&str; 2] = ["crates/cmd/proxy/src/grpc_proxy", "crates/cmd/proxy/src/gateway"];
 /// Source files with errors about certificates, keys and TLS connections.
@@ -46,7 +50,8 @@ const CREDENTIALS: [&str; 9] = [
 ];
 /// Source file that translates the TLS library's errors into messages.
 const HANDSHAKES: &str = "crates/io/tls/src/errors.rs";
-/// Source files with `Display` implementations of error types.
+/// Source files whose `Display` implementations hold the WAL and backend error messages that
+/// docs/errors.md must list.
 const DISPLAYS: [&str; 2] = ["crates/core/wal/src/error.rs", "crates/core/bolt/src/error.rs"];
 
 /// Parses the string literal at the start of `rest`, resolving escapes and replacing format
@@ -82,7 +87,8 @@ fn literals(code: &str, calls: &[&str]) -> Vec<String> {
         code.match_indices(&call).map(|(at, _)| at + call.len()).collect::<Vec<_>>()
     };
     let found = calls.iter().flat_map(offsets_after).filter_map(|at| {
-        // rustfmt wraps a long closure body in a block.
+        // Skip any `{` before the message literal, because rustfmt wraps a long closure body, as in
+        // `map_err(|e| ...)`, in braces.
         let rest = code[at..].trim_start_matches(|c: char| c == '{' || c.is_whitespace());
         let rest =
             rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
@@ -153,7 +159,8 @@ fn fatal_texts() -> BTreeSet<String> {
         texts.extend(found.filter(|_| !is_tests));
     }
     texts.extend(literals_below(LOGGING, &["Err(", "map_err(|e| ", "-> String {", "io::Error| {"]));
-    // These files bind the message to a variable before building the error.
+    // These files assign the error message to a variable before they construct the error, so search
+    // for `let text =` instead of an error constructor.
     for path in ["crates/core/store/src/apply.rs", "crates/core/store/src/applied.rs"] {
         texts.extend(literals(code(&read_source(path)), &["let text ="]));
     }
@@ -171,7 +178,8 @@ fn fatal_texts() -> BTreeSet<String> {
         ];
         texts.extend(literals(code(&read_source(path)), &calls));
     }
-    // Skip TLS alert names, which come from the peer and appear only after "remote error".
+    // Collect the TLS handshake error messages. Literals without `: ` are skipped, because they are
+    // only the names of TLS alerts from the peer, which appear inside a "remote error" message.
     texts.extend(
         literals(code(&read_source(HANDSHAKES)), &["=> "]).into_iter().filter(|t| t.contains(": ")),
     );
@@ -213,7 +221,8 @@ fn fatal_server_errors_are_documented() {
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
 
-/// Proxy errors are matched by prefix, because one table cell may list several messages.
+/// docs/errors.md lists every fatal error of the gRPC proxy and the gateway. A message need not
+/// fill a whole table cell, because one cell may list several.
 #[test]
 fn fatal_proxy_errors_are_documented() {
     let page = read_source(PAGE);

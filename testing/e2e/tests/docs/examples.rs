@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A language, and how its programs are run.
+/// A programming language in `examples/`, with the location of its example programs and how to run
+/// them.
 #[derive(Clone, Debug)]
 struct Language {
     name: &'static str,
@@ -42,7 +43,8 @@ impl Language {
     }
 }
 
-/// The languages that this machine can run.
+/// Returns the example languages (Rust, curl, Python and Go) whose tools are installed on this
+/// machine.
 fn languages() -> &'static [Language] {
     static FOUND: OnceLock<Vec<Language>> = OnceLock::new();
     FOUND.get_or_init(|| {
@@ -225,7 +227,8 @@ async fn config_watch_misses_nothing() {
     for program in &programs {
         let mut lines = program.lines();
         lines.retain(|line| !line.starts_with("read at revision "));
-        // Lines that result from a single read can be in any order.
+        // Sort the lines that `config_watch` printed for its initial read and for its re-read after
+        // the compaction, because it may report the keys of one read in any order.
         assert!(lines.len() == 10, "{}", program.output());
         lines[..2].sort();
         lines[6..9].sort();
@@ -283,8 +286,9 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
     }
 }
 
-/// The store rejects the fencing token of a client that lost the lock unknowingly, even if the
-/// newer holder uses another language.
+/// A client of the `lock` example loses its lease without noticing. Its write to the file that the
+/// lock protects must be refused because of its outdated fencing token, even if the new lock holder
+/// is written in another language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_rejects_stale_fencing_token() {
     oxetcd_e2e::long_test!();
@@ -464,7 +468,8 @@ async fn registry_watchers_resync_after_compaction() {
     for watcher in &watchers {
         let mut lines = watcher.lines();
         assert!(lines.len() == 6, "{}", watcher.output());
-        // Lines that result from a single read can be in any order.
+        // Sort the lines that `registry` printed for its initial read and for its re-read after the
+        // compaction, because it may report the instances of one read in any order.
         lines[..2].sort();
         lines[2..5].sort();
         assert_eq!(

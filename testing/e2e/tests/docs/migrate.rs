@@ -26,7 +26,8 @@ fn commands(heading: &str) -> Vec<String> {
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// A placeholder in the document and its value.
+/// A placeholder in the commands of docs/operations/migrate.md, such as `<name>`, and the value
+/// that replaces it.
 type Substitution = (&'static str, String);
 
 struct GuideRunner {
@@ -216,8 +217,8 @@ async fn oxetcd_cluster_downgrades_to_go_3_6_and_3_5() {
 async fn downgrade_to(runner: &mut GuideRunner, version: &str, program: &std::path::Path) {
     for line in commands("Downgrading to Go etcd 3.6 and 3.5") {
         let (line, deadline) = (line.replace("3.6", version), Instant::now() + CLUSTER_TIMEOUT);
-        // Expect six matches: the storage version and the downgrade target of each of the three
-        // members.
+        // Repeat `endpoint status` until it shows the target version six times: as the storage
+        // version and the downgrade target of each of the three members.
         let target = format!("{version}.0");
         while runner.etcdctl(&line, &[]).matches(&target).count() < 6
             && line.contains("endpoint status")

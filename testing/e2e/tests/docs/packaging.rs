@@ -48,8 +48,8 @@ fn is_installed(program: &str) -> bool {
         .is_ok()
 }
 
-/// Returns a directory with the three binaries, stripped of debug info so that archiving them is
-/// fast.
+/// Returns a directory with `etcd`, `etcdctl` and `etcdutl`, stripped of debug info so that
+/// archiving them is fast.
 fn programs() -> &'static Path {
     static DIR: OnceLock<TempDir> = OnceLock::new();
     let dir = DIR.get_or_init(|| {
@@ -514,8 +514,8 @@ fn container_image_runs_backup_and_restore_walkthrough() {
         return;
     }
     run_walkthrough(&root);
-    // The noshell image has the same binaries. Starting one shows that the shared libraries are
-    // included.
+    // The shell-less image variant cannot run the walkthrough. Run `etcd --version` in it instead,
+    // which shows that it includes the required shared libraries.
     let version =
         stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");

@@ -37,7 +37,8 @@ fn lines(heading: &str) -> Vec<(usize, String)> {
         .split_once(&format!("\n## {heading}\n"))
         .unwrap_or_else(|| panic!("no chapter {heading}"));
     let section = after.split("\n## ").next().expect("split yields at least one item");
-    // Every second part is the inside of a fenced code block.
+    // Split the section at its Markdown code fences. Every second part is then a code block, whose
+    // lines have the form `m1$ command`.
     let commands = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
         let (machine, command) =
             line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
@@ -120,8 +121,8 @@ impl RunbookEnv {
             &shared.join("bin/tls-setup"),
             &format!("exec {} \"$@\"", source("contrib/tls-setup/tls-setup").display()),
         );
-        // Stub `chown`, because the `etcd` user may not exist. The stub still checks that the
-        // directory does.
+        // Replace `chown` with a stub, because the `etcd` user may not exist on the test machine.
+        // The stub only checks its arguments and that the target directory exists.
         script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
         let common = block("ETCD_NAME=m1");
         for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {

@@ -229,8 +229,9 @@ fn replay(fixture: &mut Fixture, block: &str) -> String {
     updated
 }
 
-/// Returns how often a command may be retried. Compactions are not repeatable, and rewrite mode
-/// must record the first run's output.
+/// Returns how often a transcript command may be rerun if its output differs from the documented
+/// one. It is 0 for `compaction`, which fails when repeated, and when `OXETCD_REWRITE` is set to
+/// record the actual output.
 fn attempts(line: &str) -> usize {
     let once = line.contains(" compaction ") || std::env::var_os("OXETCD_REWRITE").is_some();
     if once { 0 } else { ATTEMPTS }

@@ -1,6 +1,6 @@
 //! Follows two cluster setup tutorials: systemd units with TLS, and configuration by environment
 //! variables. Members get their own addresses in network namespaces, which requires root and `ip`.
-//! See walkthroughs_tls.rs for kubeadm and tls.rs for auto TLS.
+//! See `tutorial_kubernetes.rs` for kubeadm and `server/tls.rs` for auto TLS.
 
 use crate::tools::{
     leader_endpoint, member_ids, our_etcdctl, retry_on_election, run_tool, split_args, wait_until,
@@ -38,8 +38,9 @@ const UNIT_FLAGS: &str = "--name {NAME} --cert-file={CERT} --key-file={KEY} --pe
                   --initial-cluster-token etcd-cluster-0 --initial-cluster {ALL} --initial-cluster-state new \
                   --data-dir={DATA}";
 
-/// Each member has its own network namespace, and therefore its own 127.0.0.1. All members share
-/// one certificate.
+/// Follows the tutorial for a three-member TLS cluster with one shared certificate, then kills the
+/// leader. Each member has its own network namespace, because all of them also listen on
+/// 127.0.0.1:2379.
 #[test]
 fn walkthrough_tls_cluster_survives_leader_crash() {
     oxetcd_e2e::long_test!();

@@ -1,6 +1,6 @@
 //! Follows two Kubernetes control plane tutorials, using kubeadm-style certificates and static pod
 //! flags. The cluster tutorial runs on its original IP addresses, which requires root and `ip`. See
-//! walkthroughs_cluster.rs for other cluster tutorials.
+//! `tutorial_cluster.rs` for other cluster tutorials.
 
 use crate::tools::{
     ToolOutput, leader_endpoint, member_ids, our_etcdctl, retry_member_add, retry_on_election,

@@ -98,8 +98,9 @@ async fn stalled_streams_do_not_block_reads_or_writes() {
     drop(bodies);
 }
 
-/// With more clients than reader threads, identical Range requests queue up and share a result. A
-/// client must not get a result that was started before its request, which could miss its write.
+/// When the server's reader threads are all busy, identical Range requests queue up and share one
+/// result. A client must never get a result whose read began before its request, because that could
+/// miss the client's own preceding put.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coalesced_ranges_include_each_clients_own_write() {
     const CLIENTS: usize = 32;
@@ -185,8 +186,9 @@ async fn check_requests_during_defrag(stop_on_defrag: bool) {
 
 const DEFRAGMENTATIONS_MAX: usize = 10;
 
-/// Runs one defragmentation. Counts the request rounds completed meanwhile, and those in which the
-/// member reported NOT_SERVING.
+/// Sends rounds of a put, a read and a health check for as long as one defragmentation runs. Adds
+/// the completed rounds to `rounds`, and the health checks that reported NOT_SERVING to
+/// `not_serving`.
 async fn send_requests_during_defrag(
     server: &Server,
     connection: &Wire,

@@ -24,7 +24,7 @@ const QUIET: Duration = Duration::from_millis(300);
 /// Maximum time to wait for the server to close a connection.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const ENHANCE_YOUR_CALM: u32 = 11;
-/// Maximum memory growth, in KiB, that an attack may cause.
+/// Maximum growth of the server's peak memory use, in KiB, that malicious client input may cause.
 const GROWTH_MAX_KIB: u64 = 128 << 10;
 
 fn servers(dir: &TempDir) -> Vec<Server> {
@@ -244,7 +244,8 @@ async fn assert_stalled_requests_are_evicted(
     each_mib: usize,
     mut stalled: JoinSet<()>,
 ) {
-    // Unfinished requests may remain while they use at most half of the budget in total.
+    // Wait until the server has rejected enough unfinished requests. It may keep those that
+    // together use at most half of its request memory budget.
     while stalled.len() * each_mib > BUDGET_MIB / 2 {
         let finished = tokio::time::timeout(TIMEOUT, stalled.join_next()).await;
         finished
@@ -284,7 +285,8 @@ async fn unfinished_grpc_messages_are_evicted_in_bounded_memory() {
             body.send_data(part.clone(), false).expect("failed to send the request");
             stalled.spawn(async move {
                 let response = match response.await {
-                    // The connection was evicted.
+                    // An I/O error also counts as a rejection, because the server may close the
+                    // whole connection to reclaim its memory.
                     Err(e) if e.is_io() => return,
                     response => response.expect("expected an error response"),
                 };
@@ -319,7 +321,7 @@ async fn unfinished_json_requests_are_evicted_in_bounded_memory() {
             // discard the response.
             if tcp.write_all(&part).await.is_ok() && tcp.read_to_string(&mut response).await.is_ok()
             {
-                // An evicted connection gets no response.
+                // The response is empty if the server closed the connection to reclaim its memory.
                 assert!(response.is_empty() || is_budget_error(&response), "{response}");
             }
         });

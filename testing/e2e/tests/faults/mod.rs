@@ -1,4 +1,5 @@
-//! Crashes, partitions, failing disks and misbehaving clients.
+//! End-to-end tests that inject faults: crashes, network partitions, failing disks and misbehaving
+//! clients.
 
 mod fairness;
 mod full_disk;

@@ -154,8 +154,9 @@ fn bootstrap(net: Option<&Net>, binaries: &[PathBuf], dir: &TempDir) -> TestClus
     })
 }
 
-/// Makes each member in `killed` the leader and kills it. Then runs `rounds`, whose numbers select
-/// the faults, and verifies the history.
+/// Runs a workload on a new cluster while injecting faults, and verifies that its history is
+/// linearizable. First, each member in `killed` is made the leader and killed. Then each number in
+/// `rounds` selects one fault from the list of available faults.
 async fn run_faults(
     net: Option<&Net>,
     binaries: &[PathBuf],

@@ -95,7 +95,8 @@ fn segment(data: &Path) -> std::path::PathBuf {
 async fn wal_corruption_is_not_mistaken_for_torn_write() {
     let dir = TempDir::new("inside");
     let data = dir.join("data");
-    // The entries must be in the WAL only, so the backend is not flushed early.
+    // Delay backend flushes by an hour, so that the puts below exist only in the WAL when the
+    // server is killed.
     let mut launch =
         Launch::new(&oxetcd_binary(), &data).with_flags(&["--backend-batch-interval=1h"]);
     let server = launch.start();
@@ -145,8 +146,9 @@ async fn failed_start_leaves_backend_unchanged() {
             break;
         }
     }
-    // Force another backend flush at shutdown. The older meta page then predates this put, but not
-    // the first raft snapshot.
+    // Write once more, so that shutdown flushes the backend again. The test then corrupts the newer
+    // of bbolt's two meta pages, and the older one must still be at least as recent as the raft
+    // snapshot.
     put(&server, "last", "one").await;
     server.stop();
     let db = data.join("member/snap/db");

@@ -1,4 +1,4 @@
-//! Requests that take long to validate or apply must not cost the leader its term.
+//! Tests that requests that take long to validate or apply do not cause a leader election.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
@@ -26,7 +26,8 @@ async fn assert_term_survives(cluster: &TestCluster, slow: pb::TxnRequest, count
             (Wire::lazy(&cluster.url(leader), Duration::from_secs(120)), slow.clone());
         calls.spawn(async move { client.unary::<_, pb::TxnResponse>(request::TXN, &slow).await });
     }
-    // On a slow machine, apply outlasts the server's request timeout.
+    // Accept timeout errors, because on a slow machine applying the transactions takes longer than
+    // the server's request timeout.
     for error in calls.join_all().await.into_iter().filter_map(Result::err) {
         assert!(error.message().contains("request timed out"), "{error}");
     }

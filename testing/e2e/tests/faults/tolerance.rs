@@ -158,7 +158,8 @@ async fn seven_members_tolerate_three_failures() {
     check_fault_tolerance(&oxetcd_binary(), 7).await;
 }
 
-/// Runs the same check on Go etcd to validate the list of expected errors.
+/// Runs the fault tolerance check on a Go etcd cluster, to confirm that `NO_QUORUM_ERRORS` matches
+/// the errors that Go etcd returns.
 #[tokio::test]
 async fn three_go_members_tolerate_one_failure() {
     oxetcd_e2e::long_test!();
@@ -221,7 +222,8 @@ async fn requires_a_leader(program: &Path) {
         reads(&client, true).await.expect("a serializable read should work without a quorum"),
         1
     );
-    // A gRPC liveness probe must not restart a member because its peers are down.
+    // The gRPC health check must report SERVING even without a leader. Otherwise a liveness probe
+    // would restart a healthy member because its peers are down.
     let health: health::HealthCheckResponse = client
         .unary(HEALTH, &health::HealthCheckRequest::default())
         .await

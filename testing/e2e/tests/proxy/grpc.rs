@@ -49,14 +49,16 @@ fn metric(address: &str, path: &str, name: &str) -> f64 {
     scrape::value(&page, name).unwrap_or_else(|| panic!("no {name} at {path}:\n{page}"))
 }
 
-/// Drops HashKV responses, because the hash covers the stored keys, including any namespace prefix.
+/// Removes HashKV calls from a transcript. With the proxy's `--namespace`, the stored keys have a
+/// prefix, so their hash differs from that of a run without the proxy.
 fn comparable(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.retain(|entry| !entry.request.contains("/HashKV"));
     entries
 }
 
-/// Defines tests that compare direct and proxied responses. `$own` holds the flags of the member
-/// that is accessed directly.
+/// Defines tests that run a script directly against a member and then through a gRPC proxy, and
+/// assert equal responses. `$through` is the function for the proxied run, and `$own` holds the
+/// member's flags for the direct run.
 macro_rules! same_through_proxy {
     ($through:path, $own:expr; $($name:ident: $flags:expr => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -81,8 +83,8 @@ async fn run_through_proxy<F: AsyncFnOnce(&mut ScriptSession)>(
     run_script_via_proxy(&oxetcd_binary(), &oxetcd_binary(), label, flags, talk).await
 }
 
-// With three members, run only scripts that do not depend on a member being up to date. That
-// excludes watches and lease queries.
+// Tests with the proxy in front of three members. The watch and lease scripts are left out, because
+// the proxy may pick a member that lags behind, which would change their responses.
 same_through_proxy! { run_script_via_cluster_proxy, &[STABLE_LEADER_FLAG];
     keys_with_three_members: &[] => script::keys::run;
     concurrency_with_three_members: &[] => script::concurrency::run;
@@ -281,7 +283,8 @@ async fn slow_watcher_neither_blocks_others_nor_misses_events() {
     let (quick, slow) = (Wire::connect(&proxy.url()).await, Wire::connect(&proxy.url()).await);
     let mut reader = watch(&quick, request::watch("key", "")).await;
     let mut stalled = watch(&slow, request::watch("key", "")).await;
-    // Write far more than the HTTP/2 flow-control windows and the proxy's outbox can hold.
+    // Write 60 MiB, far more than the HTTP/2 flow-control windows and the proxy's per-stream
+    // response queue can buffer for a watcher that does not read.
     let (value, count) = ("v".repeat(1 << 20), 60);
     let mut expected = Vec::new();
     for _ in 0..count {
@@ -403,8 +406,8 @@ async fn keepalives_are_coalesced_while_one_is_in_flight() {
         "the proxy should use one upstream stream"
     );
 
-    // A client that half-closes its stream still gets its response, even if it is the only user of
-    // the upstream stream.
+    // A client that half-closes its keep-alive stream must still get its response, even if no other
+    // client keeps the proxy's shared stream to the member open.
     drop(streams);
     for _ in 0..20 {
         let mut once = client.stream(request::KEEP_ALIVE, request.encode_to_vec().into(), &[]);
@@ -731,8 +734,9 @@ async fn keepalive_moves_watches_off_hung_member() {
     let other = Wire::connect(&without_pings.url()).await;
     let mut stuck_watch = watch(&other, request::watch("key", "")).await;
     let deadline = Instant::now() + TIMEOUT;
-    // A proxy uses the member that responds first. Restart the second proxy until both use the same
-    // member.
+    // The test needs the proxy with keepalive pings and the one without to watch on the same
+    // member. Each uses the member that responds first, so restart the pinging proxy until they
+    // match.
     let (_pinging, mut moving_watch, hanging) = loop {
         assert!(Instant::now() < deadline, "the two proxies never chose the same member");
         let pinging = proxy(&all, &pings);

@@ -1,4 +1,4 @@
-//! `etcd grpc-proxy` and `etcd gateway`.
+//! End-to-end tests of the two proxy commands, `etcd grpc-proxy` and `etcd gateway`.
 
 mod etcdctl;
 mod gateway;

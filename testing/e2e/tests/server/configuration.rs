@@ -84,7 +84,8 @@ fn every_setting_references_an_existing_test() {
     for row in rows("settings").into_iter().chain(rows("gates")) {
         let name = if row.flag == "-" { row.key } else { row.flag };
         for reference in row.tests {
-            // These entries explain why a setting has no observable effect or no test.
+            // Instead of naming a test, a row of `settings.txt` may explain why the setting has no
+            // observable effect (`nothing:`) or no test (`gap:`).
             if reference.starts_with("nothing:") || reference.starts_with("gap:") {
                 assert!(reference.len() > 20, "{name}: {reference}");
                 continue;
@@ -102,8 +103,8 @@ fn every_setting_references_an_existing_test() {
     }
 }
 
-/// Flags whose default is displayed differently, as (flag, Go etcd's text, oxetcd's text). Go
-/// etcd's help shows a derived value, a constant's name, or nothing (parsed as `false`).
+/// Flags whose default is shown differently in the `--help` of Go etcd and oxetcd, as (flag, Go
+/// etcd's text, oxetcd's text). `false` in Go's column means that its help shows no default.
 const HELP_DEFAULT_DIFFERENCES: [(&str, &str, &str); 13] = [
     ("data-dir", "${name}.etcd", ""),
     ("backend-bbolt-freelist-type", "map", ""),
@@ -495,7 +496,8 @@ fn config_file_overrides_flags_and_env_vars() {
     }
 }
 
-/// Takes the flags from the help of the older releases themselves, so that none is forgotten.
+/// oxetcd must still parse every flag of Go etcd 3.5 and 3.6 that its own `--help` does not list.
+/// The flags are read from those releases' `--help`, so that none is forgotten.
 #[test]
 fn every_flag_of_older_releases_is_accepted_or_names_its_replacement() {
     for program in ["3.5", "3.6"].into_iter().filter_map(go_etcd) {
@@ -583,7 +585,8 @@ fn startup_log_lists_same_settings_as_go() {
         settings_of(&reference.program("3.7", "etcd"), "go"),
         settings_of(&oxetcd_binary(), "ours"),
     );
-    // `max-cpu-set` may differ, because Go rounds a CPU quota up and uses a minimum of two.
+    // Startup log fields that may differ between Go etcd and oxetcd. `max-cpu-set` is among them
+    // because Go rounds a CPU quota up and uses at least two CPUs.
     let ignored = [
         "max-cpu-set",
         "ts",
@@ -728,7 +731,8 @@ fn memory_mlock_locks_memory_or_logs_the_reason() {
         .with_flags(&["--memory-mlock"])
         .try_start()
     {
-        // Under a finite RLIMIT_MEMLOCK the member starts, as Go's does.
+        // If `RLIMIT_MEMLOCK` is finite, the member starts without locking its memory and logs how
+        // to raise the limit. Go etcd also starts in that case.
         Ok(server) if server.log().contains("continuing without --memory-mlock") => {
             assert!(server.log().contains("LimitMEMLOCK"), "{}", server.log());
         }
@@ -773,7 +777,8 @@ async fn backend_batch_limit_triggers_commits() {
     let client = Wire::connect(&server.client_url()).await;
     let commits = || metric(&server, "etcd_disk_backend_commit_duration_seconds_count");
     let (before, start) = (commits(), Instant::now());
-    // By default, the backend commits every 5 s or after 16 MB of changes.
+    // Estimate how many backend commits would happen without `--backend-batch-limit`. The default
+    // is one every 5 s, or after 16 MB of changes.
     let by_default = || start.elapsed().as_secs_f64() / 5.0 + 1.0;
     for n in 0.. {
         put(&client, "k", &n.to_string()).await.expect("put failed");

@@ -60,8 +60,8 @@ async fn data_dir_is_interchangeable_with_go() {
                 history.verify(&server).await;
                 server.stop();
             }
-            // Restart and verify first, so that the model knows which writes reached the WAL before
-            // the files are inspected.
+            // Restart the server and update the model before inspecting the backend file. After a
+            // kill, only a restart reveals which unacknowledged writes reached the WAL.
             let other = if rng.one_in(2) { &go } else { &ours };
             server = launch.clone().with_binary(other).start();
             history.verify(&server).await;

@@ -40,7 +40,8 @@ fn debug_endpoints_depend_on_log_level_and_enable_pprof() {
         ] {
             let data = dir.join(&format!("data{n}{flag}"));
             let server = Launch::new(etcd, &data).with_flags(&[flag]).start();
-            // Only Go etcd has the request and event pages.
+            // Expect 404 for `/debug/requests` and `/debug/events` from oxetcd (`n == 0`), because
+            // only Go etcd has those pages.
             let calls = if n == 0 { 404 } else { calls };
             let codes =
                 ["/debug/pprof/", "/debug/pprof/cmdline", "/debug/requests", "/debug/events"]
@@ -215,8 +216,9 @@ async fn slow_requests_are_traced_with_their_steps() {
                         .map(drop)
                 }
             });
-            // Start the delay only once the request has reached the server, which can take a while
-            // under CPU load.
+            // Wait until the leader's metrics show that the request has arrived, so that the 400 ms
+            // sleep below really delays it. Under CPU load, the request can take a while to get
+            // there.
             while !request.is_finished() && started_calls() == before {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -308,7 +310,8 @@ fn delta_profiles_exclude_what_happened_before() {
     let dir = TempDir::new("debug-pprof-delta");
     let server =
         Launch::new(&oxetcd_binary(), &dir.join("data")).with_flags(&["--enable-pprof"]).start();
-    // Allocations of this size are practically always sampled.
+    // Make the server allocate 8 MiB, which its sampling heap profiler is almost certain to record.
+    // The `?seconds=1` profiles taken afterward must not include that allocation.
     let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(8 << 20));
     web::post(&server.client_address(), "/v3/kv/put", &body);
     std::thread::scope(|scope| {

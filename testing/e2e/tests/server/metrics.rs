@@ -199,7 +199,8 @@ async fn peer_metrics_match_go() {
         }
         pages.push(page());
     }
-    // These metrics may be absent: the round-trip time is probed every 30 s, and the others appear
+    // Peer metrics that are not compared, because either server may not export them yet. The
+    // round-trip time is probed only every 30 s, and the failure and disconnect counters appear
     // only after a failure.
     const CONDITIONAL_METRICS: [&str; 4] = [
         "etcd_network_peer_round_trip_time_seconds",
@@ -228,7 +229,7 @@ fn requests_update_metrics() {
     for (series, count) in [
         ("etcd_mvcc_put_total", 3.0),
         ("etcd_mvcc_delete_total", 1.0),
-        // One of the two transactions comes from the lock request.
+        // Expect two transactions, because the Lock request in `LOAD` also runs one internally.
         ("etcd_mvcc_txn_total", 2.0),
         ("etcd_debugging_lease_granted_total", 2.0),
         ("etcd_debugging_lease_revoked_total", 1.0),
@@ -332,8 +333,8 @@ async fn stream_failures_and_progress_notifications_are_counted() {
     assert_eq!(counted(series), Some(1.0), "{series}");
 }
 
-/// Tests three separate listeners: metrics and health without a host check, HTTP only, and gRPC
-/// only.
+/// With `--listen-metrics-urls` and `--listen-client-http-urls`, metrics, HTTP and gRPC each have
+/// their own port. The metrics port also serves health checks and ignores `--host-whitelist`.
 #[tokio::test]
 async fn metrics_and_http_can_use_separate_listeners() {
     let dir = TempDir::new("metrics-apart");
@@ -407,7 +408,8 @@ fn accept_selects_the_protobuf_format_as_in_go() {
                     .expect("failed to decode a metric family"),
             );
         }
-        // Only a part of each metric is compared, because Go adds creation times.
+        // Search each protobuf-encoded metric for an expected byte sequence instead of comparing
+        // all of it, because Go etcd also encodes the metric's creation time.
         for (name, kind, prefix, number) in [
             ("etcd_server_health_failures", 0, &b"\x09"[..], 0.0_f64),
             ("etcd_server_version", 1, b"\x0a\x0eserver_version\x12\x053.7.5\x12\x09\x09", 1.0),

@@ -1,4 +1,4 @@
-//! Configuration, startup, TLS, observability and the data directory.
+//! End-to-end tests of the server's configuration, startup, TLS, observability and data directory.
 
 mod configuration;
 mod data_dir;

@@ -367,8 +367,8 @@ fn flag_errors_exit_2_and_config_errors_exit_1() {
     assert!(run(Command::new(oxetcd_binary()).arg("--help")).status.success());
 }
 
-/// Requires only one of three shutdowns to be fast, because a stalled test machine can delay the
-/// others.
+/// An open watch stream must not delay the shutdown after SIGTERM. One fast shutdown in three
+/// attempts is enough, because a stalled test machine can delay any of them.
 #[tokio::test]
 async fn sigterm_stops_server_quickly_despite_open_streams() {
     const MAX_SHUTDOWN_TIME: Duration = Duration::from_millis(1500);
@@ -404,9 +404,10 @@ async fn stop_with_a_stream() -> Duration {
     elapsed
 }
 
-/// A client cannot know about the first GOAWAY while its request is in transit. Each such request
-/// must be served, or be excluded by the final GOAWAY so that the client can safely retry it. This
-/// client never acknowledges the server's ping.
+/// A graceful shutdown sends two HTTP/2 GOAWAY frames: a warning, and later one with the last
+/// accepted stream ID. A request that arrives between them must be served, or lie above that ID so
+/// that the client can safely retry it. The test client never acknowledges the ping that the server
+/// sends in between.
 #[test]
 fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
     use oxetcd_e2e::frames::{DATA, GOAWAY, RawConnection, call, message_frames};
@@ -472,8 +473,8 @@ fn a_gateway_request_that_began_before_a_shutdown_is_served() {
 /// Server flags and the expected error text, or `None` if the server should start.
 type FlagCase = (&'static [&'static str], Option<&'static str>);
 
-/// Each set of flags is also passed to Go etcd, if available. Both servers must start, or both must
-/// exit with the same code.
+/// Starts oxetcd, and Go etcd if available, with unusual or invalid flag values. In each case, both
+/// servers must start, or both must fail with the same exit code and error text.
 #[test]
 fn flag_validation_matches_go() {
     oxetcd_e2e::long_test!();
@@ -609,15 +610,16 @@ fn signals_that_go_programs_ignore_are_ignored() {
             server.log()
         );
         server.signal(Signal::QUIT);
-        // SIGQUIT determines the exit code even if SIGTERM is also pending, because the
-        // lower-numbered signal is delivered first.
+        // `stop` also sends SIGTERM, but the exit code must be SIGQUIT's (2). If both signals are
+        // pending, the lower-numbered SIGQUIT is delivered first.
         let status = server.stop();
         assert_eq!(status.code(), Some(2), "{}: {status}", program.display());
     }
 }
 
-/// valgrind reserves one signal, as qemu does, and gives the program a different auxiliary vector
-/// than the kernel reports.
+/// The server must work under valgrind, which breaks two usual assumptions. It reserves one signal
+/// for itself, as qemu does, and it passes the program an ELF auxiliary vector that differs from
+/// the kernel's.
 #[tokio::test]
 async fn a_member_serves_under_valgrind() {
     oxetcd_e2e::long_test!();

@@ -115,7 +115,8 @@ fn programs(name: &str) -> Vec<PathBuf> {
     [ours].into_iter().chain(go).collect()
 }
 
-/// Starts each etcd in turn with TLS for clients and these flags.
+/// Returns an iterator that starts oxetcd and then, if available, Go etcd, each with `flags` and
+/// TLS on its client port.
 fn servers(pki: &Pki, flags: Vec<String>) -> impl Iterator<Item = Server> + '_ {
     programs("etcd")
         .into_iter()
@@ -229,7 +230,8 @@ fn tls_and_plain_text_share_a_port_and_a_socket_file() {
         |scheme: &str, launch: &Launch| format!("{scheme}://127.0.0.1:{}", launch.client_port);
     let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
     let both = format!("--listen-client-urls={},{}", url("http", &launch), url("https", &launch));
-    // Peer certificates combined with a plaintext peer URL also cause warnings.
+    // Also pass peer certificates although the peer URL is plain HTTP, to trigger the "ignoring key
+    // and cert files" warnings that are checked below.
     let server = with_flags(launch, &[vec![both], pki.peer_flags(&pki.server)].concat()).start();
     let dir = pki.dir.path();
     for etcdctl in &programs("etcdctl") {
@@ -461,8 +463,8 @@ fn crl_and_allowed_hostname_reject_clients() {
         "get a",
     );
     assert_logged(&server, "client certificate authentication failed");
-    // As in Go, an allowed name that is not a valid host name, such as a wildcard, is compared
-    // literally.
+    // As in Go etcd, a wildcard in `--client-cert-allowed-hostname` is not expanded. It matches
+    // only a certificate that has the literal name `*.etcd.local`.
     server.stop();
     let hostname = "--client-cert-allowed-hostname=*.etcd.local".to_owned();
     let wild = pki.ca.issue(&CertSpec {
@@ -515,7 +517,7 @@ fn mixed_cluster_works_with_peer_tls() {
         cluster.assert_consistent().await;
         cluster.start(leader);
         cluster.assert_consistent().await;
-        // Switch each member to the other implementation.
+        // Restart the Go etcd member as oxetcd, and the oxetcd members as Go etcd.
         for n in 0..3 {
             cluster.stop(n);
             let other = if n == 0 { &ours } else { &go };
@@ -878,8 +880,8 @@ fn ca_rotation_under_load_fails_no_call_and_drops_no_watch() {
             });
         }
         let _load = StopOnDrop(&stop);
-        // Wait for two calls from each client, because the first may have started before the
-        // change.
+        // Switches all clients to new certificate flags and waits for two successful calls from
+        // each. One is not enough, because it may have started before the certificates changed.
         let switch_clients = |flags: Vec<String>| {
             let mut guard = lock();
             *guard = ClientState { flags, calls: [0; CLIENTS] };
@@ -920,7 +922,8 @@ fn silent_connections_do_not_block_other_clients() {
     oxetcd_e2e::long_test!();
     let pki = Pki::new("tls-silent");
     let launch = pki.launch(&oxetcd_binary(), "data", &pki.server_flags());
-    // The measured client uses a plaintext listener that is served by the same threads.
+    // Add a plaintext listener for the client that measures put latency. The same server threads
+    // handle the idle TLS connections, so any slowdown from them still shows.
     let plain_url = format!("http://127.0.0.1:{}", oxetcd_e2e::process::free_ports().0);
     let urls = format!("--listen-client-urls={},{plain_url}", launch.client_url());
     let server = with_flags(launch, &[urls]).start();
@@ -940,8 +943,9 @@ fn silent_connections_do_not_block_other_clients() {
     }
     // The server limits pending handshakes by closing the oldest connection.
     assert_logged(&server, "too many connections have not started a TLS handshake");
-    // A connection that sends non-TLS data is closed immediately, despite the silent ones. Check
-    // the socket rather than the log, because repeated log lines are sampled.
+    // The server must still close a connection that sends non-TLS data while the idle connections
+    // remain open. Check the socket rather than the log, because the server drops repeated log
+    // lines.
     let mut plain = TcpStream::connect(&address).expect("failed to connect");
     plain.set_read_timeout(Some(CLUSTER_TIMEOUT)).expect("failed to set the read timeout");
     plain.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write failed");
@@ -1050,8 +1054,9 @@ fn gateway_works_with_server_only_certificate() {
             post_ok("/v3/auth/user/grant", &format!(r#"{{"user":"{user}","role":"root"}}"#));
         }
         post_ok("/v3/auth/enable", "{}");
-        // This client has neither a common name nor a token. Go etcd wrongly authenticates it as
-        // the user in the gateway's certificate.
+        // Read through the JSON gateway without a token or a certificate common name. oxetcd
+        // (`n == 0`) rejects this, whereas Go etcd wrongly runs it as the user named in the
+        // server's own `--client-cert-file`.
         let reply = post("/v3/kv/range", r#"{"key":"YQ=="}"#);
         match n {
             0 => assert!(reply.contains("etcdserver: user name is empty"), "{reply}"),
@@ -1136,7 +1141,8 @@ fn metrics_report_certificate_expiry_and_reload_status() {
             );
         }
     }
-    // A plaintext metrics listener must not cause a scheme warning.
+    // A plaintext metrics listener must not trigger the "scheme is http" warning about ignored
+    // certificate files.
     assert!(!server.log().contains("scheme is"), "{}", server.log());
     let stale = || metric("oxetcd_tls_files_stale{side=\"client\"}");
     let reloads = |success| {

@@ -58,8 +58,8 @@ impl TraceService for Service {
     }
 }
 
-/// The parts of an RPC span that are compared. Span events are omitted, because Go etcd's describe
-/// its internals.
+/// The parts of an RPC's tracing span that are compared between oxetcd and Go etcd. Span events are
+/// omitted, because they describe implementation details of Go etcd.
 #[derive(Clone, Debug, PartialEq)]
 struct SpanSummary {
     name: String,
@@ -135,7 +135,8 @@ impl Collector {
         launch
     }
 
-    /// Waits until the given number of call spans has arrived.
+    /// Waits until the collector has received at least `count` server spans (one per RPC), and
+    /// returns all of them.
     async fn calls(&mut self, count: usize) -> &[SpanSummary] {
         while self.spans.len() < count {
             let next = tokio::time::timeout(TIMEOUT, self.exports.recv()).await;

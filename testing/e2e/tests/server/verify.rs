@@ -40,7 +40,8 @@ async fn three_versions(data: &Path, verify: Option<&str>) -> String {
     log
 }
 
-/// Corrupts the backend by changing the key's version from 3 to 9 in every page that contains it.
+/// Corrupts the backend by changing the version of the key `verifiedkey` from 3 to 9 in every page
+/// that contains it.
 fn corrupt_version(db: &Path) {
     let mut bytes = std::fs::read(db).expect("failed to read the file");
     let key = b"\x0a\x0bverifiedkey\x10\x02\x18\x04\x20\x03";

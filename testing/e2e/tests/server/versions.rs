@@ -185,7 +185,8 @@ fn files(data: &Path) -> BTreeMap<PathBuf, (usize, u32)> {
 #[test]
 fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
     let Some(go) = go_etcd("3.5") else { return };
-    // The data is only in the WAL, or mostly in a `.snap` file.
+    // Cover both places where v2 data can be stored: only in the WAL (high `--snapshot-count`), or
+    // mostly in a `.snap` file (low count).
     for snapshot_count in [100_000, 4] {
         let dir = TempDir::new("v2-data");
         let data = dir.join("data");

@@ -210,7 +210,8 @@ fn auth_requests() -> Vec<Vec<u8>> {
         internal_request(|r| {
             r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })
         }),
-        // AuthEnable fails here, because there is no root user.
+        // Applying this `AuthEnable` leaves auth disabled, because the seed requests create no root
+        // user.
         internal_request(|r| r.auth_enable = Some(pb::AuthEnableRequest {})),
         internal_request(|r| r.auth_disable = Some(pb::AuthDisableRequest {})),
     ]

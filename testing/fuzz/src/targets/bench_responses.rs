@@ -10,8 +10,8 @@ use bench::wire::{Deframer, Failure, frame};
 use bytes::Bytes;
 use prost::Message;
 
-/// Fuzzes gRPC deframing. The first input byte selects the chunk size, and the rest is a response
-/// body.
+/// Fuzzes how the benchmark client splits a response body into gRPC messages. The first input byte
+/// sets how many bytes arrive at a time, and the remaining bytes are the body.
 pub const FRAMES: Target = Target {
     name: "bench-frames",
     covers: &[
@@ -53,8 +53,8 @@ pub const FRAMES: Target = Target {
     ..EMPTY
 };
 
-/// Fuzzes the `skim` parsers. They must not panic on any input, and must agree with prost on
-/// messages that prost has decoded and re-encoded.
+/// Fuzzes the benchmark's `skim` parsers, which read selected fields of a response without decoding
+/// all of it. They must never panic, and must agree with prost on messages that prost encoded.
 pub const FIELDS: Target = Target {
     name: "bench-fields",
     covers: &[
@@ -81,8 +81,8 @@ pub const FIELDS: Target = Target {
     ..EMPTY
 };
 
-/// Deframes `body` with `take`, in chunks of `chunk` bytes. Returns the messages and whether the
-/// body ends mid-message.
+/// Feeds `body` to a `Deframer`, `chunk` bytes at a time, and extracts gRPC messages with `take`.
+/// Returns the messages and whether the body ends mid-message.
 fn messages(
     body: &[u8],
     chunk: usize,

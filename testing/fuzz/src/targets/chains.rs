@@ -36,8 +36,9 @@ pub const CHAINS: Target = Target {
             &[ROOT],
             &[CA_LEAF, VERSION_1, ROOT, INTERMEDIATE],
         ];
-        // The second certificate is parsed but not needed. It has name constraints, policies and
-        // every form of alternative name.
+        // Add a seed chain with `extensions.der`, which is parsed although verifying the leaf does
+        // not need it. It exercises the parsers for name constraints, policies and every form of
+        // alternative name.
         let extensions =
             encode_chain(&[ANY_PURPOSE, include_bytes!("../../corpus/chain/extensions.der")]);
         chains.iter().map(|chain| encode_chain(chain)).chain([extensions]).collect()
@@ -56,7 +57,8 @@ fn encode_chain(chain: &[&[u8]]) -> Vec<u8> {
     chain.iter().flat_map(encode).collect()
 }
 
-/// Splits off the next certificate. A length beyond the end of the input is clamped.
+/// Removes and returns the next certificate in `rest`, which is prefixed with a three-byte length.
+/// If that length exceeds the input, returns all remaining bytes.
 fn next_certificate<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let ([a, b, c], tail) = rest.split_first_chunk()?;
     let length = u32::from_be_bytes([0, *a, *b, *c]) as usize;

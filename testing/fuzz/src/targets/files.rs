@@ -187,7 +187,8 @@ pub fn member_wal() -> Vec<Vec<u8>> {
     vec![disk.read(Path::new(SEGMENT), 1 << 20).expect("failed to read the WAL segment")]
 }
 
-/// Recomputes the CRC of each WAL record, up to the first one that cannot be decoded.
+/// Recomputes the CRC of each record in a mutated WAL segment, so that the fuzz input gets past the
+/// checksum check. Stops at the first record that cannot be decoded.
 pub fn fix_wal_checksums(input: &mut Vec<u8>) {
     let (mut out, mut at, mut crc) = (Vec::new(), 0, 0);
     while let Some((record, next)) = record_at(input, at) {

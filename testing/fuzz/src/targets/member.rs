@@ -20,8 +20,8 @@ use store::watch::{Effect, Hub, Input, StreamId};
 
 type RunningMember = (Member<u32>, WalWriter);
 
-/// Ticks and steps the member, and runs the reads and flushes that it requests. Returns the number
-/// of completed calls.
+/// Advances the member to time `now_ms`, and synchronously runs the WAL writes, reads and backend
+/// flushes that it requests. Returns the number of client requests that completed.
 fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String> {
     member.tick(now_ms);
     member.advance_with(log).map_err(|e| e.to_string())?;
@@ -230,8 +230,8 @@ fn watch_corpus() -> Vec<Vec<u8>> {
     vec![Stream { requests }.encode_to_vec(), one.encode_to_vec()]
 }
 
-/// Feeds the input requests to a watch hub, applying a put after each one and running the history
-/// reads that the hub requests.
+/// Feeds the input's watch requests to `Hub`, the store's watch state machine. After each request,
+/// applies a put and runs the history reads that unsynced watchers need.
 fn watches(input: &[u8]) -> bool {
     let Ok(stream) = Stream::decode(input) else { return false };
     let mut store = super::fixtures::store();
@@ -264,8 +264,8 @@ fn watches(input: &[u8]) -> bool {
 }
 
 fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
-    // Each history read triggers at most one more, so a correct hub needs far fewer rounds than
-    // this.
+    // Bound the loop to detect a watch state machine that never stops producing work. Each history
+    // read triggers at most one more, so a correct one needs far fewer iterations.
     for _ in 0..10_000 {
         let batch = std::mem::take(effects);
         if batch.is_empty() {

@@ -105,8 +105,9 @@ fn endpoint_bodies(input: &[u8]) -> bool {
     members.is_some() || hash.is_some() || request.is_some() || clock.is_some()
 }
 
-/// Clamps the big-endian length prefix of the last message to the end of the input. Skips the first
-/// byte, which selects the chunk size.
+/// Repairs a mutated peer message stream by clamping the last message's big-endian length prefix to
+/// the end of the input. Skips the first byte, which only sets how many bytes the decoder is fed at
+/// a time.
 fn fix_lengths(input: &mut [u8]) {
     let mut at = 1;
     while let Some(Ok(length)) = input.get(at..at + 8).map(<[u8; 8]>::try_from) {
@@ -184,7 +185,8 @@ fn raft_types(input: &[u8]) -> bool {
         || is_v2
 }
 
-/// Splits the rest of the input into chunks whose size is given by its first byte.
+/// Splits a fuzz input into slices that simulate separate network reads. The first byte gives the
+/// slice size, and the remaining bytes are the data.
 fn chunks(input: &[u8]) -> impl Iterator<Item = Bytes> {
     let (size, rest) =
         input.split_first().map_or((1, &[][..]), |(size, rest)| (usize::from(*size).max(1), rest));
@@ -256,7 +258,8 @@ fn assert_round_trip(message: &Message) {
     assert_eq!(decoder.next(), Ok(Some(codec::Frame::Message(message.clone()))));
 }
 
-/// Returns a msgapp stream that contains every frame type.
+/// Returns seed inputs for the `msgappv2` peer stream, which carries Raft appends. Each contains
+/// all three frame types: a full message, a link heartbeat and entries only.
 fn peer_append_corpus() -> Vec<Vec<u8>> {
     let mut buffer = BytesMut::new();
     let mut encoder = codec::AppEncoder::default();
@@ -284,8 +287,8 @@ fn peer_appends(input: &[u8]) -> bool {
                     encoder.put(&mut buffer, &message);
                     mirror.push(buffer.freeze());
                     let frame = mirror.next();
-                    // Compare only the entries, because the compact entries-only frame omits the
-                    // other fields.
+                    // Compare only the entries, because `msgappv2` may re-encode the message as a
+                    // compact frame that omits most other fields.
                     assert!(
                         matches!(&frame, Ok(Some(codec::Frame::Message(m))) if m.entries == message.entries)
                     );

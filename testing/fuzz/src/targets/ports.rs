@@ -25,7 +25,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// Buffer size of an in-memory connection, in bytes.
 const PIPE_BYTES: usize = 1 << 20;
-/// Timeout for a whole exchange. The stub members never block, so reaching it indicates a hang.
+/// Timeout for sending one fuzz input and reading the response. The stub member behind the server
+/// never blocks, so reaching the timeout indicates a hang.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the fuzzing client waits after sending its input before it closes its write side.
 const CLOSE_DELAY: Duration = Duration::from_millis(3);
@@ -41,7 +42,8 @@ fn runtime() -> &'static Runtime {
     &RUNTIME
 }
 
-/// The valid corpus inputs, for which the client always waits for a response before closing.
+/// The unmutated seed inputs of a target. They must get a response, so the fuzzing client waits for
+/// one instead of closing after `CLOSE_DELAY`.
 type ValidInputs = LazyLock<BTreeSet<Vec<u8>>>;
 
 /// Sends `bytes` and returns everything received until the server closes the connection. Closes the
@@ -199,8 +201,8 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
     zip.finish().expect("writing to a Vec cannot fail")
 }
 
-/// Decodes gRPC messages and checks that the result does not depend on the chunk size, which the
-/// first input byte selects.
+/// Decodes the input as a gRPC request body and checks that the result is the same whether it
+/// arrives all at once or in slices. The first input byte sets the slice size.
 fn grpc_messages(input: &[u8]) -> bool {
     let (chunk_size, body) = input
         .split_first()
@@ -311,8 +313,8 @@ pub const GATEWAY_JSON: Target = Target {
     ..EMPTY
 };
 
-/// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON
-/// values does not depend on the chunk size.
+/// Checks that JSON requests that the gateway accepts survive a round trip, and that a request
+/// stream splits into the same JSON values whether it arrives byte by byte or all at once.
 fn gateway_json(input: &[u8]) -> bool {
     assert_eq!(
         oxetcd_http::decoders::json_values(input, 1),
@@ -511,7 +513,8 @@ fn grpc_connection(input: &[u8]) -> bool {
         keepalive_min_time: Duration::from_millis(1),
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,
-        // Log every call as slow, because the log message is built from the untrusted request.
+        // Treat every call as slow in order to fuzz the slow-request log, whose message is built
+        // from the untrusted request.
         slow_call: Duration::ZERO,
         election_timeout: Duration::from_secs(1),
     };

@@ -65,14 +65,15 @@ fn command_line(input: &[u8]) -> bool {
         [config::load(&args, &[]), config::load(&[], &env)].map(|invocation| match invocation {
             Invocation::Run(loaded) => {
                 let members = checked_ok(config::initial_members(&loaded.config));
-                // Validation may fail, for example for members on other hosts or for unimplemented
-                // features.
+                // Run validation only to check that it does not panic or return an empty error. An
+                // input that parses counts as accepted even if validation rejects it.
                 checked_ok(config::validate(&loaded.config, &mut Vec::new()));
                 members.is_some()
             }
             _ => false,
         });
-    // Only the command line decides acceptance, because unknown environment variables are ignored.
+    // Report the fuzz input as accepted only if it loaded as a command line (`loaded[0]`). Loading
+    // it as environment variables proves little, because unknown variables are ignored.
     loaded[0]
 }
 
@@ -386,8 +387,9 @@ pub const PROXIES: Target = Target {
         let endpoint = client::naming::Endpoint::parse(input);
         if let Some(endpoint) = &endpoint {
             let reparsed = client::naming::Endpoint::parse(endpoint.encode().as_bytes());
-            // Re-encoding escapes `<` and control characters as six bytes each. A value that then
-            // exceeds the size limit is rejected on write and need not round-trip.
+            // The endpoint need not survive a round trip if its JSON exceeds the size limit,
+            // because it could not be written. That can happen because encoding expands `<` and
+            // control characters to six bytes each.
             let is_long = endpoint.encode().len() > client::naming::VALUE_BYTES_MAX;
             assert!(
                 is_long || reparsed.is_some_and(|reparsed| reparsed.addr == endpoint.addr),

@@ -126,8 +126,8 @@ pub const CSV: Target = Target {
         let Some(parts) = checked_ok(gocompat::split_csv(&String::from_utf8_lossy(input))) else {
             return false;
         };
-        // Skip the round trip for carriage returns, because they are dropped before a newline, as
-        // in Go.
+        // Skip the round-trip check for an empty list and for fields with a carriage return, which
+        // Go's CSV syntax does not always preserve.
         if parts.is_empty() || parts.iter().any(|part| part.contains('\r')) {
             return true;
         }

@@ -90,8 +90,8 @@ pub const CTL_ARGS: Target = Target {
         "\u{e9}",
     ]),
     corpus: || {
-        // None of these contacts a server. Commands that do have their arguments parsed, but then
-        // fail.
+        // Seed inputs must succeed, so they are `etcdctl` commands that need no server. A mutated
+        // command that does need one has its arguments parsed and then fails.
         texts(&[
             "version",
             "help",

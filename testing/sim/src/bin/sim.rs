@@ -156,8 +156,8 @@ fn mutants(_: &Args) -> u64 {
     1
 }
 
-/// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are
-/// not used, because they are tailored to known bugs.
+/// Returns the first seed that detects the mutant (deliberate bug) `name`, and the error it
+/// reports. Only random seeds are tried, because the `SCENARIOS` are tailored to known bugs.
 #[cfg(feature = "mutants")]
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.

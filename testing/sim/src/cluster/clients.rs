@@ -356,7 +356,8 @@ impl World {
         pending: &PendingCall,
         result: &Outcome,
     ) -> Result<bool, String> {
-        // As in Go etcd, the space and duplicate-key checks run before the permission check.
+        // As in Go etcd, the space and duplicate-key checks run before the permission check, so
+        // even an unauthorized caller may get their errors.
         let full =
             (self.plan.quota > 0 || self.disk_may_be_full()) && *result == Err(api::Error::NoSpace);
         let twice = *result == Err(api::Error::DuplicateKey);

@@ -38,8 +38,9 @@ impl World {
         Ok(())
     }
 
-    /// Sends one chunk of a database snapshot. Occasionally moves the remainder to a temporary
-    /// copy, as the server does for slow clients.
+    /// Sends the next part of a database snapshot from member `id` to its client. Occasionally
+    /// copies the unsent bytes to a temporary file and continues from there, as the server does for
+    /// slow clients.
     pub(super) fn send_chunk(&mut self, id: u64) -> Result<(), String> {
         let moves = self.rng.one_in(4);
         let pause = self.rng.below(2_000_000);

@@ -9,11 +9,11 @@ use disk::Crash;
 use member::{Fatal, JobKind};
 use std::path::Path;
 
-/// Controls crashes during startup: with disk faults enabled, only one start in N has no crash
-/// armed.
+/// With `Fault::BadDisk` enabled, only one member start in this many is fault-free. In the other
+/// starts, the disk is set to crash within its first few dozen operations.
 const CLEAN_BOOT_ONE_IN: u64 = 3;
-/// Upper bound on the disk operations that a pending backend job performs before a crash. Most jobs
-/// need fewer to finish.
+/// When a member crashes, its pending backend job first performs a random number of disk operations
+/// below this bound. Most jobs need fewer, so the crash can hit any stage of the job.
 const JOB_OPERATIONS: u64 = 20;
 /// Path of a member's backend database file.
 pub const DATABASE: &str = "/data/member/snap/db";
@@ -329,8 +329,9 @@ impl World {
         node.disk.inject(disk::Fault::Heal);
         self.report.stranded_wals += u64::from(durability::check_wal(&node.disk).is_err());
         let mut stored = 0;
-        // Skip corrupted members: if the latest meta page is damaged, the backend falls back to the
-        // previous commit.
+        // Skip the file checks for members with injected corruption: if the latest meta page is
+        // damaged, the backend falls back to the previous commit, so its consistent index may
+        // decrease.
         if !node.corrupted {
             let recorded = files::check_go_compatible(&node.disk.shared())
                 .map_err(|e| format!("{id:x}: {e}"))?;
@@ -401,8 +402,8 @@ impl World {
         self.record_applied(id, 1)?;
         let (applied, flushed_index) = (self.visible(id)?, self.nodes[&id].flushed_index);
         self.report.restart_index_checks += u64::from(flushed_index > 0);
-        // Skip corrupted members: if the latest meta page is damaged, the backend falls back to the
-        // previous commit.
+        // The consistent index may decrease on a member with injected corruption: if the latest
+        // meta page is damaged, the backend falls back to the previous commit.
         if !self.nodes[&id].corrupted {
             index::check_order(flushed_index, applied.index())
                 .map_err(|e| format!("{id:x} after restart: {e}"))?;

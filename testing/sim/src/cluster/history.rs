@@ -64,13 +64,13 @@ pub struct History {
     models: Vec<Rc<Model>>,
     /// IDs of applied requests, used to detect a request that is applied twice.
     ids: BTreeSet<u64>,
-    /// Number of requests with each tag that may still be applied: those sent, minus those applied
-    /// or reported as not proposed.
+    /// For each `Tag` (a put value or lease ID that identifies a request), the number of requests
+    /// that may still be applied: those sent, minus those applied or reported as not proposed.
     outstanding: BTreeMap<Tag, u64>,
     /// Revisions for which a client has requested a compaction.
     compactions: BTreeSet<i64>,
-    /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach
-    /// it.
+    /// The member list, cluster version and downgrade status at each log index, as text from the
+    /// first member to reach that index. All other members must report the same text.
     fingerprints: BTreeMap<u64, String>,
     /// Index of the latest membership change.
     last_conf_change: u64,
@@ -239,8 +239,9 @@ impl History {
         self.resolve(op)
     }
 
-    /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen
-    /// lease IDs, are ignored.
+    /// Records that `op` was applied or refused, by decrementing the `outstanding` count of each
+    /// put value or lease ID in it. Fails if a count is already 0. Server-chosen lease IDs have no
+    /// count and are ignored.
     fn resolve(&mut self, op: &Op) -> Result<(), String> {
         for tag in tags(op) {
             match self.outstanding.get_mut(&tag) {
@@ -267,7 +268,8 @@ impl History {
         states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
     }
 
-    /// Checks that members agree on the `fingerprint` of their unmodeled state at `index`.
+    /// Checks that all members report the same `fingerprint` at `index`: a text form of their
+    /// member list, cluster version and downgrade status.
     ///
     /// # Errors
     /// Fails if a different fingerprint was reported earlier.

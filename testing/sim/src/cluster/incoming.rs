@@ -10,15 +10,19 @@ use disk::SimDisk;
 use member::incoming::{IncomingSnapshot, SnapshotReceiver, SyncedSnapshot};
 use std::io;
 
-/// Bytes between syncs. Some simulated databases are larger than this, and some are smaller.
+/// Number of bytes of an incoming database snapshot to write between syncs. Some simulated
+/// databases are larger than this and some are smaller, so both cases are tested.
 const SYNC_BYTES: u64 = 128 << 10;
-/// Number of chunks in which a database arrives.
+/// Number of writes in which a follower receives a database snapshot.
 const CHUNKS: usize = 3;
-/// Maximum time between two steps of a transfer, in microseconds.
+/// Maximum delay between two steps (create, write, sync, commit) of receiving a database snapshot,
+/// in microseconds.
 const STEP_US: u64 = 10_000;
-/// In runs with power losses, one step in N ends in a crash.
+/// In runs with power losses, the receiver crashes in one out of this many steps of a database
+/// snapshot transfer.
 const CRASH_ONE_IN: u64 = 40;
-/// One database in N is ahead of its raft snapshot, as if a Go etcd leader had sent it.
+/// One database snapshot in this many has a consistent index higher than the index in its
+/// `MsgSnap`, as if a Go etcd leader had sent it.
 const AHEAD_ONE_IN: u64 = 16;
 
 /// Creates the snapshot receiver of a process that runs on `disk`.
@@ -87,7 +91,8 @@ impl World {
         self.advance_transfer(id, self.nodes[&id].incarnation, Box::new(transfer))
     }
 
-    /// Runs the next step of a transfer, and reports the outcome to the sender after the last.
+    /// Runs the next step of receiving a database snapshot on member `id`. Reports the outcome to
+    /// the sender once the transfer completes or fails.
     pub(super) fn advance_transfer(
         &mut self,
         id: u64,

@@ -12,7 +12,8 @@ use member::Request;
 use std::collections::BTreeMap;
 
 const SECOND_US: u64 = 1_000_000;
-/// Maximum lease TTL, in seconds, in plans where only some leases expire during the run.
+/// The maximum lease TTL, in seconds, of runs with medium-length leases, only some of which expire
+/// before the run ends.
 const MINUTE_S: u64 = 60;
 /// TTL of the leases granted by liveness probes, in seconds.
 const PROBE_TTL_S: i64 = 5000;
@@ -29,10 +30,11 @@ const FAULT_PHASE_US: u64 = 120 * SECOND_US;
 /// phase.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
-    /// Number of completed rounds. The first grants leases; the second renews a lease, writes and
-    /// reads; the third puts a key.
+    /// Number of completed rounds of probe requests. Round one grants leases; round two renews a
+    /// lease, writes and reads; round three puts a key.
     round: usize,
-    /// Total counts of writes, reads and renewals at which the current round is complete.
+    /// Values that the run's counters of acknowledged writes, reads and lease renewals must reach
+    /// for the current probe round to be complete.
     wanted: Option<[u64; 3]>,
 }
 

@@ -71,7 +71,7 @@ pub struct Report {
     /// Number of responses from the small-read fast path and from RangeStream that were compared
     /// with the normal read path.
     pub alternate_responses: u64,
-    /// Number of lists that joined an identical queued list.
+    /// Number of range reads that shared the result of an identical read that was already queued.
     pub shared_lists: u64,
     pub member_lists: u64,
     /// Number of reads that completed after their member had published a newer state.
@@ -87,13 +87,15 @@ pub struct Report {
     pub quorum_checks: u64,
     /// Number of HashKV results checked against the model.
     pub hashes: u64,
-    /// Number of peers in corruption checks that use an altered hash.
+    /// Number of peers compared in corruption checks in which the simulator falsifies one peer's KV
+    /// hash.
     pub hash_comparisons: u64,
     /// Number of corruption checks run against a member whose database file was really modified.
     pub corrupted_db_checks: u64,
     /// Number of leases that expired during the liveness phase.
     pub lease_expiry_checks: u64,
-    /// Number of published states checked, including membership and `ConfState`.
+    /// Number of applied member states compared with the model, including their membership and
+    /// `ConfState`.
     pub states: u64,
     /// Number of restarts after which the consistent index was checked.
     pub restart_index_checks: u64,
@@ -107,14 +109,15 @@ pub struct Report {
     pub confirmed_reads: u64,
     /// Number of linearizable reads checked for staleness.
     pub linearizable_reads: u64,
-    /// Number of linearizable reads that an idle single member served without going through the
-    /// core.
+    /// Number of linearizable reads that an idle single-member cluster served directly from its
+    /// applied state, without a `ReadIndex` request.
     pub idle_reads: u64,
     /// Leaders that removed themselves from a cluster of two voters.
     pub leaders_removed_from_pairs: u64,
     /// Number of watch progress notifications received.
     pub progress_notifications: u64,
-    /// Number of times events filled the last slot of a watch outbox.
+    /// Number of times events filled a watch stream's outbox, its bounded queue of unsent
+    /// responses.
     pub full_outboxes: u64,
     /// Number of messages delivered to the wrong member.
     pub misdelivered: u64,
@@ -141,13 +144,13 @@ pub struct Report {
     pub crashes_before_apply: u64,
     pub crashes_before_sync: u64,
     pub crashes_in_compaction: u64,
-    /// Number of steps that ended with an entry partially applied.
+    /// Number of member event loop steps that ended with a raft entry only partially applied.
     pub partial_applies: u64,
     /// Number of crashes during a compaction while the latest revision contained a deletion.
     pub crashes_compacting_deletes: u64,
     pub crashes_with_alarm: u64,
-    /// Number of power losses after a member had restarted from a backend commit that its killed
-    /// predecessor had written but not confirmed as durable.
+    /// Number of power losses that hit a member running on a possibly unsynced backend commit: its
+    /// previous process wrote the commit, but was killed before confirming that it was durable.
     pub crashes_after_unconfirmed_flush: u64,
     /// Number of leaders that were replaced while paused, and stayed paused for longer than the
     /// shortest lease TTL.

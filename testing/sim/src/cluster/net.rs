@@ -23,9 +23,11 @@ pub struct Net {
     /// The pair of members whose latency is multiplied by `slow_link`.
     slow: Option<(u64, u64)>,
     slow_link: u64,
-    /// Number of messages lost per thousand. `duplicated` and `late` use the same unit.
+    /// Number of messages lost per thousand.
     lost: u64,
+    /// Number of messages duplicated per thousand.
     duplicated: u64,
+    /// Number of messages per thousand that get an extra delay of up to `LATE_US`.
     late: u64,
     reorder: bool,
     pub stats: NetStats,
@@ -68,7 +70,8 @@ impl Net {
         }
     }
 
-    /// Makes the link between members `a` and `b` the slow link.
+    /// Multiplies the latency between members `a` and `b` by `slow_link`. Only one pair of members
+    /// is slow at a time.
     pub fn slow_down(&mut self, a: u64, b: u64) {
         self.slow = Some((a, b));
     }

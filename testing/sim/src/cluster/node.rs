@@ -66,7 +66,8 @@ pub struct Process {
     pub member: Member<Responder>,
     pub wal: WalWriter,
     pub inbox: VecDeque<Input>,
-    /// Whether a step is in progress.
+    /// Whether a `Member::step` is in progress in simulated time, so that its effects are not
+    /// visible yet.
     pub busy: bool,
     /// Tasks waiting for the WAL writer to become idle.
     pub queued: Vec<WalTask>,
@@ -81,9 +82,9 @@ pub struct Process {
     pub db_snapshots: Vec<DbSnapshotTransfer>,
     pub readers: Readers,
     pub receiver: member::incoming::SnapshotReceiver,
-    /// The newest published state.
+    /// The latest applied state that the member has made visible to readers.
     pub visible: Arc<Applied>,
-    /// Time of the core's next scheduled step.
+    /// Simulation time at which `Member::step` is next scheduled to run, in microseconds.
     pub wake_us: Option<u64>,
     pub started_us: u64,
 }
@@ -118,7 +119,7 @@ pub struct Node {
     pub snapshot_index: u64,
     /// Index up to which applied entries are durable in the backend.
     pub flushed_index: u64,
-    /// The value that `flushed_index` will have when the current job completes.
+    /// The value that `flushed_index` will have when the running backend job completes.
     pub flushing_index: u64,
     /// The consistent index that the latest process found in the backend at startup and relied on.
     pub startup_index: u64,

@@ -36,7 +36,8 @@ impl World {
         let at = ids[self.rng.below(ids.len() as u64) as usize];
         let members = &self.members.1;
         let learner = members.iter().find(|m| m.is_learner).map(|m| m.id);
-        // A cluster that may shrink to one voter is kept small, so that it often does.
+        // Limit a cluster that may shrink to one voter to two members, so that removals often leave
+        // a single voter.
         let members_max = if self.plan.shrink_to_one { 2 } else { MEMBERS_MAX };
         let request = match (self.rng.below(3), learner) {
             (0, Some(id)) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
@@ -100,8 +101,8 @@ impl World {
             );
         }
         self.reconcile()?;
-        // The chosen member was itself removed and has just been stopped. The next attempt picks
-        // another.
+        // Member `at`, chosen to receive the request, may have been removed and just stopped by
+        // `reconcile`. The next attempt then picks another member.
         if self.visible(at).is_err() {
             return Ok(());
         }
@@ -166,8 +167,8 @@ impl World {
         }
     }
 
-    /// A member has applied its own removal. As in the server, it keeps serving clients and peers
-    /// until it exits.
+    /// Schedules the exit of member `id`, which has applied its own removal. As in the server, it
+    /// keeps serving clients and peers until then.
     pub(super) fn begin_exit(&mut self, id: u64) {
         if self.exiting.insert(id) {
             let voters = self.members.1.iter().filter(|m| !m.is_learner).count();

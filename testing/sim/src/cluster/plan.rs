@@ -69,9 +69,9 @@ pub struct Plan {
     pub requests: u64,
     /// Whether the operator adds, promotes and removes members.
     pub reconfigure: bool,
-    /// A cluster of two voters may lose one of them. That is safe only without faults and message
-    /// loss: the remaining voter needs the removed one's vote until it learns that the removal is
-    /// committed.
+    /// Whether the operator may remove a voter from a cluster of two. That is safe only without
+    /// faults and message loss: the remaining voter needs the removed one's vote until it learns
+    /// that the removal is committed.
     pub shrink_to_one: bool,
     pub move_leader: bool,
     /// Percentage of client requests that are defragmentations.
@@ -102,7 +102,8 @@ pub struct Plan {
     /// Maximum delay before a flush or other backend job starts.
     pub job_delay_us: u64,
     pub compaction_batch: usize,
-    /// Maximum number of keys that a request deletes in one step.
+    /// Maximum number of keys that a request deletes in one apply step. Larger deletions are spread
+    /// over several steps.
     pub keys_per_step: usize,
     /// Retention period for auto-compaction, in milliseconds. 0 disables it.
     pub auto_compaction_ms: u64,
@@ -168,8 +169,8 @@ impl Plan {
             sync_us: [(50, 300), (200, 3_000), (1_000, 60_000)][rng.below(3) as usize],
             drift_ppm: if rng.one_in(2) { rng.below(20_000) } else { 0 },
             pre_vote: !rng.one_in(4),
-            // Keep lease checkpoints infrequent, so that all members are sometimes at the same
-            // index.
+            // Keep lease checkpoints infrequent, because each adds a raft entry and the convergence
+            // check needs a moment when all members are at the same index.
             lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + extra_rng.below(20_000)),
             streams: rng.below(4),
             ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
@@ -219,8 +220,8 @@ impl Plan {
         plan.slow_link = if extra_rng.one_in(4) { 10 } else { 1 };
         plan.auto_compaction_ms =
             if extra_rng.one_in(4) { 1000 + extra_rng.below(9000) } else { 0 };
-        // As in Go etcd, an auto-compaction rejected by the CORRUPT alarm is retried forever, so
-        // the cluster would never become idle.
+        // Never combine the CORRUPT alarm with auto-compaction. As in Go etcd, a compaction that
+        // the alarm rejects is retried forever, so the cluster would never become idle.
         plan.corrupt = extra_rng.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
         plan.late = if extra_rng.one_in(2) && plan.reorder { 1 + extra_rng.below(20) } else { 0 };
         if extra_rng.one_in(4) {
@@ -244,8 +245,8 @@ impl Plan {
         (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
         self.faults.clear();
         (self.lost, self.late, self.slow_link) = (0, 0, 1);
-        // Members refuse reconfiguration during their first five seconds, so the clients must last
-        // longer than that.
+        // Space out the requests so that the workload outlasts the first five seconds, during which
+        // members refuse membership changes.
         self.request_every_us = 40_000;
     }
 }

@@ -13,14 +13,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
 
-/// One read in N is delayed.
+/// One read in this many pauses after pinning its state, so that the member can change in the
+/// meantime.
 const SLOW_ONE_IN: u64 = 8;
 /// Maximum delay of a slow read, in microseconds.
 const SLOW_US: u64 = 2_000_000;
-/// One random list in N waits for a reader. The others start at once, because waiting would hide
-/// reads that were released too early.
+/// One random list (multi-key range read) in this many is queued as if all reader threads were
+/// busy. Most start at once, because a delay would hide the staleness of a linearizable read that
+/// the member allowed to run too early.
 const QUEUED_ONE_IN: u64 = 8;
-/// Maximum time that a list waits for a reader, in microseconds.
+/// Maximum time that a queued range read waits for a reader thread, in microseconds.
 const QUEUED_US: u64 = 100_000;
 
 /// RangeStream chunk size, small enough that the larger test values exceed it.
@@ -32,7 +34,8 @@ type Waiter = ((u64, PendingCall), Principal);
 /// The unfinished reads of one member.
 pub struct Readers {
     coalescer: RangeCoalescer<Waiter>,
-    /// Reads by the ID of their first call.
+    /// Queued and running reads, by call ID. A read shared by identical calls uses the ID of the
+    /// first call.
     reads: BTreeMap<u64, Read>,
 }
 
@@ -54,13 +57,15 @@ struct RunningRead {
     state: Arc<Applied>,
 }
 
-/// Returns the list that many clients request throughout a run. It always waits for a reader.
+/// Returns a range request over all keys that many clients send throughout a run. It is always
+/// queued for a reader thread, so that identical requests can share one read.
 fn popular_list() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 5, ..Default::default() }
 }
 
 impl World {
-    /// Sends the same list from several clients at once, each with its own credentials.
+    /// Sends the same range request to member `id` from several clients at once, each with its own
+    /// credentials, to exercise read coalescing.
     pub(super) fn send_identical_lists(&mut self, id: u64) -> Result<(), String> {
         for _ in 0..2 + self.rng.below(2) {
             let (principal, kind) =
@@ -216,7 +221,7 @@ fn run_read_paths(
     let primary = read::run(state, request.clone(), &|_| true)?;
     let quick = read::try_inline(state, request).transpose()?;
     let streamed = match request {
-        // RangeStream rejects other sort orders and revision filters.
+        // RangeStream supports only the default or ascending key order, and no revision filters.
         Request::Range(r)
             if (r.sort_order == 0 || (r.sort_order, r.sort_target) == (1, 0))
                 && !is_filtered(r) =>

@@ -11,7 +11,7 @@ use crate::rng::Rng;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// Number of run seeds to try for each simplification.
+/// Number of random seeds with which a simplified plan is run to see whether it still fails.
 const SEEDS_PER_CANDIDATE: u64 = 4;
 
 /// A change to a generated plan: either a simplification or a scenario's settings.

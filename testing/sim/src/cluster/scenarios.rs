@@ -70,8 +70,8 @@ pub const SCENARIOS: &[Scenario] = &[
         configure: |plan| {
             with_faults(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
-            // With slow syncs, peers often persist an entry first, so it is committed before this
-            // member can apply it.
+            // With slow WAL syncs, a member's peers often persist an entry before it does, which
+            // leaves the entry committed but not yet applied on that member.
             plan.sync_us = (1_000, 60_000);
         },
         trigger_count: |report| report.crashes_before_apply,

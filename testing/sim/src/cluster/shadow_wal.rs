@@ -12,8 +12,9 @@ pub struct ShadowWal {
     last: u64,
     /// Last index that must survive any crash.
     synced: u64,
-    /// The latest `(term, vote)` written. `synced_ballot` is the latest durable one.
+    /// The latest `(term, vote)` written to the WAL, whether or not it has been synced.
     ballot: (u64, u64),
+    /// The latest `(term, vote)` that is durable in the WAL.
     synced_ballot: (u64, u64),
 }
 

@@ -31,9 +31,11 @@ use store::Applied;
 /// ignored if that process has exited.
 #[derive(Debug)]
 pub enum Event {
-    /// The member's core runs a step to handle its inputs.
+    /// The member handles its queued inputs and runs `Member::step`. The fields are the member ID
+    /// and the process incarnation.
     Wake(u64, u64),
-    /// A step ends, and its effects become visible.
+    /// A `Member::step` ends in simulated time, and its messages, WAL tasks and responses are
+    /// released.
     StepDone(u64, u64, Box<Effects>),
     /// The WAL writer completes a sync.
     Synced(u64, u64),
@@ -78,7 +80,8 @@ pub enum Packet {
     DbSnapshot(Message, Vec<u8>),
     /// A forwarded request that only the leader can serve.
     Request(Responder, Request),
-    /// A notification from the member's own transport, for the given incarnation (0 for any).
+    /// An input from the member's own transport, such as an unreachable peer. It is dropped unless
+    /// the first field is the incarnation (start count) of the running process, or 0.
     Local(u64, Input),
 }
 
@@ -105,7 +108,7 @@ pub struct World {
     pub(super) retired: BTreeSet<u64>,
     /// Members that have applied their own removal. They run until their [`Event::Exit`].
     pub(super) exiting: BTreeSet<u64>,
-    /// The highest published index and the member list at that index.
+    /// The highest applied index that any member has published, and the member list at that index.
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
@@ -419,7 +422,8 @@ impl World {
             self.nodes.values().filter(is_paused_leader).count() as u64;
         let raft =
             self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
-        // Ignore the last entry, which the new leader has just appended.
+        // Count leaders elected with uncommitted entries from earlier terms. The `+ 1` excludes the
+        // entry that the new leader has just appended.
         self.report.elected_with_uncommitted +=
             u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
     }
@@ -617,7 +621,8 @@ impl World {
                 responder: Responder::Forwarded { from, incarnation, id: call },
                 result,
             } => {
-                // The peer protocol reports these errors as a failure to reach a leader.
+                // The peer protocol reports errors with an unknown outcome, such as timeouts, as a
+                // failure to reach the leader (`None`).
                 let result =
                     Some(result).filter(|result| !result.as_ref().is_err_and(is_ambiguous));
                 self.send_once(
@@ -740,8 +745,8 @@ impl World {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }
         process.job_kind = Some(kind);
-        // An install that starts right after a defragmentation was either waiting for it or arrived
-        // as it completed.
+        // Count a database snapshot install that starts right after a defragmentation ends, because
+        // it probably had to wait for that defragmentation.
         let waited = |(kind, at_us)| kind == JobKind::Defragment && now_us - at_us < MAX_STEP_US;
         if kind == JobKind::Install && node.last_job.is_some_and(waited) {
             self.report.installed_after_defragmenting += 1;

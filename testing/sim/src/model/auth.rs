@@ -225,7 +225,8 @@ impl Model {
         }
         let auth_info = self.auth.auth_info(principal)?;
         match request {
-            // Hash requests are authorized only at admission.
+            // Hash requests are authorized only when the member receives them (see
+            // `check_admission`).
             Request::Hash(_) | Request::HashKv(_) => return Ok(()),
             Request::Range(r) => self.auth.check(&auth_info, &r.key, &r.range_end, Access::Read)?,
             Request::Txn(r) => self.check_txn(&auth_info, r)?,
@@ -450,7 +451,8 @@ impl Model {
             }
             other => unreachable!("{other:?} is not an auth request"),
         };
-        // Other requests advance the auth revision only if they changed something.
+        // Auth requests that did not return early above advance the auth revision only if they
+        // changed the auth state.
         auth.revision += u64::from(*auth != *before);
         Ok(response)
     }

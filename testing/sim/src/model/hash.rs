@@ -12,7 +12,8 @@ impl Model {
         let mut hash = crc32c_update(0, b"key");
         let records = || self.records.iter().filter(|r| r.main <= revision);
         // Equivalent of Go etcd's `index.Keep(revision)`: the latest revision of every key that
-        // existed then. An empty set is ignored.
+        // existed then. Records up to the compact revision are hashed only if they are in this set,
+        // or if the set is empty.
         let newest: BTreeSet<_> = self.newest_at(revision).into_values().collect();
         let lived = records().filter(|r| r.kv.is_some()).map(|r| (r.main, r.sub));
         let keep: BTreeSet<_> = lived.filter(|at| newest.contains(at)).collect();

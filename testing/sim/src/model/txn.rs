@@ -41,7 +41,8 @@ impl<'r> WriteSet<'r> {
             requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None })
         {
             let (then, other) = (WriteSet::from_ops(&r.success)?, WriteSet::from_ops(&r.failure)?);
-            // Only one branch runs, so both may put the same key.
+            // Only one branch of a nested transaction runs, so a key that both branches put is not
+            // a duplicate.
             let only_there = other.puts.iter().filter(|key| !then.puts.contains(key));
             then.puts.iter().chain(only_there).try_for_each(|key| all.put(key))?;
             all.deletes.extend(then.deletes.iter().chain(&other.deletes));
@@ -92,7 +93,8 @@ impl Model {
         path
     }
 
-    /// Validates the operations on the chosen path. `deleted` collects the deletes seen so far.
+    /// Validates the operations in the transaction branches that `path` selects. `deleted` collects
+    /// the deletes seen so far.
     ///
     /// A put with `ignore_value` or `ignore_lease` fails the whole transaction if an earlier
     /// operation deleted its key. Go etcd panics on every member in that case.
@@ -236,7 +238,8 @@ pub fn normalize(response: &mut member::Response) {
         member::Response::RoleDelete(r) => keep(&mut r.header),
         member::Response::RoleGrantPermission(r) => keep(&mut r.header),
         member::Response::RoleRevokePermission(r) => keep(&mut r.header),
-        // The fields depend on when the response was built, which the model does not know.
+        // Clear a downgrade response, because its header and version depend on when it was built,
+        // which the model does not know.
         member::Response::Downgrade(r) => *r = pb::DowngradeResponse::default(),
         member::Response::TokenAssigned { response, .. } => keep(&mut response.header),
         member::Response::Txn(r) => {

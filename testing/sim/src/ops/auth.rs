@@ -12,8 +12,8 @@ use std::sync::Arc;
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 4] = ["root", "low", "high", "some"];
 
-/// Valid permission ranges. Each start key has one end, because Go etcd's behavior with several
-/// depends on its sort algorithm.
+/// Valid `(key, range_end)` pairs for role permissions. Start keys are unique, because Go etcd's
+/// handling of permissions that share a start key depends on its sort algorithm.
 const RANGES: [(&str, &str); 9] = [
     ("\0", "\0"),
     ("k00", "k04"),

@@ -9,7 +9,8 @@ use member::{Fatal, Response};
 use std::sync::Arc;
 use store::Applied;
 
-/// Maximum number of pinned states. Beyond it, the oldest is released.
+/// Maximum number of past member states held open to simulate slow readers. Beyond it, the oldest
+/// is released.
 const PINS_MAX: usize = 3;
 
 /// A database snapshot that is being streamed to a client.
@@ -52,7 +53,8 @@ impl World {
 
     pub(super) fn pin(&mut self) -> Result<(), String> {
         let applied = self.member.as_ref().ok_or("the member is not running")?.applied().clone();
-        // The state and the model match, because neither includes unapplied proposals.
+        // The member's applied state matches `self.model` here, because neither includes proposals
+        // that are not yet applied.
         self.pins.push(Pin { applied, model: self.model.clone() });
         if self.pins.len() > PINS_MAX {
             self.pins.remove(0);

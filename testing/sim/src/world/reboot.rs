@@ -61,7 +61,7 @@ impl World {
         };
         for attempt in 0.. {
             if self.crash_at == Some(self.disk.operations()) {
-                // The sweep's scheduled crash has just occurred.
+                // The crash scheduled by `crash_at` has just occurred, so do not schedule it again.
                 self.crash_at = None;
             }
             self.disk.reboot(crash);
@@ -86,8 +86,8 @@ impl World {
         self.on_started()
     }
 
-    /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was
-    /// scheduled.
+    /// Makes the disk crash at operation number `crash_at`, unless that operation has passed.
+    /// Returns whether a crash is now pending.
     pub(super) fn arm_sweep(&mut self) -> bool {
         let left = self.crash_at.and_then(|at| at.checked_sub(self.disk.operations()));
         match left {
@@ -115,7 +115,8 @@ impl World {
         let first = (self.model.revision + 1).max(applied.compact_revision() + 1);
         let changes = match applied.changes_since(first) {
             Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
-            // The disk crashed again.
+            // Reading the recovered changes fails if another injected crash has hit the disk since
+            // startup.
             Err(e) => return self.on_fatal_error(&member::Fatal::Io(e.to_string())),
         };
         let observed = Observation {

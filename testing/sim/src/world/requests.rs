@@ -148,8 +148,8 @@ impl World {
         self.step_member()
     }
 
-    /// Runs a read and checks it against the latest model state. No newer state is published, and
-    /// any older one would be stale.
+    /// Runs a read and checks it against the current model. That is the only valid result: the
+    /// member has applied nothing newer, and an older state would be a stale read.
     pub(super) fn check_read(&mut self, call_id: u64, request: Request) -> Result<(), String> {
         let Some(Call::Read { .. }) = self.calls.remove(&call_id) else {
             return Err(format!("read for unknown request {call_id}"));
@@ -193,8 +193,8 @@ impl World {
             {
                 Ok(())
             }
-            // Like a linearizable read, the response may reflect the state at request time or a
-            // newer one.
+            // Like a linearizable read, a LeaseTimeToLive response may reflect the state at request
+            // time or a newer one.
             (
                 Call::TimeToLive { id, keys, before, left, sent_ms },
                 Ok(Response::LeaseTimeToLive(r)),

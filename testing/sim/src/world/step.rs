@@ -47,8 +47,9 @@ impl World {
         let before = self.model.lease_ids();
         self.model = match verify::find_execution(&self.model, &pending, &observed) {
             Ok((model, _)) => model,
-            // The state is unreadable. Keep the responses and check them against the state
-            // recovered after the restart.
+            // The member's state cannot be read because the disk crashed. Keep the pending
+            // operations and their responses, to check them against the state recovered after the
+            // restart.
             Err(e) if self.disk.crashed() => {
                 self.pending = pending.into();
                 return self.on_fatal_error(&Fatal::Io(e));

@@ -9,37 +9,43 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes
 /// for little gain.
 const VOTERS_MAX: usize = 7;
-/// Fractions of the backend quota at which the database size is a warning, and critical.
+/// Fraction of the backend quota at which the database size is reported as a warning.
 const QUOTA_WARNING: f64 = 0.8;
+/// Fraction of the backend quota at which the database size is reported as critical.
 const QUOTA_CRITICAL: f64 = 0.95;
 /// A defrag is suggested when free space is at least this fraction of the file and at least
 /// `FREE_BYTES_MIN`.
 const FREE_SHARE: f64 = 0.5;
 const FREE_BYTES_MIN: i64 = 100 << 20;
-/// Remaining certificate lifetimes, in days, below which the finding is a warning, and critical.
+/// A server certificate that expires in fewer than this many days is reported as a warning.
 const DAYS_WARNING: i64 = 30;
+/// A server certificate that expires in fewer than this many days is reported as critical.
 const DAYS_CRITICAL: i64 = 3;
 /// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or
 /// leases.
 const CLOCK_SKEW_MAX_S: f64 = 1.0;
-/// Tolerated lag, in entries or revisions. Some lag is expected, because members are not sampled at
-/// the same instant.
+/// Number of Raft entries or revisions by which a member may lag before it gets a warning. Some lag
+/// is expected, because members are not sampled at the same instant.
 const LAG_MAX: u64 = 1000;
-/// Numbers of revisions at which a cluster that was never compacted gets a note, and a warning.
+/// Number of revisions at which a history that was never compacted is reported with severity
+/// `Note`.
 const HISTORY_NOTE: i64 = 1000;
+/// Number of revisions at which a history that was never compacted is reported as a warning.
 const HISTORY_WARNING: i64 = 100_000;
-/// Number of revisions since the last compaction that triggers a note. Most clusters write fewer
-/// between periodic compactions.
+/// Number of revisions since the last compaction at which the history is reported with severity
+/// `Note`. Most clusters write fewer revisions between periodic compactions.
 const HISTORY_SINCE: i64 = 100_000;
-/// p99 latency limits that etcd recommends for WAL fsyncs and backend commits, in seconds.
+/// Highest p99 latency that etcd recommends for WAL fsyncs, in seconds.
 const WAL_FSYNC_S: f64 = 0.010;
+/// Highest p99 latency that etcd recommends for backend commits, in seconds.
 const BACKEND_COMMIT_S: f64 = 0.025;
 /// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
 
 /// Runs all checks and returns the findings, ordered by severity and then by member.
 pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
-    // The other checks assume one cluster, and would advise discarding one side's data.
+    // Report a split brain alone. The remaining checks assume a single cluster, so they would
+    // advise discarding the data of one side of the split.
     if let Some(finding) = split_brain(diagnostics) {
         return vec![finding];
     }
@@ -122,8 +128,8 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     members.into_iter().map(Member::display_name).collect::<Vec<_>>().join(", ")
 }
 
-/// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the
-/// most data.
+/// Remedy for a lost quorum. It does not say which surviving member to recover from, because only
+/// the members' WALs show which has the most data.
 const QUORUM_REMEDY: &str = "start the members that are down; only if they are permanently lost, \
                              stop all remaining members and pass all their data directories to \
                              etcdutl recover, which picks the newest";
@@ -154,8 +160,9 @@ fn split_brain(diagnostics: &Diagnostics) -> Option<Finding> {
     Some(cluster_finding(Critical, "split-brain", problem, remedy))
 }
 
-/// Finds members that have applied the same log entries and yet have different revisions. Hashes
-/// miss this, because they are taken at the lowest revision.
+/// Finds members that have applied the same Raft entries and yet have different revisions.
+/// Comparing `HashKV` results misses this, because all members hash only up to the lowest revision
+/// among them.
 fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let mut by_index: BTreeMap<u64, BTreeMap<i64, Vec<&Member>>> = BTreeMap::new();
     for (member, state) in
@@ -234,8 +241,9 @@ fn is_leaderless_by_metrics(member: &Member) -> bool {
     member.state.is_err() && has_leader() == Some(0.0)
 }
 
-/// Checks for a quorum and a leader. Voters that are unreachable from this host may still reach
-/// each other.
+/// Checks that the cluster has a quorum and a leader. Unreachable voters do not count as a lost
+/// quorum if the Alarm RPC, which needs consensus, succeeded, because they may be unreachable only
+/// from this host.
 fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     let (all, up) = (
         voters(diagnostics).count(),
@@ -243,7 +251,8 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     );
     let current =
         || states(diagnostics).filter(|(member, _)| member.is_listed || !diagnostics.is_listed);
-    // A learner never campaigns, so it still names its last leader when that leader is gone.
+    // Ignore the leader that a learner reports. A learner never campaigns, so it still names its
+    // last leader when that leader is gone.
     let leaders: BTreeSet<u64> = current()
         .filter(|(member, _)| !member.is_learner)
         .map(|(_, state)| state.leader)
@@ -372,7 +381,7 @@ fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
         ));
         return;
     }
-    // Hints have the form `cause; remedy`.
+    // Split the failure text, which `hints::explain` formats as `cause; remedy`.
     let (problem, remedy) = reason.split_once("; ").unwrap_or((reason, "check the member's log"));
     findings.push(member.finding(
         Critical,
@@ -585,8 +594,8 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     if clusters(diagnostics).len() > 1 {
         return;
     }
-    // A hash covers the revisions after the compact revision, so only hashes with equal ones are
-    // comparable.
+    // Group the hashes by compact revision. A hash covers only the revisions after the last
+    // compaction, so hashes from different groups are not comparable.
     let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
     for (member, hash) in
         diagnostics.members.iter().filter_map(|member| Some((member, member.hash?)))
@@ -986,7 +995,8 @@ mod tests {
         assert_eq!(with(999, -1), []);
         assert_eq!(with(1000, -1), one(Note, "compaction", ""));
         assert_eq!(with(100_000, 0), one(Warning, "compaction", ""));
-        // A compaction long ago does not suppress the finding.
+        // A cluster last compacted at revision 5 is still reported, once it retains `HISTORY_SINCE`
+        // revisions.
         assert_eq!(with(100_004, 5), []);
         assert_eq!(with(100_005, 5), one(Note, "compaction", ""));
         assert_eq!(with(9_100_005, 9_000_006), []);

@@ -17,8 +17,8 @@ const OBSERVATIONS_MIN: f64 = 20.0;
 /// Maximum number of endpoints to query. A cluster normally has at most seven members, with one or
 /// two addresses each.
 const ENDPOINTS_MAX: usize = 64;
-/// Slowest hashing that the doctor waits for by default, in bytes per second: a throttled member on
-/// a slow disk.
+/// Slowest `HashKV` rate that the default timeout allows for, in bytes of database per second. It
+/// corresponds to a throttled member on a slow disk.
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 /// Message for a client URL that reaches a different member, in the `cause; remedy` format of
 /// hints.
@@ -47,13 +47,15 @@ pub async fn examine(ctl: &Ctl) -> Diagnostics {
     diagnostics
 }
 
-/// Returns the members and the given endpoints with their status, without alarms and hashes.
+/// Returns the status and metrics of every cluster member and of any other endpoint that the user
+/// gave. Does not fetch alarms or hashes.
 pub async fn members(ctl: &Ctl) -> Vec<Member> {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
     let given = newest_given_list(ctl, share).await;
     let members = query_all(ctl, given.as_deref(), share).await;
-    // All given endpoints may be stale, while one of the members that they list is current.
+    // The endpoints that the user gave may all have a stale member list. If one of the members just
+    // queried has a newer list, query again with that list.
     match newest_list(
         members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?))),
     ) {
@@ -88,8 +90,9 @@ async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>
     )
 }
 
-/// Returns the member list of the most current server: one that has a leader and is in its own
-/// list, then the one that has applied most. Of equals, the first wins.
+/// Returns the member list of the most up-to-date server. Servers are ranked by having a leader,
+/// then by appearing in their own list, then by applied index. The earliest in `servers` wins a
+/// tie.
 fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Vec<pb::Member>> {
     let rank = |(id, state): &(u64, &State)| {
         std::cmp::Reverse((
@@ -146,8 +149,9 @@ fn authority(endpoint: &str) -> String {
     Address::parse(endpoint).authority().to_owned()
 }
 
-/// Queries all endpoints concurrently. Allows `3 * share` for the query and `2 * share` for
-/// diagnosing a failure.
+/// Queries all listed members and user-given endpoints concurrently. `share` is a fraction of the
+/// command timeout: each query may take `3 * share`, and diagnosing its failure another
+/// `2 * share`.
 async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
     let mut tasks = tokio::task::JoinSet::new();
     for (n, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
@@ -162,8 +166,8 @@ async fn query_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) ->
     merged(responses.into_iter().map(|(_, member)| member))
 }
 
-/// Returns each server once. An endpoint with a known member ID is that member's second address,
-/// unless it is provably another process.
+/// Merges the responses so that each server appears once. Endpoints that report the same member ID
+/// count as addresses of one server, unless they are provably different processes.
 fn merged(responses: impl Iterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = Vec::new();
     for member in responses {
@@ -171,7 +175,8 @@ fn merged(responses: impl Iterator<Item = Member>) -> Vec<Member> {
             member.id != 0 && other.id == member.id && !are_distinct(other, &member)
         };
         match members.iter_mut().find(is_same_server) {
-            // Its advertised address does not work from here, this one does.
+            // The member's advertised client URL is unreachable from this host, so use the response
+            // from the endpoint that the user gave for it.
             Some(existing) if existing.state.is_err() && member.state.is_ok() => {
                 *existing = Member {
                     name: existing.name.clone(),
@@ -201,7 +206,8 @@ fn are_distinct(a: &Member, b: &Member) -> bool {
         |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
     let started = |m: &Member| {
         let metrics = &m.scrape.as_ref().ok().filter(|_| m.state.is_ok())?.metrics;
-        // Behind a load balancer, the metrics may be another member's.
+        // Use the start time only if the metrics carry this member's ID, because a load balancer
+        // may have routed `/metrics` to another member.
         metrics.label("etcd_server_id", "server_id").filter(|id| *id == format!("{:x}", m.id))?;
         metrics.sum("process_start_time_seconds")
     };
@@ -394,8 +400,8 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
         .filter(|(_, m)| !m.is_learner && (m.is_listed || !diagnostics.is_listed));
     let voters: Vec<(usize, &State)> =
         voters.filter_map(|(n, m)| Some((n, m.state.as_ref().ok()?))).collect();
-    // The others may already have compacted the revision of a member that is cut off from the
-    // leader.
+    // Hash at the lowest revision among the voters that have a leader, if there are any. A member
+    // without a leader may be stuck at a revision that those voters have already compacted.
     let revision = |connected: bool| {
         voters
             .iter()
@@ -460,7 +466,8 @@ mod tests {
             let context = HintContext { config, ..HintContext::default() };
             let login = async {
                 context.config.failures.record(&endpoint[0], client::Cause::rejected(&error));
-                // Sleep for many poll intervals.
+                // Stay pending long enough for `unless_failed`, which polls every 20 ms, to see the
+                // recorded failure.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
             let response = unless_failed(&context, &endpoint, login).await;

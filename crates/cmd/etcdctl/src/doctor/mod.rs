@@ -65,15 +65,15 @@ pub struct State {
     pub index: u64,
     pub applied: u64,
     pub revision: i64,
-    /// Whether the member had nothing to apply while it was examined, so that `revision` is exactly
-    /// that of `applied`.
+    /// Whether the member applied no Raft entries while it was examined. Only then is `revision`
+    /// known to be the store revision at the Raft index `applied`.
     pub is_idle: bool,
     pub size: i64,
     pub size_in_use: i64,
     pub quota: i64,
     pub errors: Vec<String>,
     pub downgrade: Option<String>,
-    /// The members as this server knows them; empty if it did not list them.
+    /// The cluster's member list as reported by this member, or empty if it returned none.
     pub members: Vec<pb::Member>,
     /// Lowest latency of several Status calls.
     pub round_trip: Duration,
@@ -115,7 +115,7 @@ pub struct Diagnostics {
     /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which
     /// needs consensus, failed.
     pub alarms: Option<Vec<(String, u64)>>,
-    /// For each voter that did not return its hash, the reason.
+    /// For each voting member whose `HashKV` request returned no hash, the reason.
     pub unhashed: Vec<String>,
 }
 
@@ -150,7 +150,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let diagnostics = ctl.block_on_quietly(gather::examine(&ctl));
     let findings = diagnose::diagnose(&diagnostics);
-    // The findings already include the hints.
+    // Do not print the usual troubleshooting hints for failed endpoints on exit, because the report
+    // already includes them.
     hints::suppress();
     print(report::render(&diagnostics, &findings, ctl.display.format == Format::Json))?;
     match findings.iter().any(|finding| finding.severity == Severity::Critical) {

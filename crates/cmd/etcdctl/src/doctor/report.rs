@@ -133,8 +133,8 @@ fn member_json(member: &Member) -> String {
             ("backendCommitP99Seconds", scrape.backend_commit),
             ("peerRoundTripP99Seconds", scrape.peer_round_trip),
         ] {
-            // JSON has no infinity, so omit a latency above the highest bucket. It is still
-            // reported as a finding.
+            // A p99 above the highest histogram bucket is infinite, which JSON cannot represent, so
+            // omit the field. The high latency is still reported as a finding.
             if let Some(value) = value.filter(|value| value.is_finite()) {
                 object = object.number(name, value);
             }

@@ -193,11 +193,13 @@ pub async fn explain(context: &HintContext, endpoint: &str) -> String {
 
 /// Returns a shell command that compacts to the current revision, with the user's connection flags.
 ///
-/// The command looks up the revision when it runs, because users delete keys first and an earlier
-/// revision would retain them. The inner command has a password placeholder, because its password
-/// prompt would not be visible.
+/// The revision is looked up by a nested `etcdctl endpoint status` when the command runs, because
+/// users delete keys first and compacting to an earlier revision would retain them. With `--user`,
+/// the nested command gets a `:PASSWORD` placeholder, because a password prompt inside `$(…)` would
+/// not be visible.
 pub fn compaction_command(connection_flags: &str) -> String {
-    // `--user` is the last connection flag, so the password can be appended.
+    // If `--user=NAME` is present, it is at the end of `connection_flags`, so appending `:PASSWORD`
+    // yields `--user=NAME:PASSWORD`.
     let password = if connection_flags.contains(" --user=") { ":PASSWORD" } else { "" };
     format!(
         "etcdctl{connection_flags} compaction $(etcdctl{connection_flags}{password} endpoint \
@@ -215,7 +217,8 @@ pub fn suppress() {
 pub struct Probe {
     pub cause: Cause,
     pub status: Option<pb::StatusResponse>,
-    /// Whether the endpoint responded to the probe, even if only by refusing it.
+    /// Whether the endpoint responded to a follow-up Status request, even if only by rejecting it
+    /// for lack of a user.
     pub responds: bool,
 }
 

@@ -38,8 +38,8 @@ pub fn hint(context: &HintContext, probe: &Probe) -> Option<String> {
 
 /// Returns the hint for a timeout of a command whose duration grows with the size of the database.
 ///
-/// A Go member does not respond to the probe while it defragments, so silence does not show that it
-/// is down.
+/// `defrag` gets this hint even if the follow-up Status request got no response, because a Go etcd
+/// member does not respond while it defragments.
 fn slow_command(context: &HintContext, probe: &Probe) -> Option<String> {
     let timeout = gocompat::format_duration(context.timeout);
     let size = probe
@@ -182,8 +182,8 @@ fn no_space_hint(context: &HintContext, probe: &Probe) -> String {
         );
     };
     let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
-    // Only the quota raises the alarm. Without one, the member refused the write for lack of disk
-    // space.
+    // Only exceeding the backend quota raises the `NOSPACE` alarm. If that alarm is not active, the
+    // member rejected the write because its disk is full.
     if !status.errors.iter().any(|error| error.contains("NOSPACE")) {
         return format!(
             "there is no NOSPACE alarm (the database has {} of {}), so this member's disk is \
@@ -221,7 +221,8 @@ fn size_limit_hint(code: Code, message: &str, request_bytes: u64) -> Option<Stri
     }
     let (size, max) =
         message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
-    // The server uses the same text for a request that it does not accept.
+    // "received message larger than max" can come from the client or the server. If the reported
+    // size is that of the request, the server's limit was exceeded.
     if size == request_bytes.to_string() {
         return Some(format!(
             "the request has {size} bytes, which exceeds the server's --max-request-bytes; store \

@@ -86,7 +86,8 @@ pub fn render(output: Output<'_>, hex: bool) -> Option<String> {
         Output::Role(_, r) => {
             out.header(&r.header);
             for perm in &r.perm {
-                // Go prints two spaces here.
+                // The extra space matches Go's etcdctl, which prints two spaces after the colon of
+                // `PermType`.
                 out.line("PermType", format!(" {}", perm.perm_type().as_str_name()));
                 out.line("Key", gocompat::quote(&perm.key));
                 out.line("RangeEnd", gocompat::quote(&perm.range_end));

@@ -191,7 +191,8 @@ fn with_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object 
     move |object| object.opt_object("header", header)
 }
 
-/// Adds the header's fields directly to the object, as in Go's lease responses.
+/// Returns a function that adds the response header's fields at the top level of a JSON object
+/// instead of under `header`, as Go's etcdctl does for lease responses.
 fn with_inline_header(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     let h = h.unwrap_or_default();
     move |object| {

@@ -151,7 +151,8 @@ fn protobuf(output: Output<'_>) -> Result<Vec<u8>, Exit> {
         Output::Users(r) => r.encode_to_vec(),
         Output::Role(_, r) => r.encode_to_vec(),
         Output::Roles(r) => r.encode_to_vec(),
-        // All header-only responses have the same encoding.
+        // The responses to all user and role changes contain only a header, so
+        // `AuthUserAddResponse` can encode any of them.
         Output::AuthChange(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
         Output::Health(_) | Output::Status(_) | Output::HashKv(_) => {
             return Err(unsupported("protobuf"));

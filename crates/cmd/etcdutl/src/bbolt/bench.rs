@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 const BUCKET: &[u8] = b"bench";
 /// Minimum duration of the read benchmark.
 const READ_DURATION_MIN: Duration = Duration::from_secs(1);
-/// Size of the number at the start of each key, in bytes.
+/// Size in bytes of the sequential or random number that starts each benchmark key. The rest of the
+/// key is zero padding.
 const NUMBER_BYTES: usize = 4;
 
 /// Flags of `bench`, matching bbolt's.
@@ -73,7 +74,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         "" => temporary_path()?,
         path => PathBuf::from(path),
     };
-    // Unlike bbolt, never delete a file that had contents before.
+    // Keep the benchmark database afterward if `--work` is set or, unlike Go's bbolt, if the file
+    // was not empty before the run.
     let keeps = call.parsed.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
     if keeps {
         eprint_line(format!("work: {}", path.display()));
@@ -283,7 +285,7 @@ impl BenchResult {
     /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller
     /// values.
     fn format_gobench(&self, name: &str) -> String {
-        // The values are small enough to be exact in an `f64`.
+        // A benchmark's nanoseconds and operation count are small enough to be exact in an `f64`.
         #[allow(clippy::cast_precision_loss)]
         let each = self.took.as_nanos() as f64 / self.operations.max(1) as f64;
         let each = match each {

@@ -36,8 +36,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let db = file::open(&path, true, file::lock_timeout(call))?;
     let before = size(&path)?;
     if target.exists() {
-        // As in bbolt, the buckets are added to the existing database. An empty file becomes a new
-        // one.
+        // As in Go's bbolt, if the output file exists, the source's buckets are added to it. An
+        // empty output file is initialized as a new database.
         let existing = file::open(target, false, file::lock_timeout(call))?;
         let taken = existing.view().buckets().map_err(file::db_error)?;
         if db.view().buckets().map_err(file::db_error)?.iter().any(|name| taken.contains(name)) {

@@ -198,7 +198,8 @@ fn hash_of(view: &View) -> Result<u32, bolt::Error> {
     Ok(crc)
 }
 
-/// etcd's bucket names. A leaf page with one of these keys lists buckets instead of revisions.
+/// Names of etcd's bbolt buckets. `scan-keys` skips a leaf page that has one of them as a key,
+/// because that page lists buckets instead of key revisions.
 const BUCKETS: [&[u8]; 10] = [
     b"alarm",
     b"auth",

@@ -120,7 +120,8 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
     out.flush()
 }
 
-/// Prints the starting point and the WAL metadata, and returns the entries.
+/// Prints the index or raft snapshot at which the dump starts, and the WAL metadata. Returns the
+/// WAL entries from that point up to `-end-index`.
 fn read_entries(
     flags: &ParsedFlags,
     dir: &Path,
@@ -294,20 +295,23 @@ fn format_conf_change(data: &Bytes) -> String {
     format!("method={method} id={:x}", change.node_id)
 }
 
-/// Decodes a normal entry into its `-entry-type` names and its text, with passwords redacted.
-/// Returns `None` if it is not a v3 request.
+/// Decodes the data of a normal Raft entry. Returns the `-entry-type` filter names that select it,
+/// such as `IRRPut`, and the request as text with passwords redacted. Returns `None` if it is not a
+/// v3 request.
 pub fn decode_normal_entry(data: &Bytes) -> Option<(Vec<String>, String)> {
     let decode = |data: &[u8]| {
         DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data).ok()
     };
-    // prost rejects some unknown fields that Go accepts. Such a request is shown without them.
+    // prost rejects some unknown protobuf fields that Go accepts. In that case, decode with
+    // `api::wire` instead, and show the request without those fields.
     let mut request = decode(data).or_else(|| {
         let known =
             api::wire::decode_entry(data).ok().filter(|request| request.header.is_some())?;
         decode(&known.encode_to_vec())
     })?;
     for name in ["authenticate", "auth_user_add", "auth_user_change_password"] {
-        // Check first, because mutable access creates a missing field.
+        // Skip absent fields, because `get_field_by_name_mut` would create them and they would
+        // appear in the dump.
         if !request.has_field_by_name(name) {
             continue;
         }

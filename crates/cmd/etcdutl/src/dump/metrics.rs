@@ -166,7 +166,8 @@ fn normalize(metric: &mut Metric) {
         "grpc_server_handled_total" => {
             let mut series = BTreeSet::new();
             for line in &metric.series {
-                // Servers differ in the order of labels.
+                // Search for the `grpc_code` label anywhere in the series, because servers differ
+                // in the order of labels.
                 const BEFORE: &str = "grpc_code=\"";
                 let parts = line
                     .split_once(BEFORE)
@@ -210,7 +211,8 @@ impl Drop for TempCluster {
     }
 }
 
-/// Time allowed for the two members to start and connect to each other.
+/// Time allowed for the two members of the temporary cluster, which is used when `-addr` is not
+/// given, to start and connect to each other.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -239,7 +241,8 @@ fn start(debug: bool) -> Result<(TempCluster, web::Origin), String> {
     let text = |e: std::io::Error| gocompat::format_os_error(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
-    // Bind all four listeners at once, so that the ports are distinct.
+    // Find a free client port and peer port for each of the two members. Binding all four at once
+    // keeps them distinct.
     let listeners: Result<Vec<TcpListener>, _> =
         (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     let ports: Result<Vec<u16>, _> =

@@ -79,7 +79,8 @@ pub fn fetch(origin: &Origin, method: &str, path: &str, body: &str) -> Result<St
     })
 }
 
-/// Opens a stream and closes it as soon as its response begins.
+/// Sends a POST to a streaming gateway endpoint, such as `/v3/watch`, and disconnects as soon as
+/// the response begins. This makes the server create the metrics of that RPC.
 ///
 /// # Errors
 /// Returns an error if the connection fails.

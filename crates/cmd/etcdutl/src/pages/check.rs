@@ -39,8 +39,9 @@ pub fn check(
     if meta.has_freelist() {
         check.check_freelist(meta.freelist);
     } else if let (Some(_), Ok(used)) = (from, raw.reachable_pages()) {
-        // Treat unreachable pages as free. Only a partial check needs this, because a full check
-        // visits only reachable pages.
+        // No freelist is stored, so treat the pages unreachable from the root bucket as free. Only
+        // a check that starts at `from` needs this, because a full check visits only reachable
+        // pages.
         check.free =
             (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
     }
@@ -113,7 +114,8 @@ impl Check<'_> {
         }
         match self.raw.buckets_in(root) {
             Ok(buckets) => buckets.iter().for_each(|(_, bucket)| self.bucket(bucket, depth + 1)),
-            // The page walk has normally reported the unreadable page already.
+            // Report the read error only if there is no other error, because `check_tree` has
+            // normally reported the unreadable page already.
             Err(reason) if self.errors.is_empty() => self.report(reason),
             Err(_) => {}
         }
@@ -162,7 +164,8 @@ impl Check<'_> {
         high: Option<&[u8]>,
         ancestors: &mut Vec<u64>,
     ) -> Option<Vec<u8>> {
-        // The page walk has already reported unreadable pages and excessive depth.
+        // Stop silently at excessive depth or an unreadable page, because `check_tree` has already
+        // reported those.
         if ancestors.len() > NESTED_MAX {
             return None;
         }

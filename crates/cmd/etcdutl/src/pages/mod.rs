@@ -38,7 +38,8 @@ pub struct RawDb {
     pub page_size: u64,
     /// The high-water mark: the first never-used page, according to the meta page in use.
     pub high_water_mark: u64,
-    /// Remaining budget of page reads, which stops cycles.
+    /// Number of page reads still allowed. The limit ends a tree walk if the pages of a corrupted
+    /// file reference each other in a cycle.
     read_budget: Cell<u64>,
 }
 
@@ -339,7 +340,8 @@ impl RawDb {
             ));
         }
         let overflow = page.overflow();
-        // Subtract the two meta pages and this page.
+        // Reject an overflow count too large for the database, whose `high_water_mark` pages
+        // include three that cannot be overflow pages: the two meta pages and this page.
         if overflow >= self.high_water_mark.saturating_sub(3) && overflow > 0 {
             return Err(format!(
                 "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). \

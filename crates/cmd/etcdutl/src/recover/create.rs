@@ -12,7 +12,7 @@ use std::fs::File;
 use std::path::Path;
 use store::{Options, Store};
 
-/// Size of unflushed changes at which they are written to the database, in bytes.
+/// Bytes of changes that WAL replay accumulates in memory before it flushes them to the database.
 const FLUSH_BYTES: usize = 16 << 20;
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
@@ -28,7 +28,8 @@ pub fn create_member(best: &MemberState, plan: &RestorePlan) -> Result<(), Exit>
     let failed = |e: std::io::Error| {
         Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)))
     };
-    // `best` holds the lock on this file during the copy.
+    // The old member's database cannot change during the copy, because `best` still holds its file
+    // lock.
     let mut source = File::open(&path).map_err(failed)?;
     plan.copy(&mut source, best.db.size())?;
     apply(best, &plan.db_path())?;

@@ -74,7 +74,8 @@ fn parse_dir_arg(arg: &str) -> (String, Option<String>) {
     }
 }
 
-/// The ranked input directories and the number of voters that they cover.
+/// The data directories given to `recover`, ranked by how up to date they are, and how many of the
+/// cluster's voters they represent.
 struct Assessment {
     /// Input directories, with the most up-to-date first and unusable ones last.
     candidates: Vec<Candidate>,

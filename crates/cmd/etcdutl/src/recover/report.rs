@@ -8,7 +8,8 @@ use cli::{Exit, eprint_line, print_line};
 /// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their
 /// count, first index and last index.
 fn divergent_entries(best: &MemberState, other: &MemberState) -> Option<(usize, u64, u64)> {
-    // Entries covered by the raft snapshot of `best` are not compared.
+    // Skip entries up to the raft snapshot of `best`, because `best` has no log entries there to
+    // compare them with.
     let differs =
         |index: u64, term: u64| index > best.snapshot.1 && best.term_at(index) != Some(term);
     let others: Vec<u64> = other
@@ -317,7 +318,8 @@ mod tests {
              the quorum: its WAL is damaged or was truncated by a power failure (m1/0.wal at \
              offset 640), and entries up to index 5 were committed. Indexes 4 to 5 would be lost."
         );
-        // Nothing is lost if another member has those entries.
+        // Entries 4 and 5, which the damaged WAL lacks, are not reported as lost once member 2's
+        // directory supplies them.
         assessment.candidates.insert(0, new_candidate(2, &[1; 5], 5));
         assert!(
             describe_loss(&assessment).ends_with("entries up to index 5 were committed."),

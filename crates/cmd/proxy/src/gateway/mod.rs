@@ -121,7 +121,8 @@ fn static_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
     let record = |endpoint: &String| {
         let endpoint = without_scheme(endpoint);
         let (host, port) = split_host_port(&endpoint)?;
-        // As in Go, the gateway still serves the other endpoints.
+        // An endpoint with an invalid port gets the unreachable port 0 and a warning. It is not
+        // fatal, so that the gateway still serves the other endpoints, as Go etcd's does.
         let port = port.parse().unwrap_or_else(|_| {
             LogRecord::new(Level::Warn, "endpoint has an invalid port and cannot be reached")
                 .with_str("address", &endpoint)

@@ -12,11 +12,12 @@ use tokio::net::TcpStream;
 /// Timeout of one connection attempt. Go etcd relies on the OS timeout of two minutes, which is
 /// longer than clients wait.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// If some endpoints have weights, one in this many connections goes to an unweighted one (RFC
-/// 2782: "a very small chance").
+/// If endpoints of the same priority have both zero and nonzero SRV weights, one in this many
+/// connections goes to a zero-weight endpoint (RFC 2782 gives those "a very small chance").
 const UNWEIGHTED_ONE_IN: u32 = 100;
 
-/// The gateway's endpoints and whether each is active.
+/// The members that the gateway forwards to. One that cannot be dialed is marked inactive and gets
+/// no connections until a periodic retry reaches it.
 #[derive(Debug)]
 pub struct Remotes {
     records: Vec<Record>,
@@ -28,7 +29,8 @@ pub struct Remotes {
 #[derive(Debug)]
 struct State {
     inactive: Vec<bool>,
-    /// Round-robin counter for unweighted endpoints.
+    /// Round-robin counter for choosing among endpoints with SRV weight 0, which includes all that
+    /// come from `--endpoints`.
     picked: usize,
 }
 
@@ -87,8 +89,9 @@ impl Remotes {
             .with_str("error", &format_dial_error(&address, e))
     }
 
-    /// Picks one of the active endpoints with the best priority: by weight if any has one,
-    /// otherwise round-robin.
+    /// Returns the index of the endpoint for the next connection. Among the active endpoints with
+    /// the lowest SRV priority value, it picks randomly by SRV weight if any has one, and otherwise
+    /// round-robin.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<usize> {
         let mut state = self.state.lock();
         let active = || (0..self.records.len()).filter(|index| !state.inactive[*index]);
@@ -196,7 +199,8 @@ mod tests {
     #[test]
     fn connections_are_distributed_by_weight() {
         let remotes = remotes(&[(0, 1), (0, 1), (0, 2), (0, 0)]);
-        // Avoid the rare random value that selects an unweighted endpoint.
+        // Stub the random source: return 1 for the 1-in-100 draw, so that the zero-weight endpoint
+        // is not chosen, and `n` for the weighted draw.
         let with = |n: u32| remotes.pick(|end| if end == UNWEIGHTED_ONE_IN { 1 } else { n });
         assert_eq!((0..4).map(with).collect::<Vec<_>>(), [Some(0), Some(1), Some(2), Some(2)]);
         assert_eq!(remotes.pick(|_| 0), Some(3));

@@ -20,8 +20,8 @@ use std::sync::Arc;
 const ENTRIES_MAX: usize = 2048;
 /// Maximum total size of the cache in bytes. Least recently used entries are evicted first.
 const BYTES_MAX: usize = 64 << 20;
-/// Maximum number of writes tracked for in-flight reads. A read that spans more writes is not
-/// cached.
+/// Maximum number of recent writes remembered to detect whether a read raced with a write to its
+/// keys. If more writes than this happen during a read, its response is not cached.
 const WRITES_MAX: usize = 4096;
 
 /// An LRU cache of range responses.
@@ -33,7 +33,8 @@ pub struct Cache {
 #[derive(Debug, Default)]
 struct State {
     entries: HashMap<Key, Entry>,
-    /// Cache keys ordered by last use. The first one is evicted next.
+    /// Cache keys by the logical time of their last use. The first entry is the least recently used
+    /// and is evicted next.
     lru: BTreeMap<u64, Key>,
     clock: u64,
     bytes: usize,
@@ -43,11 +44,14 @@ struct State {
     /// Number of invalidations so far, used as a sequence number to order writes and in-flight
     /// reads.
     writes: u64,
-    /// Number of in-flight reads, keyed by the value of `writes` when they started.
+    /// Number of reads awaiting a response from the cluster, keyed by the write sequence number
+    /// (`writes`) at their start. The lowest key determines which `recent_writes` are still needed.
     inflight_reads: BTreeMap<u64, usize>,
-    /// Sequence number and key range of each write made during an in-flight read.
+    /// Sequence number, key and range end of each write made while a read was in flight. A response
+    /// is not cached if such a write overlaps its range.
     recent_writes: VecDeque<(u64, Bytes, Bytes)>,
-    /// Sequence number of the last write that was dropped from `recent_writes` because it was full.
+    /// Sequence number of the last write evicted from a full `recent_writes`. A read that started
+    /// before this write can no longer be checked for conflicts, so its response is not cached.
     last_dropped_write: u64,
 }
 
@@ -93,7 +97,8 @@ impl Cache {
         Ok(state.touch(&key(request)))
     }
 
-    /// Registers a read that is about to be sent to the cluster.
+    /// Registers a read that is about to be sent to the cluster. The cache tracks writes while the
+    /// returned guard lives, so that it does not store a response that they made stale.
     pub fn begin_read(&self) -> InflightRead<'_> {
         let mut state = self.state.lock();
         let since = state.writes;

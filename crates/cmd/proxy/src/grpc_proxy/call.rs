@@ -108,8 +108,9 @@ where
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
     let request = Metered::wrap(request, REQUEST_MAX, true);
-    // tonic drops the body after decoding, but the request must count against the memory budget
-    // until the response is ready.
+    // Keep a handle to the body, which charges the request's size to the proxy's memory budget.
+    // tonic drops its own handle after decoding, but the charge must last until the response is
+    // ready.
     let _counted = request.body().clone();
     grpc::<Q, R>(request.headers()).unary(Unary(Some(handler)), request).await
 }

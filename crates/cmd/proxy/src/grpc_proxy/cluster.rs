@@ -22,14 +22,15 @@ use std::time::Duration;
 /// Delay before retrying registration or the endpoint watch (etcd `registerRetryRate`,
 /// `resolveRetryRate`).
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of proxies tracked, because a misconfigured prefix could match any number of
-/// keys.
+/// Maximum number of registered proxies kept for `MemberList`, because a misconfigured
+/// `--resolver-prefix` could match any number of keys.
 const PROXIES_MAX: usize = 1024;
 
 /// The cluster membership as presented to the proxy's clients.
 #[derive(Debug)]
 pub struct ClusterView {
-    /// This proxy's `--advertise-client-url`. If empty, clients see the real members.
+    /// This proxy's `--advertise-client-url`. If it is set, `MemberList` returns proxies in place
+    /// of the cluster's members.
     pub address: String,
     /// Registered proxies, keyed by endpoint name.
     registered: Mutex<BTreeMap<Bytes, pb::Member>>,
@@ -73,7 +74,8 @@ impl ClusterView {
         Some(vec![own])
     }
 
-    /// Watches proxy registrations and keeps the view up to date.
+    /// Watches the keys under `--resolver-prefix`, where proxies register, and updates the list of
+    /// proxies that `MemberList` returns.
     pub async fn watch_registrations(self: Arc<Self>, registration: Registration) {
         let warn = |error: &Error| {
             let record = LogRecord::new(Level::Warn, "failed to establish endpoint watch");
@@ -113,7 +115,8 @@ impl ClusterView {
     }
 }
 
-/// Converts an endpoint to a member entry. Returns `None` if it lacks proxy metadata.
+/// Converts a proxy's registration to an entry for `MemberList`. Returns `None` if the endpoint's
+/// metadata is not a string containing JSON, which is what proxies register.
 fn proxy(endpoint: Endpoint) -> Option<pb::Member> {
     let metadata: Value = serde_json::from_str(endpoint.metadata.as_str()?).ok()?;
     let name = metadata.get("name").and_then(Value::as_str).unwrap_or_default();
@@ -130,7 +133,8 @@ pub fn proxy_address(value: &[u8]) -> Option<String> {
 }
 
 impl Registration {
-    /// Returns the endpoint manager for the resolver prefix.
+    /// Returns a handle for adding and watching the proxy registrations under `--resolver-prefix`,
+    /// inside `--namespace` if that is set.
     fn naming(&self) -> Result<Naming, Error> {
         let target = match &self.namespace {
             Some(namespace) => namespace.prefix_interval(self.prefix.as_bytes(), b"").0,
@@ -170,7 +174,8 @@ impl Registration {
         match self.naming()?.add(&self.address, &self.endpoint(), session.lease()).await {
             Ok(()) => Ok(session),
             Err(e) => {
-                // Ignore errors, because the lease expires on its own.
+                // Registration failed, so revoke the session's lease. A failure to revoke is
+                // harmless because the lease expires on its own.
                 drop(session.close().await);
                 Err(e)
             }

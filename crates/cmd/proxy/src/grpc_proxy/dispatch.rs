@@ -79,9 +79,10 @@ impl grpc::Relay for MetricsHandler {
 /// Timeout of a linearizable MemberList before falling back to a serializable one.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lists members, trying a linearizable read first. Requests may reach any member, so a client
-/// could otherwise still see a member that it just removed. Without a quorum, a serializable
-/// request gets the possibly stale list.
+/// Serves `MemberList`, trying a linearizable read even if the client asked for a serializable one.
+/// The proxy may send each request to a different member, so the client could otherwise still see a
+/// member that it just removed. If that read fails, as it does without a quorum, the original
+/// request is forwarded.
 async fn members(
     client: &Client,
     request: pb::MemberListRequest,
@@ -119,7 +120,8 @@ async fn move_leader(
 
 impl Services {
     async fn serve_http(&self, request: Request<Incoming>) -> Response<Body> {
-        // Update the gauge on demand, before metrics are scraped.
+        // The gauge of coalesced watchers is computed on demand. Refresh it now because this HTTP
+        // request may be a metrics scrape.
         let shared = self.watches.coalesced();
         metrics::PROXY_WATCHERS.set(i64::try_from(shared).unwrap_or(i64::MAX));
         self.web.handle(request).await
@@ -194,8 +196,8 @@ impl Services {
         streaming(request, move |requests| leases.serve(&options, requests)).await
     }
 
-    /// Serves RangeStream, adding the namespace prefix to the request and stripping it from each
-    /// chunk.
+    /// Serves `RangeStream`, adding the `--namespace` prefix to the requested range and stripping
+    /// it from the keys in each streamed response.
     async fn range_stream(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
         let (client, namespace) =
             (context.upstream_client(&self.client), self.kv.namespace.clone());
@@ -250,11 +252,11 @@ impl Services {
     /// Forwards an RPC to the cluster without decoding it.
     async fn forward(&self, context: CallContext, request: Request<Body>) -> Response<Body> {
         let (mut head, body) = request.into_parts();
-        // The upstream connection sets its own host.
+        // Drop the client's `Host` header, because the connection to the member sets its own.
         head.headers.remove(HOST);
         let request = Request::from_parts(head, body);
-        // The forwarded headers already carry the caller's metadata. The timeout only bounds the
-        // wait for a connection.
+        // The relayed headers already carry the caller's token and deadline to the member. The
+        // timeout set here only bounds the proxy's wait for a connection to a member.
         let client = match context.timeout {
             Some(timeout) => self.client.with_timeout(timeout),
             None => self.client.clone(),

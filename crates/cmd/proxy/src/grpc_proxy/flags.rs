@@ -295,8 +295,9 @@ pub fn cluster_tls(flags: &Parsed) -> Option<tls::Settings> {
 mod tests {
     use super::*;
 
-    /// Checks only the configuration, because the minimum ping interval of ten seconds is too long
-    /// to wait for in a test.
+    /// The keepalive and message size flags must reach the configuration of the proxy's connections
+    /// to members. The test does not observe real pings, because their minimum interval is ten
+    /// seconds.
     #[test]
     fn upstream_config_follows_flags() {
         let config = |args: &[&str]| {

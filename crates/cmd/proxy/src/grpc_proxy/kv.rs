@@ -13,7 +13,9 @@ use tonic::{Code, Status};
 /// How long to assume that auth is disabled after an unauthenticated request succeeds. Cached data
 /// was read without credentials, so it must not be served once auth is enabled.
 const AUTH_PROBE_TTL: Duration = Duration::from_secs(1);
-/// How long a read of a leased key waits for the cluster to confirm that auth is disabled.
+/// How long to wait for the cluster to confirm that auth is disabled before serving a key cached
+/// under `--experimental-leasing-prefix`. On timeout the key is served anyway, because such keys
+/// must stay readable while the cluster is unreachable.
 const LEASED_AUTH_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The proxy's implementation of the KV service.
@@ -23,12 +25,15 @@ pub struct Kv {
     pub namespace: Option<Namespace>,
     /// Enforces monotonic read revisions, if `--experimental-serializable-ordering` is set.
     ordered: Option<Ordered>,
-    /// Serves linearizable reads of leased keys locally, if `--experimental-leasing-prefix` is set.
+    /// Set by `--experimental-leasing-prefix`. Takes ownership of keys under a lease so that
+    /// linearizable reads of them can be served from the proxy's memory.
     leasing: Option<Leasing>,
     cache: Cache,
-    /// When the last successful unauthenticated probe was sent.
+    /// When the proxy last sent a successful test read without a token, which proves that auth was
+    /// disabled. The result is trusted for `AUTH_PROBE_TTL`.
     auth_disabled_at: Mutex<Option<Instant>>,
-    /// When an auth probe last timed out or found the cluster unavailable.
+    /// When the read that tests whether auth is disabled last timed out or found the cluster
+    /// unavailable. Key leasing skips that test for `AUTH_PROBE_TTL` afterwards.
     probe_failed_at: Mutex<Option<Instant>>,
 }
 
@@ -50,14 +55,15 @@ impl Kv {
         }
     }
 
-    /// Returns whether the cache may be used: the request has no auth token and read ordering is
-    /// disabled.
+    /// Returns whether the range cache may be used: the request has no auth token and
+    /// `--experimental-serializable-ordering` is off.
     fn is_cacheable(&self, context: &CallContext) -> bool {
         context.token.is_none() && self.ordered.is_none()
     }
 
-    /// Checks that the caller may be served from memory. For a caller without a token, probes
-    /// whether auth is disabled, unless that was confirmed recently.
+    /// Checks that a caller without a token may be served cached data, which requires auth to be
+    /// disabled. Tests this by sending the cluster an unauthenticated read, unless one succeeded
+    /// within `AUTH_PROBE_TTL`.
     async fn check_auth(&self, context: &CallContext) -> Result<(), Status> {
         let auth_disabled =
             self.auth_disabled_at.lock().is_some_and(|sent| sent.elapsed() < AUTH_PROBE_TTL);
@@ -76,9 +82,10 @@ impl Kv {
         Ok(())
     }
 
-    /// Like `check_auth`, but succeeds if the cluster is unreachable, because leased keys must stay
-    /// readable then. The lease bounds the exposure, since it cannot be renewed without credentials
-    /// once auth is enabled.
+    /// Checks that auth is disabled before a caller without a token is served keys cached under
+    /// `--experimental-leasing-prefix`. Succeeds if the cluster is unreachable, because those keys
+    /// must stay readable then. If auth was enabled meanwhile, they are exposed only until the
+    /// proxy's lease expires, since it cannot be renewed without credentials.
     async fn check_auth_leased(&self, context: &CallContext) -> Result<(), Status> {
         let probe_failed =
             || self.probe_failed_at.lock().is_some_and(|at| at.elapsed() < AUTH_PROBE_TTL);
@@ -130,7 +137,8 @@ impl Kv {
         self.check_auth_leased(&context).await?;
         let client = context.upstream_client(&self.client);
         let mut response = match (&self.leasing, &self.ordered) {
-            // A leased key is always current, so it needs no ordering check.
+            // A linearizable read through the key leasing cache is always current, so it skips the
+            // check that revisions never go backward.
             (Some(leasing), _) if !inner.serializable => {
                 leasing.with_client(client).range(inner).await?
             }
@@ -247,7 +255,8 @@ impl InvalidationGuard<'_> {
         guard
     }
 
-    /// Records the revision of the completed write.
+    /// Reports the revision of the completed write to the cache, so that responses from members
+    /// that have not applied it yet are not cached.
     fn complete(self, header: Option<&pb::ResponseHeader>) {
         self.kv.cache.record_write(header.map_or(0, |header| header.revision));
     }

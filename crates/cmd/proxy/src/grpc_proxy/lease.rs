@@ -19,8 +19,9 @@ const KEEP_ALIVE: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", 
 /// Maximum number of responses queued for a client. The proxy stops reading the client's requests
 /// while the queue is full.
 const RESPONSES_MAX: usize = 64;
-/// Keepalives for one lease within this window share an upstream request. It is short because a
-/// client measures the TTL from its own request.
+/// Keepalives for one lease within this window share one request to the cluster. The window is
+/// short because a client counts the TTL from its own request, although the shared renewal may be
+/// this much older.
 const COALESCE_WINDOW: Duration = Duration::from_millis(100);
 /// An upstream stream is abandoned if a request gets no response for this long, because the member
 /// may be stalled.
@@ -32,8 +33,8 @@ const STREAM_STALLED: &str = "lease keepalive stream to the cluster timed out";
 #[derive(Debug)]
 pub struct LeaseProxy {
     client: Client,
-    /// One upstream stream per distinct `StreamOptions`. Each is dropped when its last client
-    /// disconnects.
+    /// One keepalive stream to the cluster for each combination of auth token and require-leader
+    /// flag. Each is dropped when its last client disconnects.
     shared: Mutex<HashMap<StreamOptions, Weak<SharedStream>>>,
 }
 
@@ -57,11 +58,12 @@ struct State {
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
     /// When the stream last received a response.
     last_response: Option<Instant>,
-    /// Generation of the current stream, so that closing an old stream does not affect its
-    /// successor.
+    /// Number of the current keepalive stream to the cluster, incremented on each reopen. It keeps
+    /// the cleanup of a closed stream from affecting its replacement.
     generation: u64,
-    /// Pending requests by stream generation and lease ID, in send order, which is also response
-    /// order. A response on a new stream never completes a request from an old one.
+    /// Keepalives awaiting the cluster's response, oldest first, by upstream stream number
+    /// (`generation`) and lease ID. The stream number keeps a response on a reopened stream from
+    /// completing a request sent on an earlier one.
     waiting: HashMap<(u64, i64), VecDeque<PendingRenewal>>,
 }
 
@@ -102,10 +104,11 @@ impl LeaseProxy {
         let (out, responses) = mpsc::channel(RESPONSES_MAX);
         let shared = self.shared(options);
         tokio::spawn(async move {
-            // Keep the upstream stream open until the last response, because a client that
-            // half-closes still expects it.
+            // Keep the stream to the cluster open after the client stops sending, because a client
+            // that half-closes still expects its outstanding responses.
             let held = shared.clone();
-            // The task also stops if the client disconnects while idle.
+            // Passes the pending result of each keepalive from the request reader to
+            // `send_responses`, in request order.
             let (queue, queued) = mpsc::channel(RESPONSES_MAX);
             let read_requests = async move {
                 while let Some(Ok(request)) = requests.next().await {
@@ -139,8 +142,9 @@ async fn send_responses(
 }
 
 impl SharedStream {
-    /// Requests a lease renewal and returns a receiver for the result. The upstream queue is
-    /// bounded by the clients' in-flight requests.
+    /// Sends a keepalive for `lease` to the cluster, or joins one sent within `COALESCE_WINDOW`,
+    /// and returns a receiver for the result. The send queue needs no limit because each client's
+    /// outstanding requests are limited.
     fn renew(self: &Arc<Self>, lease: i64) -> oneshot::Receiver<RenewalResult> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -154,8 +158,8 @@ impl SharedStream {
         } else if out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok() {
             waiting.push_back(PendingRenewal { sent_at: Instant::now(), waiters: vec![sender] });
         } else {
-            // The stream has closed and is about to fail its waiters. Fail this request
-            // immediately.
+            // The stream to the cluster has closed. Fail this keepalive, and any others pending for
+            // the lease, by dropping their result senders.
             state.waiting.remove(&key);
         }
         receiver
@@ -272,7 +276,8 @@ impl SharedStream {
 mod tests {
     use super::*;
 
-    /// The closing of an upstream stream may be handled after its successor has been opened.
+    /// A closed keepalive stream to the cluster may be cleaned up after its replacement has opened.
+    /// The cleanup must fail only the old stream's requests.
     #[tokio::test]
     async fn closing_old_stream_does_not_affect_successor() {
         let config = client::Config { endpoints: vec!["127.0.0.1:1".into()], ..Default::default() };

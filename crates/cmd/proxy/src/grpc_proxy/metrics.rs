@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 /// Size of the gRPC message header in bytes: a compression flag and a length.
 const PREFIX: usize = 5;
 
-/// Records the number of extra watchers that were served by one upstream watch response.
+/// Adds to the coalesced events metric. `watchers` is the number of client watchers, beyond the
+/// first, that shared one watch response from the cluster.
 pub fn events_coalesced(watchers: usize) {
     metrics::PROXY_EVENTS.add(watchers as u64);
 }

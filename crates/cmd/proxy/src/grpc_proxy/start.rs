@@ -32,11 +32,12 @@ use tokio::sync::{mpsc, watch};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// ALPN protocols offered to clients.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
-/// Delay between startup attempts to recover read ordering or to start key leasing.
+/// Delay between retries of the startup requests that `--experimental-serializable-ordering` and
+/// `--experimental-leasing-prefix` must complete before the proxy serves clients.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
-/// TTL in seconds of the session lease used for key leasing (clientv3
-/// `concurrency.defaultSessionTTL`).
+/// TTL in seconds of the lease under which the proxy owns the keys that it caches for
+/// `--experimental-leasing-prefix` (clientv3 `concurrency.defaultSessionTTL`).
 const LEASING_TTL: i64 = 60;
 
 /// Runs `etcd grpc-proxy start`.
@@ -143,8 +144,8 @@ async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
 }
 
 fn limits(args: &Parsed) -> Limits {
-    // Unlike the server, Go's proxy defaults the ping interval and timeout separately, to grpc-go's
-    // values.
+    // As in Go etcd's proxy, a keepalive interval or timeout of 0 falls back to grpc-go's default
+    // for that flag alone. The server instead resets both if either is 0.
     let or = |name, seconds| {
         Some(duration(args, name)).filter(|d| !d.is_zero()).unwrap_or(Duration::from_secs(seconds))
     };
@@ -222,8 +223,9 @@ async fn services(
     }))
 }
 
-/// Starts key leasing under `--experimental-leasing-prefix`, if set. Retries until it succeeds,
-/// which delays serving.
+/// If `--experimental-leasing-prefix` is set, starts the cache that takes ownership of keys to
+/// serve linearizable reads locally. Retries until it succeeds, and the proxy serves no clients
+/// until then.
 async fn start_leasing(args: &Parsed, cluster: &Client) -> Option<Leasing> {
     let text = |name: &str| Bytes::copy_from_slice(args.text(name).as_bytes());
     let (namespace, prefix) = (text("namespace"), text("experimental-leasing-prefix"));
@@ -282,8 +284,9 @@ async fn endpoints(args: &Parsed) -> Result<Vec<String>, Exit> {
     })
 }
 
-/// Rejects a client certificate with a Common Name, because every proxy client would get that
-/// user's permissions (etcd#11970).
+/// Rejects the certificate that the proxy presents to members (`--cert`) if it has a Common Name.
+/// Members treat that as a user name, so every proxy client would get that user's permissions
+/// (etcd#11970).
 fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     let live = CertStore::open(settings.clone()).map_err(fail)?;
     let name = live.client_cert_names().map(|names| names.common_name).unwrap_or_default();
@@ -350,7 +353,8 @@ fn spawn_auto_sync(args: &Parsed, cluster: &Client) {
     });
 }
 
-/// Waits for a linearizable read, so that read ordering starts from the cluster's current revision.
+/// Retries a linearizable read until it succeeds. This gives `--experimental-serializable-ordering`
+/// the cluster's current revision as the minimum for later reads.
 async fn recover_order(cluster: &Ordered) {
     tracing::info!("waiting for linearized read from cluster to recover ordering");
     let request =

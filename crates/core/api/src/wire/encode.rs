@@ -45,7 +45,8 @@ pub fn encode_entry(mut request: InternalRaftRequest) -> Vec<u8> {
 trait Txn {
     type Op: Message;
 
-    /// Returns a copy without the operations. Its fields all precede the operations on the wire.
+    /// Returns a copy of the transaction without its operations. The remaining fields all precede
+    /// the operations on the wire, so the copy can be encoded first.
     fn head(&self) -> impl Message;
 
     /// Returns the operations in wire order, each with its field number.

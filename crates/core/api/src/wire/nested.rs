@@ -41,8 +41,8 @@ fn merge_recursive(message: &mut dyn Recursive, mut input: &[u8]) -> Result<(), 
 
 /// A message that can contain transactions to any depth.
 trait Recursive: MergeFields {
-    /// Returns the message into which the value of this field is merged, if the field can lead to a
-    /// transaction.
+    /// Returns the submessage into which field `number` must be decoded, creating it if needed.
+    /// Returns `None` if the field cannot contain a transaction, so that prost can decode it.
     fn child(&mut self, number: u64) -> Option<&mut dyn Recursive>;
 }
 

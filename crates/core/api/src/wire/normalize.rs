@@ -17,7 +17,7 @@ const NUMBER_MAX: u64 = (1 << 29) - 1;
 /// Largest field number inside an unknown group (`protowire.DecodeTag`).
 const NUMBER_IN_GROUP_MAX: u64 = (1 << 31) - 1;
 
-/// Selects which inputs are valid.
+/// Selects how strictly protobuf input is validated, depending on where it comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rules {
     /// Accepts the inputs that Go etcd 3.7 accepts from a client.
@@ -27,14 +27,16 @@ pub enum Rules {
     Stored,
 }
 
-/// The position of one field within the bytes that start with it.
+/// The tag and location of one encoded protobuf field. Offsets are relative to the start of its
+/// tag.
 #[derive(Debug)]
 pub struct Field {
     pub number: u64,
     wire_type: u64,
     /// Offset of the first byte after the tag.
     tag_end: usize,
-    /// The value, without its length prefix. The field ends where the value ends.
+    /// Byte range of the field's value, without its length prefix. The field ends where the value
+    /// ends.
     pub value: Range<usize>,
 }
 
@@ -59,7 +61,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Fails if a condition that only Go etcd 3.7 checks does not hold.
+    /// Fails if `condition` is false for client input. Stored input always passes, because Go etcd
+    /// releases before 3.7 did not make these checks.
     fn require(&self, condition: bool) -> Result<(), DecodeError> {
         if condition || self.rules == Rules::Stored { Ok(()) } else { Err(DecodeError::Malformed) }
     }
@@ -124,7 +127,7 @@ impl Reader<'_> {
     }
 }
 
-/// A message that is being copied.
+/// A message, possibly nested, that `normalize` has started to copy to its output but not finished.
 struct OpenMessage {
     schema: &'static Schema,
     /// Offset in the input at which the message ends.
@@ -141,7 +144,8 @@ pub fn normalize(
     rules: Rules,
 ) -> Result<Vec<u8>, DecodeError> {
     let depth_max = match rules {
-        // The log entry wraps the request in one more message.
+        // Reserve one level of nesting, because the log entry will wrap the request in an
+        // `InternalRaftRequest`.
         Rules::Client => DEPTH_MAX - 1,
         Rules::Stored => DEPTH_MAX,
     };
@@ -198,8 +202,8 @@ fn copy_string(string: &[u8], rules: Rules, output: &mut Vec<u8>) -> Result<(), 
     Ok(())
 }
 
-/// Writes `value` as a varint that fills `slot`. A message only shrinks, so its new length fits its
-/// old prefix.
+/// Overwrites the length prefix `slot` with `value`, as a varint padded to the same width. The
+/// value always fits, because removing unknown fields only shrinks a message.
 fn write_padded_varint(mut value: usize, slot: &mut [u8]) {
     let width = slot.len();
     for (n, byte) in slot.iter_mut().enumerate() {

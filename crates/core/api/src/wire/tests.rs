@@ -68,7 +68,7 @@ fn unknown_groups_nest_as_deeply_as_in_go() {
     assert_eq!(put_with(&groups(DEPTH_MAX + 1), Rules::Client), Ok(put_k()));
     assert_eq!(put_with(&groups(DEPTH_MAX + 2), Rules::Client), Err(DecodeError::Malformed));
     assert_eq!(put_with(&groups(500_000), Rules::Stored), Ok(put_k()));
-    // Field 2^31 - 1, inside a group.
+    // Inside an unknown group, Go accepts field numbers up to 2^31 - 1, the number encoded here.
     assert_eq!(put_with(b"\x7b\xf8\xff\xff\xff\x3f\x00\x7c", Rules::Client), Ok(put_k()));
 }
 

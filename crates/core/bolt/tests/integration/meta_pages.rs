@@ -88,7 +88,8 @@ fn check_fallback_after_crash(operations: u64, reopened: bool) -> bool {
     interrupted
 }
 
-/// A copy takes many commits, and only the final state matches the source database.
+/// `compact_to` takes many commits, so the copy's fallback meta page must not be left pointing at a
+/// partial copy.
 #[test]
 fn copy_is_complete_under_either_meta_page() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });

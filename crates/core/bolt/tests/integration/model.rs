@@ -426,7 +426,8 @@ fn copy_splits_large_values_across_commits() {
     let copy = Db::open(disk, Path::new("/copy"), options).unwrap();
     let before = copy.view().txid();
     db.copy_to(&copy, &|_| ()).unwrap();
-    // Three commits of 16, 16 and 8 values, plus the final empty commit.
+    // The copy commits every 16 MiB, so 40 values of 1 MiB take three commits. An empty commit
+    // follows, to update the other meta page.
     assert_eq!(copy.view().txid() - before, 4);
     assert!(content(&copy.view()) == content(&db.view()));
 }
@@ -496,7 +497,8 @@ fn excessive_overflow_count_is_rejected() {
                 refused += 1;
             }
             Err(e) => panic!("{e}"),
-            // The corrupted page is no longer reachable.
+            // Opening succeeds if the corrupted page is a free page that the tree no longer
+            // references.
             Ok(_) => {}
         }
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
@@ -580,7 +582,7 @@ fn snapshot_pins_pages_until_spilled() {
     snapshot.spill_to(&*disk, copy, from, &|bytes| reported.set(reported.get() + bytes)).unwrap();
     assert_eq!(reported.get() as u64, snapshot.len() - from);
     assert!(!disk.exists(copy).unwrap() && snapshot.is_spilled() && snapshot.pinned_bytes() == 0);
-    // Pages freed from now on are reused.
+    // The snapshot no longer pins pages, so further commits reuse them and the file stops growing.
     for byte in b"fghi" {
         rewrite(&db, 500, *byte);
     }

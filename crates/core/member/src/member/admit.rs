@@ -265,7 +265,7 @@ impl<T> Member<T> {
         self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
     }
 
-    /// Proposes on behalf of a client.
+    /// Proposes a raft entry on behalf of a client. `fill` sets the entry's request field.
     pub(super) fn propose(
         &mut self,
         responder: T,
@@ -365,8 +365,9 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
         let (id, data) = self.encode(claim, fill);
-        // During a leadership transfer, hold only the NOSPACE alarm, because a client waits for it.
-        // The next leader redoes other internal work.
+        // Decide whether to queue the proposal until there is a leader. During a leadership
+        // transfer, only the NOSPACE alarm is queued, because a client waits for it. Other internal
+        // proposals may be dropped, because the next leader makes them again.
         let hold = match waiter {
             Waiter::NoSpace(_) => self.is_between_leaders(),
             _ => self.raft.leader() == 0,

@@ -21,7 +21,8 @@ use store::{Applied, ApplyResult, Change, CompactionPhase, Counts, Store};
 const MAX_JOB_ENTRIES: usize = 2048;
 /// Maximum total size of the entries in one apply job, in bytes.
 const MAX_JOB_BYTES: usize = 8 << 20;
-/// Number of key deletions that take about as long as applying one small put.
+/// Number of key deletions that count as one entry toward `MAX_JOB_ENTRIES`, because they take
+/// about as long as applying one small put.
 const KEYS_PER_ENTRY: usize = 5;
 
 /// The sizes and progress of the store that admission control and scheduling depend on.
@@ -57,12 +58,15 @@ impl StoreStatus {
 pub struct ApplyQueue {
     /// The store, or `None` while an [`ApplyJob`] has it.
     store: Option<Box<Store>>,
-    /// The store's status and counters when the latest job started.
+    /// The store's status and counters when the latest `ApplyJob` started. They are reported while
+    /// the job has the store.
     before_job: (StoreStatus, Counts),
     entries: VecDeque<Entry>,
-    /// For each batch from raft, its index range and the messages that report it as applied.
+    /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
+    /// deliver to raft once they are applied.
     acks: VecDeque<(RangeInclusive<u64>, Vec<Message>)>,
-    /// Whether the events of future jobs include previous values.
+    /// Whether the watch events that future apply jobs produce include each key's previous value
+    /// (`prev_kv`).
     capture_prev: bool,
 }
 
@@ -77,27 +81,29 @@ impl ApplyQueue {
         }
     }
 
-    /// Returns the store. Panics while a job is running.
+    /// Returns the store. Panics while it is lent to a running `ApplyJob`.
     pub fn store(&self) -> &Store {
         self.store.as_ref().expect("the store must not be used while an apply job has it")
     }
 
-    /// Returns the store for modification. Panics while a job is running.
+    /// Returns the store for modification. Panics while it is lent to a running `ApplyJob`.
     pub fn store_mut(&mut self) -> &mut Store {
         self.store.as_mut().expect("the store must not be used while an apply job has it")
     }
 
-    /// Returns the store's status, without the changes of a running job.
+    /// Returns the store's status. While an `ApplyJob` is running, returns the status from before
+    /// the job.
     pub fn status(&self) -> StoreStatus {
         self.store.as_deref().map_or(self.before_job.0, StoreStatus::of)
     }
 
-    /// Returns the store's operation counters, without the changes of a running job.
+    /// Returns the store's operation counters. While an `ApplyJob` is running, returns their values
+    /// from before the job.
     pub fn counts(&self) -> &Counts {
         self.store.as_deref().map_or(&self.before_job.1, Store::counts)
     }
 
-    /// Returns whether a job has the store.
+    /// Returns whether an `ApplyJob` is running, in which case it owns the store.
     pub fn is_running(&self) -> bool {
         self.store.is_none()
     }
@@ -127,8 +133,9 @@ impl ApplyQueue {
         self.entries.extend(message.entries);
     }
 
-    /// Removes the next entry if it is a conf change and all earlier entries are applied. The
-    /// member applies it itself, because it also changes raft.
+    /// Removes and returns the next entry if it is a conf change and all earlier entries are
+    /// applied. Conf changes are applied by `Member` and not by an `ApplyJob`, because they also
+    /// modify the raft node.
     pub fn pop_conf_change(&mut self) -> Option<Entry> {
         self.store.as_ref()?;
         self.entries.pop_front_if(|entry| entry.kind != EntryKind::Normal)
@@ -212,7 +219,8 @@ pub struct AppliedBatch {
     pub changes: Vec<Change>,
 }
 
-/// The result of one entry, with the facts that later entries of the batch could change.
+/// The result of applying one entry, plus the alarm and compaction state right after it. That state
+/// is recorded here because later entries of the same batch could change it.
 #[derive(Debug)]
 pub struct EntryResult {
     pub result: ApplyResult,
@@ -230,8 +238,8 @@ impl ApplyJob {
     /// An entry is invalid, or the backend cannot be read.
     pub fn run(mut self) -> Result<ApplyDone, Fatal> {
         let overlay_bytes = self.store.overlay_bytes();
-        // End the job after a resumed entry, so that its changes are published before another large
-        // deletion starts.
+        // If the previous job left a large deletion partially applied, finish only that entry, so
+        // that its changes are published before another large deletion starts.
         let max_cost = if self.store.has_partial_apply() { 1 } else { MAX_JOB_ENTRIES };
         let mut results = Vec::with_capacity(self.entries.len().min(max_cost));
         let (mut cost, mut bytes, mut last) = (0, 0, None);
@@ -255,8 +263,8 @@ impl ApplyJob {
             last = Some(entry);
         }
         let Some(last) = last else { return Ok(ApplyDone { job: self, batch: None }) };
-        // As in etcd, entries that write nothing to the backend, such as logins, do not reach these
-        // failpoints.
+        // As in Go etcd, skip the `beforeWritebackBuf` and `afterWritebackBuf` failpoints if the
+        // entries wrote nothing to the backend, as is the case for logins.
         let wrote = self.store.overlay_bytes() != overlay_bytes;
         if wrote {
             failpoint::point!("beforeWritebackBuf");

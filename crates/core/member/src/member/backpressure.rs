@@ -3,8 +3,8 @@
 //! The WAL accepts data several times faster than the backend, so sustained large writes would fill
 //! memory until clients are rejected. Instead, while a flush runs, new writes are limited to half
 //! its size. Each flush is then smaller than the last, and the write rate converges to the
-//! backend's throughput. Reads, deletes, keepalives and other requests are not delayed. In a
-//! cluster, proposals that are not yet applied add to this amount.
+//! backend's throughput. In a cluster, proposals that are not yet applied come on top of that
+//! limit. Reads, deletes, keepalives and other requests that add no data are not delayed.
 //!
 //! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
@@ -23,14 +23,16 @@ use std::collections::VecDeque;
 /// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
 /// Kubernetes puts.
 pub const MIN_BYTE_BUDGET: usize = 32 << 20;
-/// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to
-/// leave headroom for requests that are never delayed.
+/// Number of committed but unapplied entries at which writes are delayed. It is below
+/// `APPLY_GAP_MAX`, where proposals are rejected, to leave headroom for requests that are never
+/// delayed.
 pub const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
 /// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the
 /// member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
-/// Maximum time that a write waits for the backend. Including the wait for apply, it waits at most
-/// twice as long. It then proceeds, so that the member's hard limits report a stall to the client.
+/// Maximum time that a write is delayed by a slow backend flush. An apply backlog can extend the
+/// total delay to twice this value. The write then proceeds, so that the member's hard limits can
+/// reject it and the client learns of the stall.
 const MAX_DELAY_MS: u64 = 1_000;
 
 /// A FIFO queue of delayed writes, and the budgets that decide when they proceed.
@@ -65,26 +67,29 @@ impl<C> Backpressure<C> {
         }
     }
 
-    /// Updates the byte budget. `frozen` is the size of the running flush, and `new` is the size of
-    /// the changes since it began. During a defragmentation, whose duration does not depend on
-    /// writes, only the memory limit applies.
+    /// Recomputes how many bytes of writes may proceed. `frozen` is the size of the changes that
+    /// the running backend flush is writing, and `new` is the size of the changes since it began.
+    /// During a defragmentation, whose duration does not depend on writes, only the memory limit
+    /// applies.
     pub fn update_flush_backlog(&mut self, new: usize, frozen: usize, defragmenting: bool) {
         self.byte_budget = match frozen == 0 || defragmenting {
             true => usize::MAX,
             false => (frozen / 2).max(self.stall_bytes).saturating_sub(new),
         };
-        // Drop appends only at the hard limit, because a follower that falls behind the leader's
-        // short log needs a full database snapshot.
+        // Drop the leader's appends only at the memory limit, not as soon as writes are delayed,
+        // because a follower that falls behind the leader's in-memory log needs a full database
+        // snapshot.
         self.full = new + frozen > self.max_unflushed_bytes;
     }
 
-    /// Sets the number of committed but unapplied entries. Writes admitted before the next update
-    /// are added to it.
+    /// Recomputes how many writes may proceed from the number of committed but unapplied entries.
+    /// Each write admitted before the next update counts as one more unapplied entry.
     pub fn update_apply_backlog(&mut self, unapplied: u64) {
         self.entry_budget = self.stall_entries.saturating_sub(unapplied);
     }
 
-    /// Returns whether to accept a peer's message. The leader resends entries that are dropped.
+    /// Returns whether to accept a peer's message. A `MsgApp` with entries is dropped while
+    /// unflushed changes exceed the memory limit; the leader resends them.
     pub fn accepts(&self, message: &Message) -> bool {
         !(self.full && message.kind == MessageType::MsgApp && !message.entries.is_empty())
     }

@@ -245,7 +245,8 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let install_pending = is_install_pending(boot, layout, &snapshot, &store)?;
     let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if boot.force_new_cluster.is_some() && store.consistent_index() > last {
-        // `check_indexes` refuses this with the remedy; Go etcd logs this line first.
+        // Only log that the backend is ahead of the WAL, as Go etcd does. `check_indexes` below
+        // then fails the start with an error that gives the remedy.
         tracing::error!(
             adjusted_commit_index = store.consistent_index(),
             last_wal_entry_index = last,
@@ -255,8 +256,8 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     if !install_pending {
         check_indexes(layout, &snapshot, &store, &replay)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
-        // This check is only for sole voters, and a member with a database snapshot from a leader
-        // is not one.
+        // Skipping `check_torn` while an install is pending is safe: it applies only to a sole
+        // voter, which never receives a database snapshot from a leader.
         check_torn(boot, &store, &opening, &replay)?;
     }
     let snapshotter = snapshotter(boot, layout, install_pending.then_some(snapshot.index))?;
@@ -298,8 +299,8 @@ fn is_install_pending(
 
 /// Replaces the backend with the leader's database snapshot and opens it.
 ///
-/// Sync the WAL first. A snapshot record that is readable but unsynced could vanish in the next
-/// crash, leaving the backend ahead of the WAL.
+/// The caller must sync the WAL first. A snapshot record that is readable but unsynced could vanish
+/// in the next crash, leaving the backend ahead of the WAL.
 fn recover_snapshot_backend(
     boot: &BootConfig,
     layout: &Layout,
@@ -376,8 +377,8 @@ fn check_torn(
     }
     let last = replay.entries.last().map_or(0, |e| e.index);
     let (local_id, _) = identity(&replay.metadata)?;
-    // Include conf changes from the WAL, because the backend may lack recent ones, or have no
-    // members at all right after the first start.
+    // To decide whether this member is the sole voter, also consider the conf changes in the WAL.
+    // The backend may lack recent ones, or have no members at all right after the first start.
     let changes = replay
         .entries
         .iter()
@@ -541,7 +542,8 @@ fn assemble<T>(
     Ok((member, wal_writer))
 }
 
-/// Returns the index of the second-to-last conf change in the WAL, or 0.
+/// Returns an index that must be committed even if the stored commit index is stale: that of the
+/// second-to-last conf change in the WAL, or 0.
 ///
 /// A leader proposes a conf change only after applying the previous one, so all but the last are
 /// committed. A member that campaigned without applying them could win with a quorum that is two

@@ -1,6 +1,6 @@
 //! Rate limiting of MVCC compaction, and the requests that wait for a compaction to finish.
 //!
-//! The core thread first compacts the key index, one batch per step and at most once per
+//! The consensus thread first compacts the key index, one batch per step and at most once per
 //! millisecond under write load. Backend flushes then delete the obsolete records in passes called
 //! *sweeps*. Each sweep processes the batches that `--compaction-batch-limit` and
 //! `--compaction-sleep-interval` have allowed since the previous one began. A commit per batch
@@ -23,10 +23,11 @@ const MS_PER_INDEX_STEP: u64 = 2;
 const INDEX_STEPS_MAX: u64 = 16;
 /// Maximum pause between compaction passes, unless `--compaction-sleep-interval` is longer.
 const PAUSE_MAX_MS: u64 = 320;
-/// Maximum number of batches in one compaction pass. It is limited because new changes accumulate
-/// in memory until the pass ends.
+/// Maximum number of batches (of `--compaction-batch-limit` records each) that one backend flush
+/// compacts. It is limited because new changes accumulate in memory until the flush ends.
 const BATCHES_MAX: u64 = 128;
-/// Maximum number of batches in one low-priority compaction pass.
+/// Replaces `BATCHES_MAX` while compaction has low priority because few changes are unflushed.
+/// Compacting fewer batches per backend flush affects request latency less.
 const LOW_PRIORITY_BATCHES_MAX: u64 = BATCHES_MAX / 2;
 /// Compaction has low priority while unflushed changes are below this multiple of
 /// [`super::Config::flush_bytes`].
@@ -59,14 +60,16 @@ struct PhysicalWaiter<T> {
 /// Rate limiter for the passes that delete compacted records from the backend.
 #[derive(Debug)]
 struct SweepLimiter {
-    /// Number of records allowed per `sleep_ms`. Both are at least 1.
+    /// Number of records that compaction may scan per `sleep_ms` (`--compaction-batch-limit`); at
+    /// least 1.
     batch: usize,
     sleep_ms: u64,
     /// Earliest time at which the next batch may run.
     allowed_ms: u64,
     /// Time at which a flush is started just to continue the compaction.
     due_ms: u64,
-    /// Time up to which the latest flush has consumed the rate limit's allowance.
+    /// The end of the last `sleep_ms` interval whose batch the latest flush used up. The next
+    /// compaction pass is scheduled relative to this time.
     consumed_ms: u64,
     /// Whether the next flush ignores the rate limit and processes the maximum number of batches.
     burst: bool,
@@ -101,8 +104,9 @@ impl SweepLimiter {
 
     /// Schedules the next compaction pass after one that scanned `records` records.
     fn end(&mut self, records: usize) {
-        // Cap the pause so that even a low-priority pass can process all batches that accrue during
-        // it.
+        // Pause long enough for the next pass to get twice as many batches as this one, at one
+        // batch per `sleep_ms`. Cap the count at what a low-priority pass may process, so that no
+        // allowance is lost.
         let batches = LOW_PRIORITY_BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
         let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
         self.allowed_ms = self.consumed_ms.saturating_add(self.sleep_ms);

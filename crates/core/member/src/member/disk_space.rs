@@ -86,8 +86,9 @@ impl DiskSpace {
         accepted
     }
 
-    /// Records whether an append from the leader fit. One that is not `contiguous` with the log
-    /// leaves a gap, so the member is still behind even if it fits.
+    /// Records whether the entries of an append from the leader fit in the WAL. After entries were
+    /// dropped, only an append that fits and is `contiguous` with the local log clears
+    /// `wal_dropped_entries`, because any other leaves a gap.
     pub fn on_leader_append(&mut self, fits: bool, contiguous: bool) {
         self.wal_dropped_entries = !fits || self.wal_dropped_entries && !contiguous;
     }
@@ -98,13 +99,14 @@ impl DiskSpace {
         (self.wal_dropped_entries, self.backend_has_space) = (false, true);
     }
 
-    /// Replaces all reservations with the `bytes` of entries that raft passed to the WAL writer.
+    /// Records that raft passed `bytes` of entries to the WAL writer. They now count as in flight,
+    /// so the space reserved by `reserve_wal_space` is released.
     pub fn on_ready_drained(&mut self, bytes: u64) {
         self.wal_inflight_bytes += bytes;
         self.wal_reserved_bytes = 0;
     }
 
-    /// Takes over the free space that the WAL writer measured.
+    /// Updates the WAL's free space from the measurements that the WAL writer reports after a sync.
     pub fn on_wal_synced(&mut self, done: &WalSynced) {
         (self.wal_free_bytes, self.wal_has_next_segment) = (done.free_bytes, done.has_next_segment);
         if done.free_bytes > self.wal_free_at_reject {

@@ -24,7 +24,8 @@ pub enum Input<T> {
     Unreachable(u64),
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
     SnapshotStatus { to: u64, arrived: bool },
-    /// The time at which each connected peer became active. Needed once per tick.
+    /// The time at which each connected peer became active, by member ID. The runtime must supply
+    /// this input once per tick.
     ActivePeers(BTreeMap<u64, u64>),
     /// The WAL writer executed and synced a batch of tasks.
     WalSynced(Box<WalSynced>),
@@ -60,7 +61,8 @@ pub struct Effects<T> {
     /// Tasks for the WAL writer. Execute them in order, sync, and pass the result back as
     /// [`Input::WalSynced`].
     pub wal_tasks: Vec<WalTask>,
-    /// All other actions. None of them depends on `wal_tasks`.
+    /// The actions other than raft messages and WAL tasks, such as replies and jobs. They need not
+    /// wait for `wal_tasks` to complete.
     pub outputs: Vec<Output<T>>,
 }
 
@@ -91,8 +93,8 @@ pub enum Output<T> {
     /// Send `message` to the peer with a database snapshot of `applied`, then report the result as
     /// [`Input::SnapshotStatus`].
     SendSnapshot { message: Message, applied: Arc<Applied> },
-    /// A database snapshot from the leader replaced the local backend. Watchers have missed the
-    /// events in between.
+    /// A database snapshot from the leader replaced the local backend. Watchers have not received
+    /// the events between the old state and `applied`.
     Replaced { applied: Arc<Applied> },
     /// Fetch the versions of all peers and pass them back as [`Input::Versions`].
     FetchVersions,
@@ -146,7 +148,8 @@ impl<T: Responder> Member<T> {
             Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),
         }
-        // One peer message or WAL sync can commit many entries at once.
+        // Update backpressure now rather than in the next step, because one peer message or WAL
+        // sync can commit many entries at once.
         if self.apply_gap() != apply_gap {
             self.backpressure.update_apply_backlog(self.apply_gap());
         }
@@ -192,7 +195,8 @@ impl<T: Responder> Member<T> {
             let job = self.start_apply();
             self.out.outputs.extend(job.map(|job| Output::Apply(Box::new(job))));
         } else {
-            // There are no heartbeats to delay, so a thread hop for apply would only add latency.
+            // Without peers, a slow apply cannot delay heartbeats. Apply on this thread, because
+            // using the apply thread would only add latency.
             self.advance()?;
         }
         self.forwarder.poll(self.now_ms, self.raft.leader(), &mut self.out.outputs);

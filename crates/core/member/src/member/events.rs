@@ -159,11 +159,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Forwards the consensus module's own log lines at their level.
+    /// Passes the raft library's log lines to the runtime as `Output::RaftLog`.
     pub(super) fn log_raft(&mut self) {
         for line in self.raft.take_logs() {
-            // Asynchronous storage writes acknowledge some entries twice. That is routine, and Go
-            // etcd, which writes synchronously, never logs it.
+            // Drop raft's "entry at ...; ignoring" lines. They are routine here, because
+            // asynchronous storage writes acknowledge some entries twice. Go etcd writes
+            // synchronously and never logs them.
             if !(line.text.starts_with("entry at ") && line.text.ends_with("; ignoring")) {
                 self.out.push(Output::RaftLog(line));
             }
@@ -393,7 +394,8 @@ impl<T> Member<T> {
                 "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
                  active quorum"
             ),
-            // Go names this field "remove" for promotions, too.
+            // The log field is named `requested_member_remove_id` even for a promotion, to match Go
+            // etcd.
             (MemberPromote(r), MemberNotEnoughStarted) => warn!(
                 local_member_id,
                 requested_member_remove_id = hex(r.id),

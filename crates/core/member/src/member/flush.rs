@@ -35,7 +35,8 @@ pub struct FlushState<T> {
     /// A job that is held back until the WAL has synced the commit index that its `.snap` file
     /// requires.
     waiting: Option<Box<FlushJob>>,
-    /// The result of a job, until the store is idle and can take it.
+    /// The result of a finished flush job, kept here until no entry is being applied and the store
+    /// can be updated.
     finished: Option<Box<FlushDone>>,
     /// Forces a flush and a `.snap` file, regardless of how many changes are unflushed.
     pub(super) force_snapshot: bool,
@@ -52,7 +53,8 @@ pub struct FlushState<T> {
     pub(super) last_flush_ms: u64,
     /// Index of the last entry covered by a finished or running flush.
     frozen_index: u64,
-    /// When the allowance of [`super::Tuning::idle_flushes`] is full again, in milliseconds.
+    /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
+    /// milliseconds. Each idle flush moves it one flush interval later.
     idle_refilled_ms: u64,
     next_purge_ms: u64,
     /// Whether the next flush job should purge old `.snap` files.
@@ -114,7 +116,7 @@ pub struct FlushJob {
 }
 
 /// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the
-/// core thread must not block on the file system.
+/// consensus thread must not block on the file system.
 #[derive(Debug)]
 struct Purge {
     max: usize,
@@ -190,8 +192,8 @@ impl FlushJob {
         self.flush.is_some()
     }
 
-    /// Returns whether the job is a low-priority compaction pass. Such a job gets half as many
-    /// records and may take twice as long for each.
+    /// Returns whether the job is a low-priority compaction pass. Compared with a normal pass, it
+    /// scans at most half as many records and may take twice as long for each.
     pub fn is_low_priority(&self) -> bool {
         self.low_priority
     }
@@ -270,10 +272,11 @@ impl<T> Member<T> {
             self.has_space_for_flush(),
         );
         self.space.set_backend_has_space(c.retry_at_ms.is_none() && has_space);
-        // Run a due compaction pass even when space is short, because it may delete the records
-        // that do not fit.
+        // Skip the flush while the disk is full, unless a compaction pass is due and no retry delay
+        // is running. The pass may delete the unflushed records that do not fit.
         if paused || !(has_space || self.is_sweep_due()) {
-            // Purge old `.snap` files anyway, because that may free space.
+            // Purge old `.snap` files even though the flush is skipped, because that may free disk
+            // space.
             if std::mem::take(&mut self.flush.purge_due) {
                 let purge = Some(self.purge());
                 self.start_job(|snapshotter| FlushJob { purge, ..FlushJob::empty(snapshotter) });
@@ -389,8 +392,9 @@ impl<T> Member<T> {
             || self.is_sweep_due()
     }
 
-    /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes.
-    /// Returns whether it did.
+    /// Returns whether to flush early because the member has applied its whole log and has
+    /// unflushed changes. Each such flush consumes one unit of the [`super::Tuning::idle_flushes`]
+    /// allowance, and none starts once that is used up.
     fn take_idle_flush(&mut self) -> bool {
         if !self.apply.store().is_dirty() || self.applied.index() < self.raft.last_index() {
             return false;

@@ -12,12 +12,13 @@ use store::Applied;
 /// equals the capacity of the runtime's inbox, so that a follower accepts every burst of keepalives
 /// that the leader would accept.
 const WAITING_MAX: usize = 65_536;
-/// Maximum number of concurrent attempts. Each uses its own connection, and a client may renew
-/// thousands of leases at once.
+/// Maximum number of requests that are being forwarded to the leader at once. It is limited because
+/// each uses its own connection, and a client may renew thousands of leases at once.
 const MAX_CONCURRENT: usize = 128;
 /// Delay between two attempts to forward the same request.
 const RETRY_INTERVAL_MS: u64 = 50;
-/// Timeout of one attempt. It is well below the request timeout, to leave time for retries.
+/// Timeout of one attempt to forward a request to the leader. It is well below the request timeout,
+/// to leave time for retries.
 const ATTEMPT_TIMEOUT_MS: u64 = 2000;
 
 /// One attempt to send a request to the leader's peer port. Report its result with
@@ -80,7 +81,8 @@ impl<T> Forwarder<T> {
         self.backoff.front().map_or(u64::MAX, |(at_ms, _)| *at_ms)
     }
 
-    /// Starts the attempts that are due. `leader` is 0 if no leader is known.
+    /// Emits an `Output::Forward` for each waiting request that can be sent to `leader` now.
+    /// `leader` is 0 if no leader is known.
     pub fn poll(&mut self, now_ms: u64, leader: u64, out: &mut Vec<Output<T>>)
     where
         T: Responder,
@@ -105,8 +107,9 @@ impl<T> Forwarder<T> {
             && let Some(forward) = self.ready.pop_front()
         {
             let timeout_ms = match forward.request {
-                // A retry that overlapped the first attempt would fail, because the member would no
-                // longer be a learner.
+                // Give a promotion all its remaining time in one attempt. If a slow attempt
+                // succeeded after timing out, the retry would fail because the member is no longer
+                // a learner.
                 Request::MemberPromote(_) => forward.deadline_ms.saturating_sub(now_ms),
                 _ => ATTEMPT_TIMEOUT_MS,
             };

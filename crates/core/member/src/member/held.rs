@@ -13,8 +13,8 @@ impl<T> Member<T> {
         status.leader == 0 || status.role == Role::Leader && status.transferee != 0
     }
 
-    /// Holds a peer's message if it is a proposal that raft would drop during a leader change.
-    /// Otherwise returns the message.
+    /// Queues a peer's `MsgProp` until there is a leader, if raft would drop it during a leader
+    /// change. Returns the message if it was not queued.
     pub(super) fn hold_peer_proposal(&mut self, message: Message) -> Option<Message> {
         if message.kind != MessageType::MsgProp
             || !self.is_between_leaders()
@@ -26,7 +26,8 @@ impl<T> Member<T> {
         None
     }
 
-    /// Submits the held proposals if there is a leader again.
+    /// Submits to raft the proposals that were queued for lack of a leader, if there is a leader
+    /// again.
     pub(super) fn submit_held(&mut self) {
         if self.is_between_leaders() {
             return;

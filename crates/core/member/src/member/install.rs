@@ -24,9 +24,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use store::Store;
 
-/// How long to retain the raft log for a follower that received a database snapshot but is
-/// unresponsive or has a new leader. Go etcd's `releaseDelayAfterSnapshot` applies to every
-/// follower.
+/// How long to retain the raft log after sending a database snapshot, if the follower is
+/// unresponsive or this member is no longer its leader. Otherwise the log is retained until the
+/// follower catches up. Go etcd always uses this fixed delay (`releaseDelayAfterSnapshot`).
 pub const RELEASE_DELAY_MS: u64 = 30_000;
 
 /// Number of applied entries between compactions of the in-memory raft log (etcd
@@ -59,7 +59,8 @@ impl Files {
 /// that raft applies no later entry to the old backend.
 #[derive(Debug, Default)]
 pub struct SnapshotInstall {
-    /// Unprocessed WAL syncs, in order. Between steps, the first one carries a snapshot.
+    /// Results of WAL syncs that raft has not been told about yet, oldest first. Between calls to
+    /// `Member::step`, the oldest is the one that recorded the snapshot being installed.
     syncs: VecDeque<WalSynced>,
     /// Bytes of entries accepted from the leader since the installation began.
     accepted_bytes: usize,
@@ -96,7 +97,8 @@ impl SnapshotInstall {
         to_peers
     }
 
-    /// Returns the messages of the oldest sync, unless its snapshot must be installed first.
+    /// Removes the oldest queued WAL sync and returns the raft messages that waited for it. Returns
+    /// `None` if there is none, or if it recorded a database snapshot that must be installed first.
     pub fn pop(&mut self) -> Option<Vec<Message>> {
         let sync = self.syncs.pop_front_if(|sync| sync.received_snapshot.is_none());
         if self.syncs.is_empty() {
@@ -115,8 +117,9 @@ impl SnapshotInstall {
 /// Tracks the database snapshots that are being sent to peers.
 #[derive(Debug, Default)]
 pub struct OutgoingSnapshots {
-    /// Raft's `MsgSnap` for each peer that needs a database snapshot. Its raft snapshot is replaced
-    /// when the flush starts.
+    /// Raft's `MsgSnap` for each peer that needs a database snapshot, by peer ID. When the next
+    /// backend flush starts, the raft snapshot in the message is replaced with one that matches the
+    /// flushed state.
     requested: BTreeMap<u64, Message>,
     /// Snapshot messages to send when the running flush finishes.
     flushing: Vec<Message>,
@@ -198,7 +201,7 @@ pub fn replace_backend(files: &Files, index: u64) -> Result<(), Fatal> {
 }
 
 /// A job that replaces the backend with the leader's database snapshot. Opening the database reads
-/// all keys, so the job runs off the core thread, which must keep responding to heartbeats.
+/// all keys, so the job runs off the consensus thread, which must keep responding to heartbeats.
 #[derive(Debug)]
 pub struct Install {
     files: Files,
@@ -300,8 +303,9 @@ impl<T> Member<T> {
         // Only the leader knows the followers' progress.
         for (peer, progress) in self.raft.progress().filter(|_| self.leader_term.is_some()) {
             let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
-            // Passing the snapshot index is not enough: a follower that is still installing appends
-            // later entries only up to its memory limit.
+            // A follower has caught up only when it is also within `catchup_entries` of the end of
+            // the log. Passing the snapshot index is not enough, because a follower that is still
+            // installing stops appending entries at its memory limit.
             if progress.match_index >= sent.index
                 && progress.match_index.saturating_add(self.config.catchup_entries) >= last
             {

@@ -24,7 +24,8 @@ const TXN_TAG: u8 = 6 << 3 | 2;
 /// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
-/// The lease timers, the revocations of expired leases, and the keepalives that wait for one.
+/// The member's lease state that is not replicated: expiry timers, expired leases to revoke, and
+/// keepalives for expired leases, which wait until the revocation is applied.
 pub struct Leases<T> {
     pub lessor: Lessor,
     pub access: access::LeaseAccessCache,
@@ -263,8 +264,9 @@ impl<T> Member<T> {
             if !self.leases.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
-            // If unapplied entries revoke and regrant this ID, a later revocation would hit the new
-            // lease. If those entries fail, the lessor reports the old lease as expired again.
+            // Skip the lease if unapplied entries revoke and regrant its ID, because a revocation
+            // proposed now would hit the new lease. If those entries fail, the lessor reports the
+            // old lease as expired again.
             if regranted.get_or_insert_with(|| self.regranted()).contains(&id) {
                 continue;
             }

@@ -4,9 +4,11 @@ use super::proposals::Waiter;
 use super::{Config, Member, Output};
 use crate::{Fatal, WalWriter};
 
-/// How long after startup the first election can be shortened (etcd `ConnReadTimeout`).
+/// How long after startup the member waits for peer connections in order to fast-forward its first
+/// election timeout (etcd `ConnReadTimeout`).
 const FIRST_ELECTION_WAIT_MS: u64 = 5_000;
-/// Number of connected peers at which the first election is shortened (etcd `adjustTicks`).
+/// Number of connected peers at which a starting member fast-forwards its first election timeout
+/// (etcd `adjustTicks`).
 const FIRST_ELECTION_PEERS: usize = 2;
 
 /// The stages of a member's run, in order.
@@ -24,8 +26,9 @@ pub enum Phase {
         target: u64,
         started_ms: u64,
     },
-    /// Passing on the proposals that followers sent during the transfer. Stopping the transport
-    /// would drop them, and their clients would wait for the request timeout.
+    /// Shutting down, but still forwarding to the new leader the proposals that followers sent
+    /// during the leadership transfer. Stopping the transport at once would drop them, and their
+    /// clients would wait for the request timeout.
     Draining {
         until_ms: u64,
     },
@@ -87,7 +90,8 @@ impl<T> Member<T> {
                 if has_successor || self.now_ms >= started_ms + election_ms =>
             {
                 self.log_transfer_ended(target, started_ms);
-                // etcd requires a tenth of the election timeout to cover a round trip.
+                // Keep forwarding proposals for one network round trip, which etcd requires to be
+                // at most a tenth of the election timeout.
                 Phase::Draining { until_ms: self.now_ms + election_ms / 10 }
             }
             Phase::Draining { until_ms } if self.now_ms >= until_ms => Phase::Stopping,

@@ -53,7 +53,8 @@ pub struct Membership<T> {
     active_since: BTreeMap<u64, u64>,
     /// MoveLeader requests that wait for their target to become the leader.
     transfers: Vec<PendingTransfer<T>>,
-    /// Promotions that wait for the learner's outstanding acknowledgments.
+    /// MemberPromote requests whose learner was still behind the leader's log. They are retried on
+    /// each tick until their deadline.
     promotions: Vec<PendingPromotion<T>>,
     /// Number of failed learner promotions by reason. The set of reasons is small.
     pub(super) promote_failures: BTreeMap<String, u64>,
@@ -180,12 +181,13 @@ impl<T> Member<T> {
         }
     }
 
-    /// Proposes a promotion, forwards it to the leader, or keeps it until its deadline.
+    /// Proposes a learner's promotion, forwards the request to the leader, or queues it for a retry
+    /// if the learner is behind.
     ///
     /// A learner reports that it is ready once it has applied the log, which can be before its
-    /// acknowledgement reaches the leader. In a short log a single entry decides [`READY_PERCENT`],
-    /// so a learner that has started gets an election timeout to catch up before the request is
-    /// refused.
+    /// acknowledgment reaches the leader. In a short log, one unacknowledged entry can put it below
+    /// [`READY_PERCENT`]. A learner that has started therefore gets an election timeout to catch up
+    /// before the request is refused.
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
@@ -246,8 +248,9 @@ impl<T> Member<T> {
         }
         let accepted = match self.accepts_conf_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
-            // Hold at most one change. The leader would accept only the first, and each passed the
-            // quorum checks without the others.
+            // Queue the conf change for the next leader. `hold` refuses a second one, because raft
+            // accepts only one at a time, and the quorum checks did not consider their combined
+            // effect.
             false => self.proposals.hold(Held::Change(Box::new(change.clone()))),
         };
         if !accepted {
@@ -331,7 +334,8 @@ impl<T> Member<T> {
         }
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
-        // A cluster that was restored as one member may grow to two at once.
+        // Exempt a single-voter cluster, such as a restored one, from the quorum check below.
+        // Otherwise it could never add a second voter.
         let first = started == 1 && voters.len() == 1;
         if !learner && !first && started < quorum(voters.len() + 1) {
             return Err(api::Error::MemberNotEnoughStarted);

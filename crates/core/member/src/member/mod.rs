@@ -99,9 +99,9 @@ pub struct Config {
     pub lease_checkpoint_ms: Option<u64>,
     pub tuning: Tuning,
     /// Size of unflushed new records, in bytes, that triggers a backend flush. New records are
-    /// appended, so frequent small flushes cost the same as a few large ones. Deletions and
-    /// overwritten changes trigger a flush only when all unflushed changes use four times this much
-    /// memory.
+    /// appended, so frequent small flushes cost the same as a few large ones. Other changes, such
+    /// as deletions and overwrites, trigger a flush only when all unflushed changes together use
+    /// `4 * flush_bytes` of memory.
     pub flush_bytes: usize,
     /// Maximum time that a change waits before a backend flush starts.
     pub flush_interval_ms: u64,
@@ -186,7 +186,7 @@ pub struct Member<T> {
     /// Offset that converts the runtime's monotonic clock to milliseconds since the Unix epoch.
     wall_offset_ms: u64,
 
-    // Consensus.
+    // Raft, leadership and cluster membership.
     raft: RawNode,
     /// The term in which this member is the leader, as of the last `update_leadership` call; `None`
     /// if it is not the leader.
@@ -206,9 +206,10 @@ pub struct Member<T> {
     forwarder: forward::Forwarder<T>,
     leases: leases::Leases<T>,
 
-    // Storage.
+    // Applying entries, and the state on disk.
     apply: apply::ApplyQueue,
-    /// The latest published state. It lacks the entries of a running apply job.
+    /// The latest applied state that was published to readers. It does not yet include the entries
+    /// that a running `ApplyJob` is applying.
     applied: Arc<Applied>,
     flush: FlushState<T>,
     compaction: compaction::CompactionState<T>,
@@ -217,7 +218,7 @@ pub struct Member<T> {
     install: install::SnapshotInstall,
     snapshots: install::OutgoingSnapshots,
 
-    // Output.
+    // Metrics, log events and the effects for the runtime to carry out.
     counters: Counters,
     events: events::EventLog,
     out: Effects<T>,
@@ -353,8 +354,9 @@ impl<T> Member<T> {
         if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
             self.log_auto_compaction_ended(revision, Some(&e));
         }
-        // The client still gets `NoSpace` if the alarm proposal failed. Its write may have been
-        // applied. The next request that exceeds the quota raises the alarm.
+        // A client that waits for the NOSPACE alarm gets `NoSpace` even if the alarm proposal
+        // failed, although its write may have been applied. The next request that exceeds the quota
+        // proposes the alarm again.
         let e = if let Waiter::NoSpace(_) = waiter { api::Error::NoSpace } else { e };
         if let Some(responder) = waiter.into_responder() {
             self.counters.proposals_failed += 1;

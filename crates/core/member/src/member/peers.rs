@@ -15,8 +15,8 @@ use store::validate;
 /// State for detecting and reacting to a stalled or full disk.
 #[derive(Debug, Default)]
 pub struct DiskMonitor {
-    /// Index of the last locally durable entry. It has not advanced since `since_ms`, when entries
-    /// up to `awaited` were pending.
+    /// Index of the last locally durable entry, as of `since_ms`. The WAL counts as stalled while
+    /// this index does not advance and is below `awaited`, the last log index at that time.
     durable: u64,
     awaited: u64,
     since_ms: u64,
@@ -28,8 +28,8 @@ pub struct DiskMonitor {
     target: u64,
 }
 
-/// Size limit, in bytes, for an entry that publishes a member's name and client URLs to use the
-/// reserved WAL space.
+/// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
+/// URLs is accepted even when the WAL is reported full.
 const ATTRIBUTES_MAX: usize = 64 << 10;
 
 /// Number of election timeouts between leadership transfers caused by a full disk. It keeps
@@ -104,9 +104,9 @@ impl<T> Member<T> {
     /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message,
     /// for example because of a stale term, the file is deleted to leave space for the next one.
     pub fn receive(&mut self, PeerMessage { message, invalid }: PeerMessage) {
-        // Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append
-        // is sent again, which repairs corruption in transit; if the leader's own copy is invalid,
-        // this member does not help to commit it.
+        // Drop a message that contains an invalid entry, which is always safe in raft. A proposal
+        // is then lost. An append is sent again, which repairs corruption in transit; if the
+        // leader's own copy is invalid, this member does not help to commit it.
         if let Some(e) = invalid {
             return self.log_invalid_entry(&message, &e);
         }
@@ -128,12 +128,13 @@ impl<T> Member<T> {
     }
 
     fn step_message(&mut self, message: Message) {
-        // A request that this member sent to the old leader is forwarded back if this member has
-        // since become the leader.
+        // Only proposals and ReadIndex requests may name this member as their sender: the old
+        // leader forwards them back if this member has since become the leader.
         let forwarded = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let from_self = message.from == self.member_id && !forwarded;
 
-        // Raft trusts messages from the IDs of its local storage threads.
+        // Reject sender ID 0 and the IDs reserved for raft's local storage threads, because raft
+        // trusts messages from those threads.
         let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD).contains(&message.from);
 
         let mut misaddressed = message.to != self.member_id;
@@ -308,8 +309,9 @@ impl<T> Member<T> {
             self.stall.target = 0;
         }
         let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
-        // Entries appended since the previous tick do not count as stalled, because the clock jumps
-        // after a process pause.
+        // Restart the stall timer if the WAL advanced, or if nothing was pending at the previous
+        // tick. Entries appended since then do not count as stalled, because the clock jumps after
+        // a process pause.
         if durable >= self.stall.awaited || durable != self.stall.durable {
             (self.stall.durable, self.stall.awaited, self.stall.since_ms) =
                 (durable, last, self.now_ms);
@@ -336,8 +338,8 @@ impl<T> Member<T> {
             self.stall.snapshot_forced = true;
             self.flush.force_snapshot = true;
         }
-        // Poll the free space here, because no flush would check it while there is nothing to
-        // write.
+        // Recheck whether the backend's disk is still full. Normally a flush does this, but none
+        // starts while there is nothing to write.
         if self.space.is_backend_full() && self.flush.retry_at_ms.is_none() {
             self.space.set_backend_has_space(self.has_space_for_flush());
         }

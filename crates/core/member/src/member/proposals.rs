@@ -100,8 +100,9 @@ impl<T> Proposals<T> {
         self.by_id.contains_key(&id)
     }
 
-    /// Returns a range that covers the IDs of all pending proposals. It covers few others, because
-    /// a member's IDs are sequential and begin with bits of its member ID.
+    /// Returns a range that covers the request IDs of all pending proposals. Few IDs of other
+    /// requests fall in it, because a member's IDs are sequential and begin with bits of its member
+    /// ID.
     pub fn id_range(&self) -> Option<RangeInclusive<u64>> {
         Some(*self.by_id.first_key_value()?.0..=*self.by_id.last_key_value()?.0)
     }
@@ -132,12 +133,12 @@ impl<T> Proposals<T> {
         true
     }
 
-    /// Returns the total size of the held local proposals, in bytes.
+    /// Returns the total size of this member's own proposals that wait for a leader, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.held.local_bytes
     }
 
-    /// Returns the request ID of the held conf change.
+    /// Returns the request ID of the conf change that waits for a leader, if there is one.
     pub fn held_change(&self) -> Option<u64> {
         self.held.proposals.iter().find_map(|held| match held {
             Held::Change(change) => Some(change.id),
@@ -145,21 +146,24 @@ impl<T> Proposals<T> {
         })
     }
 
-    /// Removes and returns the held proposals, except local ones that have already failed.
+    /// Removes and returns the proposals that wait for a leader. Local ones that have already timed
+    /// out or been canceled are discarded.
     pub fn take_held(&mut self) -> VecDeque<Held> {
         let mut held = std::mem::take(&mut self.held).proposals;
         held.retain(|held| !matches!(held, Held::Local(id, _) if !self.contains(*id)));
         held
     }
 
-    /// Frees the held proposals that have already failed or that `keep` rejects.
+    /// Discards each proposal that waits for a leader if it has already failed or `keep` rejects
+    /// it.
     pub fn retain_held(&mut self, keep: impl Fn(&Held) -> bool) {
         for held in self.take_held().into_iter().filter(keep) {
             self.hold(held);
         }
     }
 
-    /// Removes and returns the waiters of held proposals whose deadline has passed.
+    /// Removes and returns the waiters of local proposals whose deadline passed while they waited
+    /// for a leader.
     pub fn expire_held(&mut self, now_ms: u64) -> Vec<Waiter<T>> {
         let overdue = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now_ms);
         let overdue: BTreeSet<u64> = overdue.map(|(_, id)| *id).collect();
@@ -167,7 +171,8 @@ impl<T> Proposals<T> {
         ids.into_iter().filter_map(|id| self.take(id)).collect()
     }
 
-    /// Removes and returns the waiters of held proposals whose caller is gone.
+    /// Removes and returns the waiters of local proposals that were canceled by their caller while
+    /// they waited for a leader.
     pub fn cancel_held(&mut self, is_canceled: impl Fn(&T) -> bool) -> Vec<Waiter<T>> {
         let ids: Vec<u64> =
             self.held_ids().filter(|id| self.responder(*id).is_some_and(&is_canceled)).collect();

@@ -26,13 +26,15 @@ struct ReadBatch<T> {
     reads: Vec<PendingRead<T>>,
 }
 
-/// The linearizable reads of one member, in all three stages.
+/// The pending linearizable reads of one member. Each waits for a ReadIndex request to be sent,
+/// then for its response, and then for the read index to be applied.
 pub struct ReadIndexQueue<T> {
     waiting: Vec<PendingRead<T>>,
     inflight: VecDeque<ReadBatch<T>>,
-    /// Confirmed reads, each batch with its read index.
+    /// Batches of reads whose read index a quorum has confirmed, each paired with that index. They
+    /// wait for it to be applied.
     confirmed: Vec<(u64, Vec<PendingRead<T>>)>,
-    /// Number of retries and late responses so far.
+    /// Number of ReadIndex requests so far that were retried or got a late response.
     slow: u64,
 }
 
@@ -50,7 +52,7 @@ impl<T> ReadIndexQueue<T> {
         self.waiting.push(read);
     }
 
-    /// Returns the number of reads for which no request has been sent yet.
+    /// Returns the number of reads for which no ReadIndex request has been sent yet.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -135,8 +137,9 @@ impl<T> ReadIndexQueue<T> {
             .collect()
     }
 
-    /// Drops the oldest batches while they are empty. A later empty batch is a retry for the
-    /// earlier ones, so it must stay.
+    /// Drops the oldest in-flight ReadIndex requests as long as they have no reads. An empty batch
+    /// behind a nonempty one must stay, because it is a retry whose response also confirms the
+    /// earlier reads.
     fn drop_empty_batches(&mut self) {
         while self.inflight.pop_front_if(|batch| batch.reads.is_empty()).is_some() {}
     }

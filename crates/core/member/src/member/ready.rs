@@ -87,7 +87,8 @@ impl<T> Member<T> {
             self.monitor_storage_version();
         }
         self.release_reads();
-        // A new leader and a released Downgrade request make proposals.
+        // Drain raft's `Ready`s again, because the calls above can make proposals: on becoming the
+        // leader, and when a Downgrade request finishes its linearizable read.
         self.process_ready();
         if self.apply.is_idle() {
             self.maybe_start_flush();
@@ -196,8 +197,8 @@ impl<T> Member<T> {
         else {
             return;
         };
-        // Tokens go first, because a token that is unknown although its entry is published counts
-        // as invalid.
+        // Emit auth token changes before publishing the new state. Otherwise a new token could be
+        // rejected as invalid, because its entry is visibly applied but the token is still unknown.
         let start = self.out.outputs.len();
         let effects = results.iter().flat_map(|entry| &entry.result.effects);
         self.out.outputs.extend(effects.filter_map(TokenChange::of).map(Output::Tokens));
@@ -234,7 +235,8 @@ impl<T> Member<T> {
         }
         failpoint::point!("beforeApplyOneConfChange");
         let done = self.apply.store_mut().apply_conf_change(entry)?;
-        // Skip raft if a newer snapshot from the leader has already replaced its configuration.
+        // Do not apply the conf change to the raft node if its entry is no longer in the log: a
+        // newer snapshot from the leader has then already replaced raft's configuration.
         if let Some(change) = &done.change
             && self.raft.term(entry.index).is_some()
         {

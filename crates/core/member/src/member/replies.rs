@@ -26,8 +26,9 @@ impl<T> Member<T> {
             }
             Some(Waiter::NoSpace(responder)) => self.reply(responder, Err(api::Error::NoSpace)),
             Some(Waiter::Renew(responder, principal, lease)) => match reply {
-                // Renew again, because leadership may have changed or the lease may have expired in
-                // the meantime.
+                // The lease's checkpoint is now cleared. Process the keepalive again instead of
+                // just responding, because leadership may have changed or the lease may have
+                // expired in the meantime.
                 Ok(_) => self.keep_alive(responder, &principal, lease),
                 Err(e) => self.reply(responder, Err(e)),
             },
@@ -146,7 +147,8 @@ impl<T> Member<T> {
                     self.leases.lessor.checkpointed(id, remaining)
                 }
                 Effect::AlarmsChanged => {}
-                // Token changes were emitted before the state was published.
+                // Nothing to do for auth tokens, because `on_applied` already emitted their changes
+                // before publishing the state.
                 Effect::TokenAssigned { .. }
                 | Effect::UserTokensInvalidated { .. }
                 | Effect::AllTokensInvalidated => {}

@@ -169,8 +169,8 @@ impl<T> Member<T> {
         }
         let lowest = Version::parse(version::MIN_CLUSTER);
         let cluster = self.applied.cluster_version().and_then(Version::parse);
-        // The minimum version means that the cluster version is not decided yet. The next tick
-        // checks again.
+        // Leave the storage version alone while the cluster version is unset or `MIN_CLUSTER`, the
+        // placeholder used until all members' versions are known. The next tick checks again.
         let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest) else {
             return;
         };

@@ -167,7 +167,8 @@ fn zero_wal_sector(disk: &SimDisk) {
 }
 
 /// In etcd 3.5, a sole voter commits entries before syncing them, so entries and their commit index
-/// share one write.
+/// share one write. Damage to such committed entries is therefore a torn write in 3.5, but
+/// corruption from 3.6 on.
 #[test]
 fn torn_write_of_single_3_5_member_is_truncated() {
     let (member, _wal_writer) =
@@ -300,7 +301,8 @@ fn startup_replays_long_wal_before_log_compaction() {
         (0..100).for_each(|n| member.call(now_ms, round * 100 + n, Request::Put(put.clone())));
         member.advance_with(&mut wal_writer).unwrap();
         member.take_outputs(&mut outputs);
-        // These flushes write no `.snap` file, so the replay needs more than one step.
+        // Run the backend flushes. They write no `.snap` file, so the restart must replay the whole
+        // WAL, which takes more than one step.
         for output in outputs.drain(..) {
             if let Output::Flush(job) = output {
                 member.on_flush_done(now_ms, job.run(&|_| ()).unwrap()).unwrap();
@@ -345,13 +347,15 @@ fn wal_membership_overrides_stale_members_bucket() {
             (&[1, 2, 3][..], &[][..], 0)
         );
         assert!(applied.is_removed(9));
-        // The repair must survive a restart.
+        // Restart, so that the second iteration checks that the corrected membership persists.
         member.stop(wal_writer, &mut Vec::new()).unwrap();
         (member, wal_writer) = boot(&disk, InitialCluster::default(), false);
     }
 }
 
-/// A crash can preserve entries but lose the commit index written after them.
+/// A crash can preserve entries but lose the commit index written after them. With two conf changes
+/// in the WAL, startup must still apply the first, because a leader proposes the second only after
+/// the first is applied.
 #[test]
 fn later_conf_change_implies_earlier_one_is_committed() {
     let disk = disk();

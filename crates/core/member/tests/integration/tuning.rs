@@ -10,10 +10,12 @@ use member::{Member, Output, Request, Response, WalWriter};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
-/// Number of entries that, after one apply step, leaves a backlog above the normal admission limit
-/// but below the limit for prioritized lease revocations.
+/// Number of entries to commit at once. After one step, the unapplied remainder is above the limit
+/// at which puts are rejected (`APPLY_GAP_MAX`), but below the higher limit for prioritized lease
+/// revocations.
 const BACKLOG: usize = 9000;
-/// Value size of each backlog entry. Raft delivers about 2 MB of committed entries at a time.
+/// Value size, in bytes, of each put that builds the apply backlog. The total exceeds the roughly 2
+/// MB of committed entries that raft delivers at a time.
 const BACKLOG_BYTES: usize = 700;
 const LEASE: i64 = 77;
 
@@ -291,8 +293,8 @@ fn idle_member_flushes_immediately_within_allowance() {
             harness.tick();
             harness.finish_jobs();
         }
-        // Time does not advance from here, so only the idle allowance and one expired interval can
-        // start flushes.
+        // Time does not advance during these puts, so at most four start a flush: three because of
+        // `idle_flushes`, and one because the flush interval has already elapsed.
         let flushed = (0..20).map(|_| {
             harness.submit("put", put(1));
             let flushed = harness.jobs.iter().any(FlushJob::is_commit);
@@ -437,8 +439,8 @@ fn lease_checkpoint_gate_preserves_remaining_ttl_across_restart() {
     }
 }
 
-/// Deleting a million keys takes seconds. A leader that blocked for that long would lose
-/// leadership.
+/// A large delete is spread over several steps but becomes visible all at once. Deleting a million
+/// keys takes seconds, and a leader that blocked for that long would lose leadership.
 #[test]
 fn large_delete_yields_between_steps_and_stays_atomic() {
     let mut harness = Harness::new(Tuning { deletes_per_step: 2, ..Tuning::default() });

@@ -26,7 +26,7 @@ fn with_long_histories() -> Arc<Applied> {
 fn range_stream_at_past_revision_has_linear_cost() {
     let applied = with_long_histories();
     let all = Bytes::from_static(&[0]);
-    // A keys-only range reads only the index.
+    // Request only keys, because this test store has index entries but no stored values.
     let r = pb::RangeRequest {
         key: all.clone(),
         range_end: all,
@@ -34,8 +34,8 @@ fn range_stream_at_past_revision_has_linear_cost() {
         keys_only: true,
         ..pb::RangeRequest::default()
     };
-    // Ascending key order is the default order, so requesting it must not make a chunk scan past
-    // its end.
+    // Also request ascending key order explicitly (`sort_order` 1). It equals the default order, so
+    // it must not make every streamed response scan the rest of the range.
     for (limit, sort_order) in [(0, 0), (KEYS - 20, 0), (0, 1), (KEYS - 20, 1)] {
         let r = pb::RangeRequest { limit, sort_order, ..r.clone() };
         let whole = applied.range(&r).unwrap();

@@ -104,8 +104,8 @@ impl Store {
         Some(self.state.header())
     }
 
-    /// Issues a token that is identical on all members. The member that received the request has
-    /// already verified the password.
+    /// Applies an Authenticate request by issuing a simple token, which is identical on all
+    /// members. The member that received the request has already verified the password.
     fn authenticate(
         &mut self,
         r: &pb::InternalAuthenticateRequest,
@@ -329,8 +329,9 @@ impl Store {
         let mut role = self.known_role(&r.name)?;
         let permissions = &mut role.key_permission;
         let at = permissions.partition_point(|p| p.key < granted.key);
-        // Like Go etcd, check only the first permission with this key, so later ones can be
-        // duplicated.
+        // Update an existing permission for the same range, or else add one. Like Go etcd, compare
+        // only with the first permission that starts at this key, so a role can end up with
+        // duplicates.
         match permissions
             .get_mut(at)
             .filter(|p| p.key == granted.key && p.range_end == granted.range_end)

@@ -33,8 +33,9 @@ impl Applied {
         self.check_one_put(claim, r, &mut BTreeSet::new())
     }
 
-    /// Checks one put, skipping leases in `checked_leases`. This avoids quadratic cost when a txn
-    /// has 100,000 puts on a lease with as many keys.
+    /// Checks permissions for one put. The keys of its lease are checked only if the lease is not
+    /// yet in `checked_leases`, which avoids quadratic cost when a txn has many puts on a lease
+    /// with many keys.
     fn check_one_put(
         &self,
         claim: &Claim,

@@ -10,28 +10,30 @@ impl Auth {
     /// Returns whether `user` was deleted or given a new password after logging in at auth revision
     /// `login_revision`.
     ///
-    /// The history before a restart is unknown, so any login older than the last auth change before
-    /// it counts as revoked.
+    /// The revisions of password changes are not persisted. After a restart, any login older than
+    /// the auth revision loaded at startup therefore counts as revoked.
     pub fn is_login_revoked(&self, user: &str, login_revision: u64) -> bool {
         login_revision < self.password_revisions.get(user).copied().unwrap_or(self.revision)
     }
 
-    /// Returns whether the entries between `earlier` and this state may have revoked tokens without
-    /// leaving a trace, as disabling and re-enabling authentication does.
+    /// Returns whether the raft entries between `earlier` and this state may have revoked tokens
+    /// without visibly changing a user or role, as disabling and re-enabling authentication does.
     ///
-    /// Every such entry advances the auth revision by one. None can have been applied if the
-    /// visible differences account for all revisions in between.
+    /// Every entry that revokes tokens advances the auth revision by one. A hidden revocation is
+    /// therefore ruled out only if the visible differences account for the whole increase in
+    /// revision.
     pub fn may_hide_revocation(&self, earlier: &Auth) -> bool {
         self.revision.wrapping_sub(earlier.revision) != self.visible_changes(earlier) as u64
     }
 
-    /// Returns a lower bound on the number of entries that turn the users and roles of `earlier`
-    /// into these.
+    /// Returns a lower bound on the number of raft entries needed to turn the users and roles of
+    /// `earlier` into those of `self`.
     fn visible_changes(&self, earlier: &Auth) -> usize {
         let mut changes =
             earlier.users.keys().filter(|name| !self.users.contains_key(*name)).count()
                 + earlier.roles.keys().filter(|name| !self.roles.contains_key(*name)).count();
-        // One entry can take away many grants, so together they count once.
+        // All roles and permissions that were taken away count as one change in total, because a
+        // single raft entry can take away many.
         let mut any_grant_lost = false;
         for (name, user) in self.users.iter() {
             let old = earlier.users.get(name);
@@ -65,8 +67,8 @@ impl Auth {
 }
 
 impl Store {
-    /// Keeps the logins of users whose password hash is the same as in `earlier`, the state that
-    /// this store replaces.
+    /// Keeps existing logins valid after a database snapshot is installed, for users whose password
+    /// hash is unchanged. `earlier` is the auth state of the store that the snapshot replaces.
     pub fn inherit_logins(&mut self, earlier: &Auth) {
         let Auth { users, password_revisions, .. } = &mut self.state.auth;
         for (name, revision) in Arc::make_mut(password_revisions) {

@@ -16,8 +16,9 @@ pub struct RangePermissions {
 const OPEN_END: &[u8] = &[0];
 
 impl RangePermissions {
-    /// Merges permissions. They must be passed in stored order, role by role, because insertion
-    /// order determines the shape of the interval trees.
+    /// Merges a user's permissions into interval trees. They must be passed in stored order, role
+    /// by role, as in Go etcd: insertion order determines the shape of the trees, which affects the
+    /// result for an inverted range.
     pub fn new<'a>(permissions: impl Iterator<Item = &'a Permission>) -> RangePermissions {
         let mut perms = RangePermissions::default();
         for permission in permissions {

@@ -12,17 +12,18 @@
 use super::reserve_in_steps;
 use std::sync::Arc;
 
-/// Number of elements by which a column's capacity grows.
+/// Number of elements by which the array of a tree node's values or children grows when it is full.
 const GROWTH_STEP: usize = 8;
-/// At most one in this many elements may be overridden before the shared base is copied.
+/// A `Column` keeps private copies of at most one in this many of its elements. A further write
+/// copies the whole array that it shares with its clones.
 const CHANGED_SHARE: usize = 8;
 
 /// An array that is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Column<T> {
     base: Arc<Vec<T>>,
-    /// Overrides of elements in the shared base, as unordered `(index, value)` pairs with unique
-    /// indexes.
+    /// Elements that were modified while `base` was shared with a clone, as unordered
+    /// `(index, value)` pairs with unique indexes. They take precedence over `base`.
     changed: Vec<(u8, T)>,
 }
 
@@ -39,8 +40,8 @@ impl<T> From<Vec<T>> for Column<T> {
 }
 
 impl<T> Column<T> {
-    /// Returns the elements that no clone shares, including overridden ones, in no particular
-    /// order.
+    /// Consumes the array and returns the elements that no clone shares, in no particular order.
+    /// They include elements of `base` that have since been replaced.
     pub fn into_unshared(self) -> impl Iterator<Item = T> {
         Arc::into_inner(self.base)
             .into_iter()

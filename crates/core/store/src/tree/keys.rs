@@ -6,7 +6,8 @@ use std::fmt::Debug;
 
 /// Number of keys by which a node's capacity grows.
 const GROWTH_STEP: usize = 8;
-/// Cap on the key length, in bytes, used to estimate how much spare capacity to reserve.
+/// A node's key buffer grows by room for `GROWTH_STEP` keys as long as the inserted one. This caps
+/// that length, in bytes, so that a huge key does not reserve too much.
 const RESERVE_KEY_BYTES_MAX: usize = 512;
 
 /// A sorted sequence of unique keys.

@@ -11,10 +11,12 @@ use std::sync::{Arc, OnceLock};
 /// The events of one revision or one history read, filtered for a watcher.
 #[derive(Debug)]
 pub struct Events {
-    /// Either `list` or `encoded` is set at construction, and the other is derived on first use.
-    /// Live events start as a list that shares its keys and values. Historical events start as one
-    /// encoded buffer, so that dropping them does not free thousands of allocations.
+    /// The events as messages. Live events start in this form, which shares their keys and values.
+    /// For events read from history it is decoded from `encoded` on first use.
     list: OnceLock<Vec<mvccpb::Event>>,
+    /// The events as protobuf. Events read from history start in this form, so that dropping them
+    /// does not free thousands of allocations. For live events it is encoded from `list` on first
+    /// use.
     encoded: OnceLock<Bytes>,
     len: usize,
     bytes: usize,

@@ -8,16 +8,19 @@ use crate::{Change, Error, Event, History, Prev, YieldHook};
 use std::cell::Cell;
 use std::sync::Arc;
 
-/// Cost reported to the yield hook for looking up a previous value, in bytes: one page.
+/// Amount of work reported to the yield hook for looking up an event's `prev_kv`, expressed in
+/// bytes: the size of one backend page.
 const PREV_LOOKUP_COST: usize = 4 << 10;
-/// Number of revisions by which writes may outpace a history read before it stops yielding. This
-/// allows for a large first revision.
+/// Number of new revisions that may be written, beyond what `MIN_SPEEDUP` allows, before a history
+/// read stops yielding the CPU to requests. It lets the read keep yielding during a large first
+/// revision.
 const SLACK_REVISIONS: i64 = 8;
-/// A history read yields only while it reads revisions at least this many times faster than they
-/// are written.
+/// A history read for unsynced watchers yields the CPU to requests only while it reads revisions at
+/// least this many times faster than they are written. Otherwise the watchers might never catch up.
 const MIN_SPEEDUP: i64 = 2;
-/// Like `MIN_SPEEDUP`, for watchers with different filters or start revisions. It is higher because
-/// the same revisions may need several reads, each with extra work in the hub.
+/// Factor by which a history read must outpace writes to keep yielding the CPU, if its watchers
+/// differ in filter or start revision. It exceeds `MIN_SPEEDUP` because the same revisions may then
+/// need several reads, each with extra work in the hub.
 const MIN_SPEEDUP_MIXED: i64 = 16;
 
 /// A history read for a group of unsynced watchers, to be run on a background thread.
@@ -27,8 +30,9 @@ pub struct HistoryJob {
     pub(super) from: i64,
     /// Whether any of the watchers requested previous values.
     pub(super) prev: bool,
-    /// The first watcher's filter. Events are pre-encoded only for this one, because only the hub
-    /// knows whether the other outboxes still have capacity.
+    /// The filter of the first of `watchers`. The job encodes only the events that match it. The
+    /// hub builds the events for other filters, because only it knows whether those watchers'
+    /// outboxes still have space.
     pub(super) filter: WatchFilter,
     /// Whether all watchers start at `from` and have the same filter.
     pub(super) uniform: bool,
@@ -38,9 +42,10 @@ pub struct HistoryJob {
 #[derive(Clone, Debug)]
 pub struct HistoryResult {
     pub(super) watchers: Vec<WatcherId>,
-    /// The unfiltered changes. Empty if `events` serves all watchers.
+    /// All changes that were read, from which the hub selects events for watchers with other
+    /// filters or start revisions. Empty if every watcher needs exactly `events`.
     pub(super) changes: Vec<Change>,
-    /// The events that match the first watcher's filter, pre-encoded to keep that work off the hub
+    /// The events that match `filter`, already encoded as protobuf to keep that work off the hub
     /// and the network threads.
     pub(super) events: Arc<Events>,
     pub(super) filter: WatchFilter,
@@ -53,9 +58,10 @@ pub struct HistoryResult {
 }
 
 impl HistoryResult {
-    /// Returns the store revision up to which the reader may keep yielding before its next read, or
-    /// `i64::MAX` if the watchers have caught up. This matters because, after many writes, freeing
-    /// the state that was read takes longer than the read.
+    /// Returns the store revision beyond which the history reader must stop yielding the CPU, so
+    /// that the watchers do not fall further behind, or `i64::MAX` if they have caught up. It
+    /// applies to the work between reads: after many writes, freeing the state that was read takes
+    /// longer than the read.
     pub fn throttle_until(&self) -> i64 {
         self.throttle_until
     }

@@ -30,9 +30,9 @@ pub struct Config {
     /// Maximum request size in bytes. Responses are fragmented at this size plus 512 KiB.
     pub max_request_bytes: usize,
     pub progress_interval_ms: u64,
-    /// Number of slots in a stream's outbox, at least 1. A response takes one slot, and so does a
-    /// whole [`Burst`], which needs little extra memory. Many watchers with the same events
-    /// therefore stay synced, unless the first of them fills the outbox.
+    /// Maximum number of slots in a stream's outbox, its queue of unread responses. Must be at
+    /// least 1. A response takes one slot, and so does a whole [`Burst`] (the same events for
+    /// several watchers), because each further watcher needs little memory.
     pub outbox_max: usize,
 }
 
@@ -91,7 +91,8 @@ pub enum Effect {
     ReadHistory {
         job: HistoryJob,
     },
-    /// Whether apply should capture previous values.
+    /// Tells the apply thread whether any watcher requests `prev_kv`, so that it captures previous
+    /// values only when they are needed.
     WantPrev(bool),
 }
 
@@ -123,10 +124,12 @@ struct CachedEvents {
 /// State shared between watchers while one history read is delivered.
 #[derive(Default)]
 struct CatchUpState {
-    /// Streams whose outbox already contains events from this read.
+    /// Streams whose outbox already contains events from this history read. The keys and values are
+    /// shared, so their size is charged to each outbox only once.
     served: BTreeSet<StreamId>,
-    /// Event lists, keyed by the index of the first change and the filter. `None` if a required
-    /// previous value was not loaded.
+    /// Event lists built so far, for reuse by other watchers. The key is a watcher's starting
+    /// position in `HistoryResult::changes` and its filter. `None` if a required previous value was
+    /// not loaded.
     lists: BTreeMap<(usize, WatchFilter), Option<Arc<Events>>>,
 }
 
@@ -448,9 +451,9 @@ impl Hub {
         self.revision = self.revision.max(revision);
     }
 
-    /// Returns the matching `(watcher, event index)` pairs, sorted by watcher. Collecting them
-    /// avoids comparing every event with every watcher, and a pair is small relative to the event
-    /// that is then sent.
+    /// Returns a `(watcher, event index)` pair for each event of `change` that falls in a watcher's
+    /// key range, sorted by watcher. It looks each key up in the watcher index instead of comparing
+    /// every event with every watcher.
     fn match_watchers(&mut self, change: &Change) -> Vec<Hit> {
         let mut hits = Vec::new();
         for (n, event) in change.events.iter().enumerate() {
@@ -460,8 +463,9 @@ impl Hub {
         hits
     }
 
-    /// Sends one revision's events to a stream's synced watchers, or marks them unsynced at that
-    /// revision. `last` caches the previous watcher's event list, which can usually be reused.
+    /// Sends one revision's events to a stream's synced watchers. A watcher becomes unsynced
+    /// instead if the outbox is full or a previous value that it needs was not captured. `last`
+    /// caches the previous watcher's event list, which can usually be reused.
     fn notify_stream(
         &mut self,
         hits: &[Hit],
@@ -503,8 +507,9 @@ impl Hub {
         if !s.has_capacity() {
             self.unsynced.set_has_capacity(stream, false);
         }
-        // Release the slots reserved for fragmenting watchers, which now use them. Their fragments
-        // may take additional slots.
+        // Release the outbox slots that were reserved for watchers with `fragment` set, because
+        // their responses are queued next. A response that is split takes more than its one
+        // reserved slot.
         s.reserved = 0;
         for (id, events) in fragmented {
             self.deliver((stream, id), events.to_vec(), change.revision, false, out);
@@ -611,8 +616,8 @@ impl Hub {
         let (stream, id) = watcher;
         let Some(s) = self.streams.get_mut(&stream) else { return };
         let has_capacity = s.has_capacity();
-        // `reading` is false if the watcher was canceled during the read and a new one reused its
-        // ID.
+        // Skip a watcher that was canceled during the history read. If a new watcher has reused its
+        // ID, that one has `reading` unset and is skipped below.
         let Some(w) = s.watchers.get_mut(&id) else { return };
         if !std::mem::replace(&mut w.reading, false) || !has_capacity {
             return;
@@ -708,8 +713,8 @@ fn cancel_reason(error: &api::Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
-/// Returns the events of `change` to send to one watcher, and advances it. Returns `None` if no
-/// event matches, or if the watcher is or becomes unsynced.
+/// Returns the events of `change` to send to one watcher, and moves the watcher's `next` past that
+/// revision. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
 fn prepare_delivery<'a>(
     s: &mut Stream,
     unsynced: &mut Unsynced,

@@ -44,7 +44,8 @@ struct Node<T> {
 
 type Link<T> = Option<Box<Node<T>>>;
 
-/// Intervals, each with a set of members.
+/// An interval tree that stores a set of values (`members`) per key range. The watch index uses it
+/// to find the range watchers of a key.
 #[derive(Debug)]
 pub(super) struct Intervals<T> {
     root: Link<T>,
@@ -57,12 +58,13 @@ impl<T> Default for Intervals<T> {
 }
 
 impl<T: Ord> Intervals<T> {
-    /// Adds a member to `[start, end)`.
+    /// Adds the value `member`, such as a watcher ID, to the set stored for the key range
+    /// `[start, end)`.
     pub fn insert(&mut self, start: Bytes, end: End, member: T) {
         self.root = Some(insert(self.root.take(), start, end, member));
     }
 
-    /// Removes a member from `[start, end)`, if present.
+    /// Removes the value `member` from the set stored for the key range `[start, end)`, if present.
     pub fn remove(&mut self, start: &Bytes, end: &End, member: &T) {
         self.root = remove(self.root.take(), start, end, member);
     }

@@ -42,9 +42,10 @@ pub use burst::{Burst, Events};
 pub use history::{HistoryJob, HistoryResult};
 pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
 
-/// Capacity of a stream's outbox, in bytes of events. A full outbox gets no more events until the
-/// client reads some. One response can exceed the limit by at most one history read. The capacity
-/// is twice the read size, so that several watchers can share a read.
+/// Capacity of a watch stream's outbox (its queue of unread responses), in bytes of events. A full
+/// outbox gets no more events until the client reads some. The last response added can exceed the
+/// limit. The capacity is twice `BYTES_PER_READ`, so that several watchers of a stream can catch up
+/// from one history read.
 pub const OUTBOX_BYTES: usize = 8 << 20;
 /// Maximum number of watchers served by one history read (`maxWatchersPerSync` in Go etcd).
 const WATCHERS_PER_READ: usize = 512;

@@ -156,7 +156,8 @@ fn field_len(event: usize) -> usize {
     1 + prost::length_delimiter_len(event) + event
 }
 
-/// An outbox slot, which holds one response or all responses of a burst.
+/// One entry in a stream's queue of unread responses. It accounts for a single response, or for a
+/// `Burst` of responses that carry the same events to several watchers.
 #[derive(Debug)]
 struct OutboxSlot {
     /// Number of responses that the client has not read yet. At least 1.
@@ -228,7 +229,8 @@ impl Stream {
         self.outbox_bytes += bytes;
     }
 
-    /// Adds one watcher to the most recent burst, which costs only the size of its ID.
+    /// Accounts for one more watcher that receives the events of the most recently queued `Burst`.
+    /// The events are shared, so this adds only the size of a watch ID to the outbox.
     pub fn extend_burst(&mut self) {
         let slot = self.outbox.back_mut().expect("a pending burst has an outbox slot");
         slot.responses += 1;

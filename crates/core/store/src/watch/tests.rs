@@ -34,7 +34,8 @@ impl FakeHistory {
     }
 }
 
-/// Scans at most seven revisions, so that even short histories need several reads.
+/// Implements `History::scan` over `changes` for the fake histories. It covers at most seven
+/// revisions per call, so that even short histories need several reads.
 pub(super) fn scan(
     changes: &[Change],
     from: i64,
@@ -215,7 +216,8 @@ fn history_read_yields_only_while_outpacing_writes() {
     let Some(Effect::ReadHistory { job }) = out.pop() else {
         unreachable!("an unsynced watcher must trigger a history read")
     };
-    // `added` is the number of revisions written each time the read yields.
+    // Each case gives whether the watchers share one filter and start revision, the number of
+    // revisions written each time the read yields, and the expected number of yields.
     for (uniform, added, expected) in
         [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)]
     {
@@ -235,7 +237,9 @@ fn history_read_yields_only_while_outpacing_writes() {
 
 #[test]
 fn throttling_after_history_read_is_bounded_until_caught_up() {
-    // Each read of the fake history covers seven revisions.
+    // One read of the fake history covers seven revisions, so a watcher that is seven behind
+    // catches up. At eight behind it does not, and the reader may yield only until 11 more
+    // revisions are written.
     for (behind, gained) in [(7, None), (8, Some(11))] {
         let mut history = FakeHistory::default();
         (0..behind).for_each(|_| drop(history.put("a")));
@@ -731,6 +735,7 @@ fn watchers_catching_up_together_share_event_list() {
         }
     }
     lists.dedup_by(|a, b| Arc::ptr_eq(a, b));
-    // There are two lists, because the first watcher's read started before the others were created.
+    // Expect two distinct event lists: one for the first watcher, whose history read started before
+    // the other watchers were created, and one that all the others share.
     assert_eq!((lists.len(), notified as u64), (2, STREAMS));
 }

@@ -38,7 +38,8 @@ pub(super) struct Unsynced {
     len: usize,
     /// Sequence counter that orders watchers by when they started waiting.
     age: u64,
-    /// Whether the next selection prefers watchers near the current revision.
+    /// Whether the next history read serves the watchers close to the current revision, instead of
+    /// the longest-waiting one. `choose` alternates between the two.
     near: bool,
 }
 
@@ -103,8 +104,8 @@ impl Unsynced {
         let Some(oldest) = self.oldest() else { return Vec::new() };
         let mut chosen = self.above(oldest.0, WATCHERS_PER_READ);
         if !chosen.contains(&oldest) {
-            // More watchers share this revision than fit in one read. Make sure that the
-            // longest-waiting one is included.
+            // More watchers wait at the longest-waiting watcher's revision than fit in one history
+            // read, and it was left out. Put it in place of the last one chosen.
             chosen.pop();
             chosen.insert(0, oldest);
         }
@@ -115,7 +116,7 @@ impl Unsynced {
         self.ready.iter().filter_map(|stream| Some((*stream, self.queues.get(stream)?)))
     }
 
-    /// Returns the longest-waiting watcher among the ready streams.
+    /// Returns the longest-waiting unsynced watcher among the streams whose outbox is not full.
     fn oldest(&self) -> Option<UnsyncedWatcher> {
         let heads = self
             .ready()
@@ -123,8 +124,8 @@ impl Unsynced {
         heads.min().map(|((_, (next, id)), stream)| (*next, (stream, *id)))
     }
 
-    /// Returns the first `limit` watchers of the ready streams whose next revision is at least
-    /// `from`.
+    /// Returns up to `limit` unsynced watchers whose next revision is at least `from`, lowest
+    /// revision first. Skips streams whose outbox is full.
     fn above(&self, from: i64, limit: usize) -> Vec<UnsyncedWatcher> {
         let mut queues: Vec<_> = self
             .ready()

@@ -181,7 +181,8 @@ struct World {
     clients: BTreeMap<(u64, i64), Client>,
     streams: Vec<u64>,
     opened: u64,
-    /// Unread responses per stream. Each flag marks the last response of an outbox slot.
+    /// One flag per unread response of each stream. Responses of a `Burst` share one outbox slot,
+    /// so the flag is set only on the last response of each slot.
     outbox: BTreeMap<u64, Vec<bool>>,
     jobs: Vec<HistoryJob>,
     published: i64,

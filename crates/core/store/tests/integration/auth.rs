@@ -197,7 +197,7 @@ fn invalid_changes_return_go_errors() {
 fn granting_same_role_twice_keeps_revision() {
     let mut admin = Admin::new();
     admin.add_user("root").unwrap();
-    // The root role need not exist.
+    // The root role can be granted without having been created by RoleAdd.
     admin.grant_role("root", "root").unwrap();
     let before = admin.revision();
     admin.grant_role("root", "root").unwrap();
@@ -358,7 +358,8 @@ fn token_suffix_is_previous_raft_index() {
     assert_eq!(admin.apply(|r| r.authenticate = Some(login("alice"))), Err(Error::AuthNotEnabled));
 }
 
-/// GHSA-xg4h-6gfc-h4m8: an open-ended range was checked as if it were a single key.
+/// Regression test for GHSA-xg4h-6gfc-h4m8, in which Go etcd checked the permission for an
+/// open-ended range as if it were a single key.
 #[test]
 fn single_key_permission_does_not_allow_ranges() {
     let mut admin = Admin::with_alice(&[permission(Type::Readwrite, "k", "")]);
@@ -425,7 +426,8 @@ fn txn_operations_need_same_permissions_as_standalone() {
         let expected = if allowed { Ok(()) } else { Err(Error::PermissionDenied) };
         for op in [op.clone(), nested(op.clone()), nested(nested(op))] {
             assert_eq!(admin.txn_as("alice", vec![op.clone()]).map(drop), expected, "{op:?}");
-            // Both branches are checked, regardless of which one runs.
+            // The operation needs the same permission in the failure branch, although that branch
+            // does not run.
             let failure = vec![pb::RequestOp { request: Some(op.clone()) }];
             let txn = pb::TxnRequest { failure, ..Default::default() };
             assert_eq!(

@@ -22,8 +22,8 @@ fn both_phases_run_in_bounded_steps() {
         world.put("hot", "v").unwrap();
     }
     world.schedule_compaction(world.store.header().revision).unwrap();
-    // One step removes 100 of the first key's 199 revision chunks, then four steps cover all 301
-    // keys.
+    // The index stores the history of `hot` in 199 groups of revisions, and the first step removes
+    // only 100 of them. Four more steps finish that key and scan all 301 keys.
     assert_eq!(steps(&mut world, CompactionPhase::Index, 100), 1 + 4);
     assert_eq!(steps(&mut world, CompactionPhase::Records, 100), 6700 / 100);
     assert_eq!((world.store.counts().compacted, world.store.counts().compactions), (6399, 1));
@@ -35,7 +35,7 @@ fn key_stays_readable_during_incremental_compaction() {
     for n in 0..2000 {
         world.put("hot", n.to_string()).unwrap();
     }
-    // Revision 2 has the value 0.
+    // The first put has revision 2, so the value at revision `r` is `r - 2`.
     world.schedule_compaction(1502).unwrap();
     loop {
         let (applied, _) = world.publish();
@@ -58,7 +58,8 @@ fn key_stays_readable_during_incremental_compaction() {
     );
 }
 
-/// Regression test for simulation seed 293.
+/// If a deleted key is put again after compaction has dropped it from the index, its old records
+/// must still be deleted from the backend. Found by simulation seed 293.
 #[test]
 fn recreating_key_during_compaction_keeps_no_old_records() {
     let mut world = World::new(Options::default());
@@ -111,7 +112,8 @@ fn running_compaction_keeps_hash_when_others_are_queued() {
         compacted, 30,
         "queued compactions store no hash, so this one must be computed on demand"
     );
-    // The queued compactions still removed their records.
+    // The queued compactions must still delete their records, so the backend must equal that of a
+    // store compacted directly to revision 30.
     let mut other = with_history();
     other.compact(30);
     assert_eq!(world.publish().0.hash(&|_| ()).unwrap(), other.publish().0.hash(&|_| ()).unwrap());
@@ -171,8 +173,9 @@ fn compaction_removes_only_overwritten_records_of_a_txn() {
     world.store.verify().unwrap();
 }
 
-/// In this case Go etcd deletes the put's record but keeps the key in its index, so the next read
-/// of the key crashes the server (docs/COMPAT.md).
+/// If a txn deletes and then puts a key, compacting at that revision makes Go etcd delete the put's
+/// record but keep the key in its index. The next read of the key crashes that server
+/// (docs/COMPAT.md).
 #[test]
 fn key_deleted_and_put_in_one_txn_survives_compaction() {
     let mut world = World::new(Options::default());

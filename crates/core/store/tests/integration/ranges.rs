@@ -43,8 +43,8 @@ impl Rng {
     }
 }
 
-/// Runs random read-only txns inline and compares each result with [`Applied::read_txn`]. Returns
-/// how many were served inline.
+/// Tries random read-only txns on the non-blocking fast path, `try_read_txn_inline`, and compares
+/// each result with [`Applied::read_txn`]. Returns how many the fast path served.
 fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
     let ranges = |rng: &mut Rng| -> Vec<pb::RequestOp> {
         let op = |rng: &mut Rng| pb::RequestOp {
@@ -76,8 +76,8 @@ fn check_inline_txns(applied: &Applied, rng: &mut Rng) -> usize {
     txns.take(1000).filter(served).count()
 }
 
-/// Runs random ranges inline and compares each result with [`Applied::range`]. Returns the requests
-/// that were served inline.
+/// Tries random ranges on the non-blocking fast path, `try_range_inline`, and compares each result
+/// with [`Applied::range`]. Returns the requests that the fast path served.
 fn check_inline_ranges(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest> {
     let requests = std::iter::repeat_with(|| rng.request()).take(3000);
     let served = requests.filter(|r| match applied.try_range_inline(r) {
@@ -277,8 +277,8 @@ fn range_reads_records_in_revision_order() {
         range_end: vec![0].into(),
         ..pb::RangeRequest::default()
     };
-    // Index work is reported as 8 KiB, more than any record here, which distinguishes it from
-    // record reads.
+    // The callback receives either a record's size or a fixed 8 KiB for work on the key index. All
+    // records here are smaller than that, so the size tells the two apart.
     let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
     let record_cost = |bytes| {
         match is_record(bytes) {

@@ -23,7 +23,8 @@ const ONE_READ: usize = (4 << 20) + (512 << 10);
 #[derive(Default)]
 struct Transport {
     waiting: BTreeMap<StreamId, Vec<pb::WatchResponse>>,
-    /// Number of bursts received per stream.
+    /// Number of `Effect::SendBurst` effects received per stream. Each takes one slot in the
+    /// stream's outbox.
     bursts: BTreeMap<StreamId, usize>,
 }
 

@@ -99,7 +99,8 @@ impl World {
         self.store.compaction_phase().is_none()
     }
 
-    /// Runs one flush with a compaction sweep and returns the number of records scanned.
+    /// Runs one flush that also deletes compacted records, up to `limit`, and returns the number of
+    /// records scanned.
     pub fn sweep(&mut self, limit: SweepLimit) -> usize {
         let mut job = self.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ()).unwrap();

@@ -29,8 +29,9 @@ use std::time::Duration;
 use store::Applied;
 use tokio::time::{Instant, sleep};
 
-/// Initial delay before rechecking a token that this member may not have applied yet. The delay
-/// doubles, because forged tokens must stay cheap.
+/// Initial delay before rechecking a token whose raft entry this member may not have applied yet.
+/// The delay doubles after each check, so that waiting on a forged token, which never becomes
+/// valid, costs little CPU.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(2);
 /// Maximum delay between checks while waiting for this member to catch up.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -69,8 +70,8 @@ impl Auth {
         self.provider.apply_token_change(change, self.clock.now_ms());
     }
 
-    /// Returns a job that produces the final login response with the current keys. See
-    /// [`Provider::issue_token`].
+    /// Returns a closure that produces the client's login response, signing a JWT with the current
+    /// key if JWTs are configured. See [`Provider::issue_token`].
     pub fn issue_token(
         &self,
         response: pb::AuthenticateResponse,

@@ -22,8 +22,8 @@ type Job = Box<dyn FnOnce() + Send>;
 /// A thread pool for bcrypt and JWT signing.
 pub struct PasswordPool {
     jobs: Sender<Job>,
-    /// Bounds `jobs`. There are two permits per thread, so that a thread finds its next job without
-    /// waiting.
+    /// Limits the number of queued and running jobs, because the `jobs` channel is unbounded. There
+    /// are two permits per thread, so that a thread finds its next job without waiting.
     permits: Arc<Semaphore>,
     cost: u32,
 }

@@ -55,7 +55,8 @@ impl Provider {
         }
     }
 
-    /// Checks a token. `applied` must have been published before this call.
+    /// Checks whether an auth token is valid. `applied` must have been published before this call,
+    /// so that all simple tokens assigned up to its index are known.
     pub fn check(&self, token: &str, now_ms: u64, applied: &Applied) -> TokenStatus {
         match self {
             Provider::Simple(tokens) => tokens.lock().check(token, now_ms, applied),

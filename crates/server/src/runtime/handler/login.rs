@@ -17,7 +17,8 @@ pub async fn login(handler: &Handler, r: pb::AuthenticateRequest) -> Result<Resp
     loop {
         let applied = handler.shared.applied.load_full();
         let stored = stored_password(&applied, &r.name).inspect_err(|error| {
-            // Clients try to log in whenever they have credentials, also while auth is disabled.
+            // Do not warn about `AuthNotEnabled`, because clients that have credentials always try
+            // to log in, even while auth is disabled.
             if *error != Error::AuthNotEnabled {
                 tracing::warn!(user = r.name, %error, "invalid authentication was requested");
             }

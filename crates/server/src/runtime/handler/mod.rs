@@ -25,8 +25,8 @@ use std::time::Duration;
 use store::auth::AccessType;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Added to the request timeout for keepalives, so that the core's more specific errors arrive
-/// first.
+/// Extra time beyond the request timeout that a network thread waits for a lease keepalive. It lets
+/// the core thread's more specific error arrive before the network thread's generic timeout.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
 /// Handles the client requests of one network thread, passing them to the core thread or to
@@ -179,7 +179,9 @@ impl Handler {
         let responder = Responder::unary(out, self.worker);
         #[cfg(not(feature = "failpoints"))]
         self.admit(caller, responder, request);
-        // The renewal is atomic on the core, so a revocation can only overtake it here.
+        // Go etcd's `beforeCheckpointInLeaseRenew` failpoint pauses a lease renewal so that a
+        // revocation can overtake it. The core thread renews atomically, so pause here, before the
+        // request is queued.
         #[cfg(feature = "failpoints")]
         {
             let this = self.clone();
@@ -384,8 +386,8 @@ fn normalize_peer_urls(mut request: Request) -> Result<Request, api::Error> {
     if let Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: urls, .. })
     | Request::MemberUpdate(pb::MemberUpdateRequest { peer_ur_ls: urls, .. }) = &mut request
     {
-        // Go accepts a port above 65535, but a voter that cannot be dialed may cost the cluster its
-        // quorum.
+        // Reject a port above 65535, although Go etcd accepts it, because a voter that cannot be
+        // dialed may cost the cluster its quorum.
         let is_dialable = |url: &Url| url.socket_path().is_some() || url.has_port();
         let parsed = Url::parse_all(&*urls).ok().filter(|parsed| parsed.iter().all(is_dialable));
         *urls = parsed.ok_or(api::Error::MemberBadURLs)?.iter().map(Url::to_string).collect();

@@ -73,8 +73,8 @@ pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
 }
 
 fn client_config(config: &Config) -> client::Config {
-    // etcd's help documents `name:password`. With --discovery-password, a colon is part of the
-    // name, as in Go.
+    // Split `--discovery-user` as `name:password`, the form that etcd's help documents. If
+    // `--discovery-password` is set, a colon is part of the name instead, as in Go etcd.
     let (name, password) = match config.discovery_user.split_once(':') {
         Some(both) if config.discovery_password.is_empty() => both,
         _ => (config.discovery_user.as_str(), config.discovery_password.as_str()),

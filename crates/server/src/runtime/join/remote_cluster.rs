@@ -17,13 +17,13 @@ pub struct RemoteCluster {
 }
 
 impl RemoteCluster {
-    /// Checks whether the local member may bootstrap a new cluster although this one answered at
-    /// `url`. Returns a warning if this is a different cluster. That is usually a mistake, but it
-    /// is also how a cluster is rebuilt member by member on its old addresses, and the cluster IDs
-    /// keep the two apart.
+    /// Checks whether the local member may bootstrap the cluster `initial`, given that the peer at
+    /// `url` reported the cluster `self`. Returns a warning if the two differ. That is usually a
+    /// mistake, but it is also how a cluster is rebuilt member by member on its old addresses, and
+    /// the cluster IDs keep the two apart.
     ///
     /// # Errors
-    /// This cluster knows the local member as one that has already served (etcd
+    /// The reported cluster knows the local member as one that has already served clients (etcd
     /// `isMemberBootstrapped`).
     pub fn check_bootstrap(
         &self,
@@ -157,7 +157,8 @@ impl RemoteCluster {
             member.peer_urls.iter().map(|url| Url::parse(url)).collect();
         let mut urls = urls?;
         urls.sort();
-        // Compare in Go etcd's order, so that the same "last resolver error" is reported.
+        // Try the configured members in order of member ID, as Go etcd does, so that a mismatch
+        // reports the same "last resolver error".
         let mut locals: Vec<_> = urls_map.iter().collect();
         locals.sort_by_key(|(_, urls)| {
             member_id(&url_strings(urls), &config.initial_cluster_token, None)

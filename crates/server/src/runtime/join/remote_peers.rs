@@ -16,9 +16,9 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Dial timeout for the peers of a new cluster, which may not be running yet (etcd
 /// `BootstrapTimeoutEffective`).
 ///
-/// A peer that accepts gets [`MEMBERS_TIMEOUT`] to respond. Otherwise a member that lost its data
-/// would bootstrap again whenever its peers are busy. Members close incoming connections during
-/// this check, so they never wait for one another.
+/// A peer that accepts the connection gets the longer [`MEMBERS_TIMEOUT`] to respond. Otherwise a
+/// member that lost its data would bootstrap again whenever its peers are busy. Starting members
+/// close incoming connections while they query their peers, so they never wait for one another.
 const BOOTSTRAP_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before querying a cluster again if it has not decided its version yet.
 const VERSION_RETRY: Duration = Duration::from_millis(200);
@@ -119,7 +119,8 @@ impl<'a> RemotePeers<'a> {
             let downgrading = self.runtime.block_on(is_downgrading(&client, &others));
             match compatible(&versions, downgrading) {
                 Err(Incompatible::Undecided) if Instant::now() < deadline => {
-                    // A timer can only be created inside the runtime.
+                    // Wrap `sleep` in an `async` block, because a tokio timer can only be created
+                    // inside the runtime.
                     self.runtime.block_on(async { tokio::time::sleep(VERSION_RETRY).await });
                 }
                 result => return result.map_err(|reason| reason.text()),
@@ -205,8 +206,8 @@ async fn is_downgrading(client: &PeerClient, members: &[&MemberInfo]) -> bool {
 enum Incompatible {
     /// No member reported a cluster version.
     Undecided,
-    /// The member's ID, the cluster version that it reported, and the lowest and highest supported
-    /// versions.
+    /// A member reported a cluster version that this server cannot join. Holds the member's ID,
+    /// that version, and the lowest and highest supported versions.
     OutOfRange(u64, String, Version, Version),
 }
 

@@ -1,4 +1,5 @@
-//! Open streams and waiting calls end when their access is revoked, and only then.
+//! Tests that open streams and blocked Lock or Campaign calls end when their user loses access, and
+//! that they survive unrelated auth changes.
 
 use super::TIMEOUT;
 use super::slow_readers::{Unread, overwrite, proxy_of};
@@ -37,8 +38,8 @@ async fn login(client: &Wire, name: &str) -> String {
         .token
 }
 
-/// Starts a member with the users of [`auth::users`]; `writer` may also read. Authentication is
-/// still disabled.
+/// Starts a member, creates the test users with `auth::create_users`, and also grants the `reader`
+/// role to the user `writer`. Authentication is still disabled.
 async fn start(dir: &TempDir, flags: &[&str]) -> (Server, Wire) {
     let server = Launch::new(&oxetcd_binary(), &dir.join("data"))
         .with_flags(&[&[CHEAP_HASHES], flags].concat())
@@ -58,7 +59,8 @@ async fn enable(client: &Wire) {
         client.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
 }
 
-/// Makes a call as root with a new token, because every auth change outdates a JWT.
+/// Logs in as root and sends `request`. It logs in for every call, because any change to users or
+/// roles invalidates existing JWTs.
 async fn as_root(client: &Wire, path: &'static str, request: impl Message) {
     call(client, &login(client, "root").await, path, request)
         .await
@@ -177,7 +179,8 @@ async fn watches_and_waits_outlive_their_token_but_not_their_permission() {
         )
     };
     assert_eq!(observed().await, Ok("k/q/first".into()));
-    // Disabling authentication forgets all simple tokens, as their expiry would.
+    // Simulate token expiry by disabling and re-enabling authentication, which discards all simple
+    // tokens.
     as_root(&client, auth::DISABLE, pb::AuthDisableRequest {}).await;
     enable(&client).await;
     assert_eq!(
@@ -250,8 +253,9 @@ async fn a_follower_that_catches_up_by_snapshot_refuses_revoked_tokens() {
     let (mut revoked, mut unaffected) =
         (watch(&follower, &old).await, watch(&follower, &root).await);
     cluster.server(late).pause();
-    // More than the 512 appends that a leader keeps in flight, so that the paused follower gets
-    // none of what follows.
+    // Exceed the leader's limit of 512 unacknowledged raft appends, so that it stops sending to the
+    // paused follower. That follower then learns of the password change below only from a database
+    // snapshot.
     for _ in 0..520 {
         call(&client, &root, request::PUT, request::put("other", "v")).await.expect("put failed");
     }

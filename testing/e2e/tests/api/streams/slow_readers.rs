@@ -14,7 +14,8 @@ use sha2::{Digest as _, Sha256};
 const QUOTA: &str = "--quota-backend-bytes=67108864";
 const KEYS: usize = 800;
 
-/// A connection whose responses are read only on request.
+/// An HTTP/2 connection that simulates a stalled gRPC client. It stops reading each response after
+/// the first bytes, until the test calls `Stalled::finish`.
 pub struct Unread(h2::client::SendRequest<Bytes>);
 
 impl Unread {
@@ -62,7 +63,8 @@ pub struct Stalled {
 }
 
 impl Stalled {
-    /// Reads to the end, and returns the messages and `grpc-message`.
+    /// Reads the rest of the response. Returns its decoded messages and the error text from the
+    /// `grpc-message` trailer, which is empty on success.
     pub async fn finish<A: Message + Default>(mut self) -> (Vec<A>, String) {
         self.body
             .flow_control()
@@ -112,7 +114,8 @@ pub async fn overwrite(client: &Wire) -> i64 {
     revision
 }
 
-/// Overwrites and compacts, which leaves the live size unchanged.
+/// Overwrites all test keys and compacts their history, `rounds` times. The amount of live data
+/// stays the same, so the database grows only if freed space cannot be reused.
 async fn churn(client: &Wire, rounds: usize) {
     for _ in 0..rounds {
         let compact = pb::CompactionRequest { revision: overwrite(client).await, physical: true };
@@ -176,7 +179,8 @@ async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
         calls.join_all().await.into_iter().all(|keys| keys.expect("the request was rejected") == 3)
     );
 
-    // Later writes are not part of a stream that has started.
+    // Write a key while the RangeStream calls are stalled. They must not return it, because they
+    // read at the revision at which they started.
     let _: pb::PutResponse =
         client.unary(request::PUT, &request::put("later", "v")).await.expect("put failed");
     let (chunks, error) = stalled.remove(0).finish::<pb::RangeStreamResponse>().await;
@@ -231,8 +235,8 @@ async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
     let proxy = proxy_of(&server);
     let (unread, mut stalled) = (Unread::connect(proxy.address()).await, Vec::new());
     let calls = async {
-        // Each stalled stream fills its 1 MiB window on the proxy's single connection to the
-        // member.
+        // Open 16 streams without reading them. Each fills its 1 MiB HTTP/2 flow-control window on
+        // the proxy's only connection to the member, which the Range below also has to use.
         for _ in 0..16 {
             stalled.push(unread.open(request::RANGE_STREAM, &request::all_keys(), "").await);
         }

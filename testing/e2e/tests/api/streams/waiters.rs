@@ -1,4 +1,5 @@
-//! Long waits in the Lock and Election services.
+//! Tests Lock and Campaign calls that are blocked behind the current lock holder or election
+//! leader.
 
 use super::TIMEOUT;
 use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
@@ -16,7 +17,7 @@ pub const LOCK: &str = "/v3lockpb.Lock/Lock";
 pub const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
 pub const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
-/// Waits until `key` exists, or until it does not.
+/// Polls until `key` is present (if `exists` is true) or absent (if it is false).
 pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists: bool) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -31,8 +32,9 @@ pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists
     }
 }
 
-/// Grants `lease`, calls Lock or Campaign on the name `k/q` with it, and returns once the key
-/// `k/q/LEASE` is queued.
+/// Grants `lease` and uses it to start a Lock or Campaign call (`path`) on the name `k/q`. Returns
+/// the open call once its key `k/q/<lease>` exists, which shows that it has joined the queue of
+/// waiters.
 pub async fn enqueue(
     wire: &Wire,
     metadata: Metadata<'_>,
@@ -42,7 +44,8 @@ pub async fn enqueue(
     wire.bytes(request::GRANT, request::grant(lease, 600).encode_to_vec().into(), metadata)
         .await
         .expect("lease grant failed");
-    // A CampaignRequest without a value has the same encoding.
+    // Use a `LockRequest` for Campaign calls too, because it has the same protobuf encoding as a
+    // `CampaignRequest` without a value.
     let request = lock::LockRequest { name: "k/q".into(), lease };
     let mut call = wire.stream(path, request.encode_to_vec().into(), metadata);
     call.half_close();
@@ -125,8 +128,9 @@ async fn proclaim_neither_creates_a_leader_nor_detaches_its_lease() {
     );
 }
 
-/// The paused member misses the change of election leader and the compaction, so its internal
-/// watches resume at a compacted revision.
+/// Blocked Campaign and Observe calls must survive a pause of the member that serves them.
+/// Meanwhile, the election leader's key is deleted and the history is compacted, so the watches
+/// behind both calls resume at a compacted revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_survive_a_leader_change_and_a_compaction() {
     oxetcd_e2e::long_test!();

@@ -16,7 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Maximum time to wait for output from a tool.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The `END` marker as plain text, base64 and hex escapes.
+/// The text `END` as etcdctl may print it: plain, base64 and hex-escaped. A command that never
+/// exits, such as `watch`, is interrupted once its output contains one of these.
 const END_MARKERS: [&[u8]; 3] = [b"END", b"RU5E", br"\x45\x4e\x44"];
 
 /// Exit code, stdout and stderr of a command.
@@ -45,7 +46,8 @@ struct GeneratedId {
     name: String,
 }
 
-/// Runs one tool in its working directory against its server.
+/// Runs scenario commands with one etcdctl or etcdutl binary (Go's or oxetcd's), and normalizes the
+/// output so that the two implementations can be compared.
 pub struct Runner {
     program: PathBuf,
     dir: PathBuf,
@@ -78,8 +80,9 @@ impl Runner {
         {
             raw = self.run_raw(line, round);
         }
-        // Look for new leases even on failure, because an unsupported output format fails only
-        // after the lease is granted.
+        // Record new lease IDs, so that they can be masked in the output. Do this even if
+        // `lease grant` failed, because an unsupported output format is rejected only after the
+        // lease is granted.
         if line.words.iter().any(|word| word == "grant") {
             self.record_lease_ids();
         }
@@ -183,7 +186,7 @@ impl Runner {
 
     /// Assigns placeholders to the IDs of new leases.
     fn record_lease_ids(&mut self) {
-        // Also try as root, in case auth is enabled.
+        // List the leases both anonymously and as root, because the scenario may have enabled auth.
         let lists = ["lease list", "--user=root:root lease list"].map(|line| self.query_json(line));
         let list = lists.into_iter().find(serde_json::Value::is_object).unwrap_or_default();
         let leases = list["leases"].as_array().map_or(&[][..], Vec::as_slice);
@@ -198,8 +201,8 @@ impl Runner {
     }
 
     /// Records the ID of a newly added member. If that ID is not the highest, removes the member
-    /// and returns `true` so that the caller retries. This gives both servers the same member order
-    /// and ID length.
+    /// and returns `true` so that the caller adds it again. Member lists are sorted by ID, so this
+    /// makes Go's etcdctl and oxetcd's print the members in the same order.
     fn record_or_remove_member(&mut self) -> bool {
         let list = self.query_json("member list");
         let members = list["members"].as_array().map_or(&[][..], Vec::as_slice);

@@ -4,30 +4,37 @@
 use crate::tools::split_args;
 use oxetcd_e2e::paths::read_source;
 
-/// All output formats, in round-robin order.
+/// All values of `--write-out`. Successive commands of a scenario use them in turn.
 pub const FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
 /// A named sequence of commands, each of which may depend on the earlier ones.
 #[derive(Debug)]
 pub struct Scenario {
     pub name: String,
-    /// Whether both tools share one server. The compared commands must then be read-only.
+    /// Whether Go's etcdctl and oxetcd's use the same server instead of one each. The compared
+    /// commands must then be read-only.
     pub shared_server: bool,
     pub lines: Vec<Line>,
 }
 
-/// Prefix markers that control how a command is run and its output compared.
+/// The symbols before a command in a scenario file (`+`, `~`, `?`, `>` and `!`). They control how
+/// the command is run and how its output is compared with Go's.
 #[derive(Debug, Default)]
 pub struct Marks {
-    /// `+`: a setup command, which does not count toward coverage.
+    /// Whether the scenario line starts with `+`: it only sets up state, so its command and flags
+    /// do not count as tested.
     pub is_setup: bool,
-    /// `~`: the output contains timestamps or durations, which are removed before comparison.
+    /// Whether the scenario line starts with `~`: its output contains timestamps or durations,
+    /// which are removed before the comparison with Go's output.
     pub has_times: bool,
-    /// `?`: the command prints help, whose descriptions may differ from Go's.
+    /// Whether the scenario line starts with `?`: it prints help, whose descriptions may differ
+    /// from Go's and are not compared.
     pub is_help: bool,
-    /// `>`: the command runs until it is interrupted.
+    /// Whether the scenario line starts with `>`: the command never exits, so the test interrupts
+    /// it once it prints `END`.
     pub is_endless: bool,
-    /// `!`: the outputs are expected to differ. Names the row of docs/COMPAT.md that explains why.
+    /// Set if the scenario line starts with `!`: oxetcd's output intentionally differs from Go's.
+    /// The text identifies the row of docs/COMPAT.md that explains why.
     pub differs: Option<String>,
 }
 
@@ -45,8 +52,9 @@ pub struct Line {
 }
 
 impl Line {
-    /// Returns the command's arguments. Unless the command has a fixed format, adds this round's
-    /// `--write-out` flag as the first or last argument.
+    /// Returns the command's arguments, with a `--write-out` flag added unless the command must
+    /// keep its own format. `round` counts repetitions of the scenario, and each one selects the
+    /// next output format.
     pub fn args(&self, round: usize) -> Vec<String> {
         let mut args = self.words.clone();
         let is_format_flag =

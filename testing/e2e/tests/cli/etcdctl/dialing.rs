@@ -1,4 +1,5 @@
-//! How the programs reach each other: timeouts, URL forms and proxies.
+//! Tests how etcdctl connects to members, and members to each other: timeouts, URL forms and HTTP
+//! proxies.
 
 use crate::tools::{
     SIGPIPE, ToolOutput, our_etcdctl, our_etcdutl, run_tool, run_with_closed_output, split_args,
@@ -12,8 +13,8 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// Runs etcdctl with a command timeout that a loaded machine does not reach, unless `line` has its
-/// own.
+/// Runs etcdctl with the arguments in `line`. Unless `line` sets `--command-timeout`, the timeout
+/// is 60 s so that a busy test machine does not cause failures.
 fn etcdctl(dir: &TempDir, variables: &[(&str, &str)], line: &str) -> ToolOutput {
     run_tool(
         &our_etcdctl(),
@@ -99,7 +100,8 @@ impl Proxy {
     }
 }
 
-/// Plans a cluster of two members that advertise `host` to each other.
+/// Returns the launch configurations of a two-member cluster. The members listen for peers on
+/// `listen_host` but advertise `host` in their peer URLs.
 fn pair(dir: &TempDir, host: &str, listen_host: &str, tls: bool) -> Vec<Launch> {
     let launches = [0, 1].map(|n| {
         Launch::new(&oxetcd_binary(), &dir.join(&format!("{tls}-{n}"))).with_tls(false, tls)
@@ -128,7 +130,8 @@ fn zero_negative_and_tiny_timeouts_do_not_fail_a_command() {
     for flags in [
         "--dial-timeout=0s",
         "--dial-timeout=-1s",
-        // As in Go etcdctl, the dial timeout applies only to the login.
+        // Even a 1 ns dial timeout succeeds, because, as in Go etcdctl, it limits only the login
+        // with `--user`.
         "--dial-timeout=1ns",
         "--dial-timeout=0s --user=root:password",
         "--command-timeout=0s",
@@ -202,7 +205,9 @@ fn clients_tunnel_through_https_proxy_unless_the_host_is_exempt() {
         get(&[(variable, &proxy.url)], "etcd.invalid");
         proxy.assert_received(&format!("CONNECT etcd.invalid:{port} "));
     }
-    // 0.0.0.0 reaches this machine, but Go does not treat it as a loopback address.
+    // The proxy must be bypassed for a loopback address, for a host in `NO_PROXY`, and when only
+    // `HTTP_PROXY` is set. The last two cases use 0.0.0.0, which reaches this machine but does not
+    // count as a loopback address.
     get(&[("HTTPS_PROXY", &proxy.url)], "127.0.0.1");
     get(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "0.0.0.0/8")], "0.0.0.0");
     get(&[("HTTP_PROXY", &proxy.url)], "0.0.0.0");

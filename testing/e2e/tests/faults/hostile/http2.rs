@@ -23,8 +23,9 @@ fn assert_serves_range(connection: &mut RawConnection, stream: u32) {
     assert_eq!(connection.outcome(stream), Outcome::Served);
 }
 
-/// Sends a Range in which `name` has `value`, or is missing. It follows an ordinary request and is
-/// then repeated from the dynamic table, as gRPC clients do.
+/// Asserts that the server serves a Range request whose HTTP/2 header `name` has `value`, or is
+/// omitted if `value` is `None`. The headers are sent first as literals and then as HPACK dynamic
+/// table references, as gRPC clients do.
 fn assert_serves_field(address: &str, name: &str, value: Option<&[u8]>) {
     let mut fields: Vec<(&str, Option<&[u8]>)> = vec![
         (":method", Some(b"POST")),
@@ -144,8 +145,9 @@ fn empty_data_frames_are_ignored() {
     }
 }
 
-/// clientv3 renews all its leases on one stream, with one frame each. The burst fits into our
-/// flow-control window.
+/// clientv3 renews all its leases on one stream, with one tiny HTTP/2 DATA frame per lease. The
+/// server must serve 60,000 such frames sent at once, which together fit into its flow-control
+/// window.
 #[test]
 fn a_burst_of_small_frames_is_served() {
     let dir = TempDir::new("small-frames");

@@ -17,8 +17,9 @@ use prost::Message;
 use std::io::Write as _;
 
 const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
-/// A simple token from a log entry far in the future. Requests that carry it wait for the member to
-/// catch up.
+/// An auth token in etcd's simple format (`prefix.index`) whose raft index is far in the future.
+/// The member holds requests that carry it while waiting to apply that index, which keeps them in
+/// memory.
 const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
@@ -69,9 +70,9 @@ async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
     assert!(growth < GROWTH_MAX_KIB, "the member grew by {growth} KiB");
 }
 
-/// Each Txn is 2 KB on the wire and has a million empty operations. Canceling a call does not
-/// remove its request from the member's queues, so it must not release the request's share of the
-/// budget either.
+/// Sends and cancels Txns that are 2 KB when compressed but decode to a million empty operations. A
+/// canceled request stays in the member's queues, so it must keep counting against the server's
+/// request memory budget.
 #[tokio::test]
 async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
     oxetcd_e2e::long_test!();
@@ -89,7 +90,8 @@ async fn decoded_transactions_count_against_the_budget_even_after_cancellation()
             ]
             .concat(),
         );
-        // The response to this call shows that the server has taken the previous one.
+        // Send a small Range as a barrier. Its response shows that the server has received the
+        // large Txn before it, which can then be canceled.
         connection.send(
             &[call(small, request::RANGE, &[]), message_frames(small, false, &[], true)].concat(),
         );
@@ -137,8 +139,9 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
     };
     let [mut greedy, mut other] = [(); 2].map(|()| RawConnection::open(&server.client_address()));
     let fitted = (0..4000).find(|n| !is_created(&mut greedy, *n)).expect("the budget is limited");
-    // A tenth of the budget fits into the reserve, and makes the server evict the greedy
-    // connection.
+    // The first connection has exhausted the server's memory budget for watchers. A second one must
+    // still be able to create a tenth as many watchers, using reserved memory, and that makes the
+    // server close the first.
     assert!((0..fitted / 10).all(|n| is_created(&mut other, n)));
     while greedy.receive().is_some() {}
     assert_serves(&server, "an eviction").await;
@@ -212,8 +215,9 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
         &[call(1, request::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat(),
     );
     assert_eq!(other.outcome(1), Outcome::Served);
-    // The delayed streams complete once their client reads. Together they need more than one
-    // connection window.
+    // Open the HTTP/2 stream windows, so that the 400 stalled RangeStream calls can complete. Their
+    // 3200 MiB exceed the maximum connection window, so the loop below replenishes it after each
+    // GiB.
     stalled.send(&stream_window(RawConnection::WINDOW_MAX));
     let (mut ended, mut bytes, mut granted) = (0, 0, 0);
     while ended < 400 {
@@ -257,7 +261,9 @@ async fn unread_lists_of_lease_keys_take_bounded_memory() {
     assert!(peak_mib < 2800, "3200 MiB of responses made the member grow to {peak_mib} MiB");
 }
 
-/// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.
+/// Opens 300 streams whose headers each reference a 4,000-byte HPACK dynamic table entry 1,000
+/// times, so 1 KB on the wire decodes to 4 MB. The server must close the connection when they
+/// exceed its memory budget.
 #[tokio::test]
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
     oxetcd_e2e::long_test!();
@@ -287,7 +293,8 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
         .unary(request::PUT, &request::put("k", &"v".repeat(1_400_000)))
         .await
         .expect("put failed");
-    // Identical Ranges share one response, but Txns do not.
+    // Wrap the read in a Txn, so that each request needs memory for its own response. The server
+    // would answer identical Range requests with one shared response.
     let get =
         pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(request::get("k"))) };
     let txn = request::txn(vec![], vec![get], vec![]);
@@ -300,8 +307,9 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
     };
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&[stream_window(0), (0..READS).flat_map(read).collect()].concat());
-    // This read has a small response, but too many operations to overtake the others on the network
-    // thread.
+    // Send a last read with a small response, whose answer shows that the server has reached the
+    // end of the queued reads. It has eight operations, because the server would serve a shorter
+    // Txn directly on the network thread, ahead of that queue.
     let count = pb::RangeRequest { count_only: true, ..request::get("k") };
     let count = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(count)) };
     let (last, marker) =

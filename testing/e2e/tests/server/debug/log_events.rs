@@ -1,8 +1,8 @@
-//! An operator's session must produce Go etcd's log lines: same message, same level, and at least
-//! the same fields.
+//! Runs common administrative operations and checks that oxetcd logs them as Go etcd does: with the
+//! same message, the same level, and at least the same fields.
 //!
-//! `testing/e2e/testdata/log_events.txt` lists the expected lines. The session also runs against Go
-//! etcd to validate that list.
+//! `testing/e2e/testdata/log_events.txt` lists the expected lines. The operations also run against
+//! Go etcd to validate that list.
 
 use crate::tools::{our_etcdctl, run_tool, split_args};
 use oxetcd_e2e::cluster::TestCluster;
@@ -32,7 +32,8 @@ struct Event {
     /// The expected message, in which `*` matches any text.
     message: String,
     fields: Vec<String>,
-    /// Whether Go etcd 3.7 logs it in this session.
+    /// Whether Go etcd 3.7 also logs this event during the test. Rows that start with `+` are
+    /// expected only from oxetcd.
     in_go: bool,
 }
 
@@ -73,7 +74,8 @@ fn stop(cluster: &mut TestCluster, n: usize) -> String {
     server.log()
 }
 
-/// Runs the session and returns the logs of all members.
+/// Starts a cluster of `program` and performs common administrative operations: auth changes,
+/// maintenance, membership changes and a downgrade. Returns the logs of all members.
 async fn session(program: &Path) -> String {
     let dir = TempDir::for_cluster("log-events");
     let mut cluster = TestCluster::bootstrap(&[program.to_owned()], dir.path(), FLAGS);
@@ -115,7 +117,8 @@ async fn session(program: &Path) -> String {
     );
     run("alarm disarm", b"", 0);
 
-    // Enough entries that a new member needs a database snapshot.
+    // Write enough entries to compact the raft log, so that the member added below needs a database
+    // snapshot.
     for _ in 0..30 {
         cluster.put_with_retry(0, "key").await;
     }
@@ -143,7 +146,8 @@ async fn session(program: &Path) -> String {
     logs + &stop(&mut cluster, 0)
 }
 
-/// Runs the session, and checks that its logs have the listed events. Returns the log lines.
+/// Runs the administrative operations of `session` against `program`, and asserts that it logs
+/// every event in `log_events.txt`. Returns the parsed log lines.
 fn check(program: &Path, is_go: bool) -> Vec<Map<String, Value>> {
     let logs = net::run(None, session(program));
     let lines: Vec<Map<String, Value>> =

@@ -1,4 +1,5 @@
-//! What each listener serves, how files may be supplied, and which modes new files get.
+//! Tests deployment details: which HTTP paths each listener serves, reading certificates and keys
+//! from pipes, and the permissions of newly created files.
 
 use super::*;
 use oxetcd_e2e::process::{free_port, free_ports, run_with_input, text};
@@ -17,7 +18,8 @@ const PATHS: [&str; 8] = [
     "/members",
 ];
 
-/// Returns the paths for which a port gives any HTTP/1 response but 404.
+/// Returns the entries of `PATHS` that the listener on `port` serves, meaning that an HTTP/1.1 GET
+/// returns a status other than 404.
 fn served_paths(pki: &Pki, scheme: &str, port: u16) -> Vec<&'static str> {
     let is_served = |path: &&str| {
         let mut stream = dial_port(pki, &pki.server, port, rustls::ALL_VERSIONS);
@@ -117,7 +119,8 @@ fn files_can_be_pipes() {
     let dir = pki.dir.path();
     let (crl, jwt) = (pki.ca.revoke("list", &[]), source("testing/e2e/testdata/jwt/ed.key"));
     let mut launch = pki.launch(&oxetcd_binary(), "data", &[]);
-    // Client and peer listeners share the three pipes.
+    // Pass the certificate, key and CA as pipes (descriptors 3 to 5). The client and peer listeners
+    // use the same pipes, although each can be read only once.
     let script = format!(
         "cd '{}'; exec 3< <(cat server.crt) 4< <(cat server.key) 5< <(cat etcd-ca.crt); exec \
          \"$@\" --{{,peer-}}cert-file=/dev/fd/3 --{{,peer-}}key-file=/dev/fd/4 \
@@ -150,7 +153,8 @@ fn files_can_be_pipes() {
         let output = run_with_input(&mut command, &pair);
         assert_eq!(text(&output.stdout), "OK\n", "{line}: {}", text(&output.stderr));
     }
-    // A scrape checks all files for changes.
+    // Scraping `/metrics` makes the server check its TLS and JWT files for changes. The already
+    // drained pipes must not be reported as stale.
     let metrics = post_over_tls(&pki, &pki.client, &server, "/metrics", "");
     for side in ["client", "peer", "token"] {
         assert!(
@@ -198,7 +202,8 @@ fn auto_tls_disables_unsatisfiable_client_cert_auth() {
         "ignoring client certificate authentication because auto TLS is enabled",
     );
 
-    // Clients can pass a check against an explicit CA, so that one stays in force.
+    // With `--auto-tls` and an explicit `--trusted-ca-file`, client certificates must still be
+    // required, because clients can obtain one from that CA.
     let flags = ["--auto-tls".to_owned(), format!("--trusted-ca-file={}", pki.ca.file())];
     let server = pki.launch(&oxetcd_binary(), "guarded", &flags).start();
     assert_connection_fails(&etcdctl, dir, &server.client_url(), &anonymous, "get a");
@@ -224,7 +229,8 @@ fn a_client_may_offer_only_p521_for_key_exchange() {
     }
 }
 
-/// Adds `MODE PATH` for every entry under `dir`. Numbered files are listed by their extension.
+/// Adds `<octal permissions> <path>` to `modes` for every file and directory under `dir`. Names
+/// that start with a digit, such as WAL segments, vary and are replaced by their extension.
 fn list_modes(dir: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
     for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let (name, metadata) =
@@ -266,8 +272,9 @@ fn new_files_have_the_same_modes_as_in_go() {
         server.stop();
         let mut modes = BTreeSet::new();
         list_modes(dir.path(), "", &mut modes);
-        // Everything that holds keys, values or secrets is private. A `.snap` file holds only the
-        // membership.
+        // Drop the owner-only entries (600 and 700), which must include every file with keys,
+        // values or secrets. A `.snap` file may be world-readable, because it holds only the
+        // cluster membership.
         modes.retain(|line| {
             !line.starts_with("600 ")
                 && !line.starts_with("700 ")

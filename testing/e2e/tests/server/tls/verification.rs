@@ -1,12 +1,13 @@
-//! Certificate verification from the outside. Every test also runs against Go etcd if it is
-//! installed. `crates/io/tls/tests/corpus` has the exhaustive comparison.
+//! End-to-end tests of certificate verification. Every test also runs against Go etcd if it is
+//! installed. `crates/io/tls/tests/corpus` has an exhaustive comparison with Go's verifier.
 
 use super::*;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyPair,
 };
 
-/// A certificate that can sign others, whether or not it is allowed to.
+/// A certificate and key that tests use to sign other certificates. It need not be a CA, so that
+/// tests can build invalid chains.
 struct Signer {
     /// The certificate followed by those of its issuers.
     chain: String,
@@ -38,7 +39,8 @@ impl Signer {
     }
 }
 
-/// Starts each etcd with `trusted` in its CA file, in addition to the CA of `pki`.
+/// Returns an iterator that starts oxetcd and then, if available, Go etcd. Their
+/// `--trusted-ca-file` contains both the certificate `trusted` and the CA of `pki`.
 fn servers_trusting<'a>(pki: &'a Pki, trusted: &Signer) -> impl Iterator<Item = Server> + use<'a> {
     let bundle = pki.dir.join("bundle.crt");
     std::fs::write(&bundle, std::fs::read_to_string(pki.ca.file()).unwrap() + &trusted.chain)
@@ -106,7 +108,8 @@ fn a_bmp_common_name_is_decoded_before_it_names_a_user() {
     let pki = Pki::new("tls-bmp");
     let ca = Signer::new("ca", IsCa::Ca(BasicConstraints::Unconstrained), None);
     let bmp = |file, name: &str| ca.issue(&pki, file, DnValue::BmpString(name.try_into().unwrap()));
-    // In UTF-16BE, these two characters have the bytes of "root".
+    // Encoded as an ASN.1 BMPString (UTF-16BE), U+726F U+6F74 has the same bytes as ASCII "root". A
+    // certificate with that common name must not authenticate as root.
     let (lookalike, root) = (bmp("lookalike", "\u{726f}\u{6f74}"), bmp("root", "root"));
     for server in servers_trusting(&pki, &ca) {
         let (etcdctl, dir, url) = (our_etcdctl(), pki.dir.path(), server.client_url());
@@ -125,7 +128,8 @@ fn a_bmp_common_name_is_decoded_before_it_names_a_user() {
 fn a_wildcard_matches_below_a_single_label() {
     let pki = Pki::new("tls-wildcard");
     let wildcard = pki.ca.issue(&CertSpec::both("wildcard", "etcd", &["*.etcd"]));
-    // The name of a socket file is the host name that a client verifies, so no DNS is needed.
+    // Listen on a Unix socket named `etcd-2.etcd:1`. Clients verify the server certificate against
+    // the socket's file name, so `*.etcd` can be tested without DNS.
     let url = format!("unixs://{}", pki.dir.join("etcd-2.etcd:1").display());
     let own = [
         format!("--listen-client-urls={url}"),

@@ -147,8 +147,9 @@ impl World {
         hashes.keys().try_for_each(|own| check_identified(*own, id, &hashes))
     }
 
-    /// Corrupts a value in the member's database file, restarts the member, and returns its state.
-    /// Returns `None` if no value was found in the file, or only in free pages.
+    /// Corrupts a value in the database file of member `id`, restarts the member, and returns its
+    /// state. `first` selects which of the values in `model` is tried first. Returns `None` if no
+    /// value was found in the file, or only in free pages.
     fn corrupt_value(
         &mut self,
         id: u64,

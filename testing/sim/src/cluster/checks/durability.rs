@@ -5,8 +5,8 @@ use crate::cluster::world::World;
 use disk::SimDisk;
 
 /// Checks that no WAL data exists only in the page cache, because a restarted member treats its
-/// whole WAL as durable. This needs a direct check: a random power loss rarely occurs before such a
-/// page is rewritten or released.
+/// whole WAL as durable. Random power losses would rarely expose such data, because it is usually
+/// rewritten or no longer needed by then.
 ///
 /// # Errors
 /// Fails if a failed sync left WAL data that never reached the disk.

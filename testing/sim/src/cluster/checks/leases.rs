@@ -29,13 +29,14 @@ pub struct LeaseChecker {
     /// Number of client revocations without a definite outcome, by lease ID. They may still take
     /// effect.
     revoking: BTreeMap<i64, u64>,
-    /// Request IDs of revocations already forwarded to another member, which may forward them
-    /// again.
+    /// Request IDs of lease revocations already forwarded to another member. Only the first hop is
+    /// checked, because the receiver may forward them again without having a client of its own
+    /// waiting.
     forwarded: BTreeSet<u64>,
     /// Maximum rate by which a member's clock runs fast, in parts per million.
     drift_ppm: u64,
-    /// Forward clock jumps as (time in microseconds, size in milliseconds). Any of them may have
-    /// affected the leader's lessor.
+    /// Forward clock jumps of all members, as (time in microseconds, size in milliseconds). Any of
+    /// them may have hit the leader and made leases expire that much earlier.
     jumps: Vec<(u64, u64)>,
     pub expired: u64,
 }

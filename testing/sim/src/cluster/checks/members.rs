@@ -26,8 +26,8 @@ impl World {
             Request::MemberPromote(r) => r.id,
             other => return Err(format!("{other:?} has no target member")),
         };
-        // A promotion is forwarded to the leader, which may apply the learner's addition later than
-        // the forwarding member.
+        // Accept any past state for a promotion. It is forwarded to the leader, which may apply the
+        // learner's addition later than the forwarding member.
         let from = if matches!(pending.request, Request::MemberPromote(_)) {
             0
         } else {
@@ -56,8 +56,8 @@ impl World {
             Ok(other) => {
                 return Err(format!("unexpected response to a membership change: {other:?}"));
             }
-            // These errors arise when the change is applied. The others can be returned before it
-            // is proposed.
+            // These three errors arise when the membership change is applied, so a committed entry
+            // must have produced them. They carry no member list.
             Err(
                 api::Error::PeerURLExist | api::Error::MemberExist | api::Error::TooManyLearners,
             ) => &Vec::new(),

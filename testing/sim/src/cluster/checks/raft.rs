@@ -119,8 +119,9 @@ impl RaftChecker {
         self.votes.len() as u64
     }
 
-    /// Checks the Leader Completeness property (Raft paper, figure 3). Compacted entries are
-    /// covered by the state check instead.
+    /// Checks that the new leader `id` has the entries committed in earlier terms (Leader
+    /// Completeness, Raft paper, figure 3). Entries compacted out of its log are covered by
+    /// comparing its applied state with the model.
     fn check_leader_completeness(
         &mut self,
         id: u64,

@@ -11,8 +11,9 @@ use api::pb::etcdserverpb as pb;
 use member::{Principal, Request, Response};
 
 impl World {
-    /// Checks the result `seen` of a read against `model`, the state at `index`, and against the
-    /// responses from the other read paths.
+    /// Checks the result `seen` of a read against `model`, the state at `index`. It must also equal
+    /// `alternate_responses`, which the small-read fast path and RangeStream returned for the same
+    /// request.
     pub(in crate::cluster) fn check_read(
         &mut self,
         pending: &PendingCall,

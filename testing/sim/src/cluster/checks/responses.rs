@@ -17,8 +17,8 @@ fn may_fail(kind: &CallKind, e: &api::Error, faulty: bool) -> bool {
     match (kind, e) {
         _ if is_ambiguous(e) || is_refusal(e) => true,
         (CallKind::Read { .. }, E::NotSupportedForLearner) => true,
-        // Users, roles or the lease's keys may differ on the member that relays the leader's
-        // response.
+        // The member that relays the leader's response may still deny the request, because its
+        // users, roles or the lease's keys may differ from the leader's.
         (CallKind::TimeToLive { .. }, E::AuthOldRevision | E::PermissionDenied) => true,
         (CallKind::Defragment | CallKind::Snapshot { .. }, E::Other(text))
             if text.starts_with("not enough disk space") =>

@@ -6,7 +6,7 @@ use crate::ops::Op;
 use member::{Request, Response, TokenChange, TokenStatus, Tokens};
 use store::Applied;
 
-/// The production token store of one process, and the tokens that it must know.
+/// Checks one member process's production auth token store against the logins that it has applied.
 pub struct TokenChecker {
     tokens: Tokens,
     /// The user and token of each login that the process has applied, and whether it is still
@@ -24,7 +24,8 @@ fn auth_entry(history: &History, index: u64) -> Option<(&Request, &Response)> {
 }
 
 impl TokenChecker {
-    /// Creates an empty store. Its clock stays at 0, so tokens do not expire.
+    /// Creates a checker with an empty token store. The store's clock stays at 0, so tokens do not
+    /// expire.
     pub fn new() -> TokenChecker {
         TokenChecker { tokens: Tokens::new(1), expected: Vec::new() }
     }
@@ -33,13 +34,14 @@ impl TokenChecker {
         self.tokens.apply(change, 0);
     }
 
-    /// Drops all expectations, because a database snapshot may invalidate any token.
+    /// Forgets the expected tokens when a database snapshot is installed, because it may invalidate
+    /// any of them.
     pub fn on_state_replaced(&mut self) {
         self.expected.clear();
     }
 
-    /// Checks the tokens at the moment when `applied`, which adds the entries from index `first`,
-    /// becomes visible.
+    /// Checks the auth tokens when the member publishes the state `applied`. `first` is the index
+    /// of the first entry applied since the previously published state.
     ///
     /// # Errors
     /// A valid token would be rejected, or a revoked one accepted.

@@ -23,8 +23,8 @@ pub struct WatchKey {
     pub end: Bytes,
     pub prev_kv: bool,
     pub leader_required: bool,
-    /// Watchers with different credentials never share a watch, because the cluster can revoke only
-    /// its creator's access.
+    /// The client's auth token. Watchers with different tokens never share an upstream watch,
+    /// because the cluster checks and revokes access only for the token that created it.
     pub token: Option<String>,
 }
 
@@ -52,7 +52,8 @@ pub struct WatchProxy {
     hubs: Mutex<HashMap<WatchKey, Arc<Hub>>>,
 }
 
-/// The watcher groups of one key range.
+/// All client watchers with the same key range, options and token, divided into groups that each
+/// share one watch on the cluster.
 #[derive(Debug)]
 struct Hub {
     range: WatchKey,
@@ -63,17 +64,20 @@ struct Hub {
 struct State {
     groups: BTreeMap<u64, Group>,
     last_group_id: u64,
-    /// Whether this hub has been removed from the proxy's hub map.
+    /// Whether this key range's `Hub` was removed from `WatchProxy::hubs` after its last watcher
+    /// left. Prevents a second removal from deleting a new `Hub` for the same range.
     removed: bool,
 }
 
+/// Client watchers that share one watch on the cluster.
 #[derive(Debug)]
 struct Group {
     watchers: Vec<Watcher>,
     /// Next revision to deliver, or 0 if it is unknown until the upstream watch is created.
     next: i64,
     created: bool,
-    /// Whether the group has finished replaying history.
+    /// Whether this group's watch on the cluster has replayed all past events and reached the
+    /// current revision. Other watchers are merged only into such a group.
     is_synced: bool,
     progress_request: Arc<Notify>,
     pump: AbortHandle,
@@ -91,7 +95,8 @@ impl WatchProxy {
         Arc::new(WatchProxy { client, namespace, hubs: Mutex::default() })
     }
 
-    /// Starts a watcher in a new group.
+    /// Starts a client's watcher with its own watch on the cluster. Once it has caught up, it may
+    /// be merged with other watchers of the same range.
     pub fn add(self: &Arc<Self>, range: &WatchKey, watcher: Watcher) {
         let mut hubs = self.hubs.lock();
         let hub = hubs
@@ -148,7 +153,8 @@ impl WatchProxy {
         client.watch(request)
     }
 
-    /// Removes a watcher, and its group if that becomes empty.
+    /// Removes a client's watcher, and cancels its watch on the cluster if no other watcher shares
+    /// it.
     pub fn remove(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let mut state = hub.state.lock();
@@ -162,8 +168,8 @@ impl WatchProxy {
         self.remove_if_empty(&hub);
     }
 
-    /// Sends a progress request on the watcher's upstream watch. The result is reported to its
-    /// outbox.
+    /// Sends a progress request on the cluster watch that feeds watcher `id`. The revision in the
+    /// response is later reported to `outbox`, the response queue of the watcher's client.
     pub fn request_progress(&self, range: &WatchKey, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let state = hub.state.lock();
@@ -176,7 +182,8 @@ impl WatchProxy {
         }
     }
 
-    /// Returns the number of upstream watches saved by coalescing.
+    /// Returns how many watches on the cluster are saved by sharing: the number of client watchers
+    /// minus the number of upstream watches that feed them.
     pub fn coalesced(&self) -> usize {
         let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
         let shared = |hub: &Arc<Hub>| -> usize {
@@ -199,7 +206,9 @@ impl WatchProxy {
         }
     }
 
-    /// Delivers an upstream response to a group. Returns whether the group still exists.
+    /// Delivers a response from the cluster to the group of watchers that share that watch. Returns
+    /// `false` if the group was canceled, became empty or was merged into another, so that its
+    /// watch is no longer needed.
     fn deliver(
         self: &Arc<Self>,
         hub: &Arc<Hub>,
@@ -216,8 +225,8 @@ impl WatchProxy {
             state.groups.remove(&group_id);
             match <[Watcher; 1]>::try_from(watchers) {
                 Ok([only]) => only.cancel(&response),
-                // The cancellation may not apply to every watcher, so restart each with its own
-                // upstream watch.
+                // The cluster canceled a watch that several watchers share. The reason may not
+                // apply to all of them, so restart each with its own upstream watch.
                 Err(watchers) => watchers
                     .into_iter()
                     .for_each(|watcher| self.start_group(hub, &mut state, watcher)),
@@ -235,8 +244,8 @@ impl WatchProxy {
         state.coalesce(group_id)
     }
 
-    /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several
-    /// watchers each retry in their own group.
+    /// Handles the failure of a watch on the cluster. If it fed one watcher, that client's stream
+    /// fails with `error`. If it was shared, each watcher retries with its own upstream watch.
     fn fail(self: &Arc<Self>, hub: &Arc<Hub>, group_id: u64, error: Error) {
         let mut state = hub.state.lock();
         let Some(mut group) = state.groups.remove(&group_id) else { return };
@@ -251,8 +260,9 @@ impl WatchProxy {
 }
 
 impl State {
-    /// Merges a group into the largest synced group that it has caught up with. Returns whether the
-    /// group still exists.
+    /// Moves the watchers of `group_id` into another group on the same range, so that they share
+    /// its watch on the cluster. Picks the largest group that has finished replaying history and is
+    /// not ahead of them, so that no event is missed. Returns `true` if no merge happened.
     fn coalesce(&mut self, group_id: u64) -> bool {
         let Some(group) = self.groups.get(&group_id).filter(|group| group.created) else {
             return true;
@@ -282,7 +292,8 @@ impl State {
 }
 
 impl Group {
-    /// Delivers the response to all watchers. Removes and returns those with a full outbox.
+    /// Delivers a response from the cluster to every watcher in this group. Removes and returns the
+    /// watchers whose client's response queue is full, to be restarted later.
     fn deliver(&mut self, response: &pb::WatchResponse) -> Vec<Watcher> {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_progress = !response.created && response.events.is_empty();
@@ -294,8 +305,8 @@ impl Group {
             self.next = self.next.max(revision + 1);
         } else if let Some(last) = last_revision(&response.events) {
             self.next = self.next.max(last + 1);
-            // The header holds the store's current revision, so the replay is complete when the
-            // events reach it.
+            // The header holds the store's current revision. If the last event has that revision,
+            // the watch has no past events left to replay.
             self.is_synced |= last == revision;
             crate::grpc_proxy::metrics::events_coalesced(self.watchers.len().saturating_sub(1));
         }
@@ -307,8 +318,9 @@ impl Group {
             }
             matches!(result, OfferResult::Queued)
         });
-        // Request progress, because otherwise an idle watch never learns that it has no history
-        // left to replay.
+        // Once the upstream watch is created, request progress if a client is waiting for it or the
+        // watch has a start revision. On keys without new events, only a progress response shows
+        // that the watch has caught up.
         let progress_pending =
             self.watchers.iter().any(|watcher| watcher.outbox.awaits_progress_of(watcher.id));
         if response.created && (!self.is_synced || progress_pending) {
@@ -384,8 +396,8 @@ impl Watcher {
         // reached.
         let is_early = self.next > revision + 1;
         self.next = self.next.max(revision + 1);
-        // Forward only periodic notifications here. Requested progress is reported once for the
-        // whole stream.
+        // Forward only periodic progress notifications, which carry a watch ID. A response to a
+        // progress request has ID -1, and the client gets just one of those for its whole stream.
         if self.wants_progress && response.watch_id >= 0 {
             let reply = pb::WatchResponse {
                 header: response.header,
@@ -411,13 +423,14 @@ impl Watcher {
             .iter()
             .find(|error| self.created && response.cancel_reason.ends_with(error.message()))
         {
-            // The watch cannot be resumed with these credentials. End the stream as a member does,
-            // so that the client authenticates again.
+            // The cluster canceled a running watch because its token is stale or missing. Fail the
+            // client's whole stream, as a member does, so that the client authenticates again.
             return self.outbox.fail(tonic::Status::unavailable(error.message()));
         }
         let reply = pb::WatchResponse {
             header: response.header,
-            // As in Go etcd, a watch that was never created has no valid ID.
+            // As in Go etcd, a watch that the cluster refused to create is reported with the
+            // invalid watch ID, -1.
             watch_id: if self.created { self.id } else { response.watch_id.min(self.id) },
             created: response.created && !self.created,
             canceled: true,
@@ -441,7 +454,8 @@ fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
         let mut chunk = pb::WatchResponse { fragment: true, ..response.clone() };
         let mut size = chunk.encoded_len();
         while let Some(event) = events.next_if(|event| {
-            // Include the protobuf tag and length prefix.
+            // An event adds its own length to the response's size, plus a protobuf tag byte and a
+            // length prefix.
             let length = event.encoded_len();
             size += 1 + prost::length_delimiter_len(length) + length;
             chunk.events.is_empty() || size < FRAGMENT_BYTES
@@ -463,7 +477,8 @@ fn is_filtered(filter: i32, event: &Event) -> bool {
     }
 }
 
-/// The task that forwards upstream watch responses to a group while it has watchers.
+/// The task that reads one watch on the cluster and delivers its responses to the client watchers
+/// that share it, until none is left.
 struct Pump {
     watches: Arc<WatchProxy>,
     hub: Arc<Hub>,

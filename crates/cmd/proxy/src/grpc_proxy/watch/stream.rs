@@ -15,12 +15,13 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the outbox
-/// full leaves its group.
+/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the queue
+/// full is detached from its upstream watch and restarted when the queue has drained.
 const RESPONSES_MAX: usize = 1024;
 /// Maximum total size in bytes of the responses queued for a client.
 const BYTES_MAX: usize = 16 << 20;
-/// Maximum number of server-canceled watch IDs that a stream keeps reserved.
+/// Maximum number of IDs that a client's stream remembers for watches that the cluster canceled.
+/// Such an ID is not reused until the client cancels the watch too.
 const ENDED_MAX: usize = 4096;
 /// The watch ID of responses to a failed create request and of stream-wide responses (clientv3
 /// `InvalidWatchID`).
@@ -32,7 +33,8 @@ pub struct Outbox {
     watches: Arc<WatchProxy>,
     out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
     bytes: AtomicUsize,
-    /// Notified whenever a response is dequeued.
+    /// Notified whenever a response leaves the queue for the client, to wake the task that waits
+    /// for free capacity.
     dequeued: Notify,
     inner: Mutex<Inner>,
 }
@@ -44,25 +46,31 @@ struct Inner {
     /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them
     /// too.
     ended: HashSet<i64>,
-    /// Watchers that found the outbox full. They restart once it has drained.
+    /// Watchers that are paused because the client's response queue was full. They resume from
+    /// their next revision once it has drained.
     victims: Vec<(WatchKey, Watcher)>,
-    /// Whether a task is already waiting for the outbox to drain.
+    /// Whether an `Outbox::resume` task is already waiting for the client's response queue to
+    /// drain, so that only one is spawned.
     is_waiting: bool,
-    /// Cancel responses that did not fit in the outbox.
+    /// Watch cancellation responses that did not fit in the client's response queue. They are sent
+    /// once it has drained.
     pending_cancels: Vec<pb::WatchResponse>,
-    /// The error that closes the stream, if it did not fit in the outbox.
+    /// The error with which to close the client's stream, held here until the full response queue
+    /// has drained.
     failure: Option<Status>,
     progress: Option<Progress>,
-    /// The response header with the highest revision sent so far.
+    /// The response header with the highest revision sent so far. It is reused for responses that
+    /// the proxy generates itself, such as cancel confirmations.
     header: Option<pb::ResponseHeader>,
 }
 
-/// A pending watch progress request.
+/// A client's progress request, which is answered once every watcher on its stream has reported a
+/// revision.
 #[derive(Debug)]
 struct Progress {
     waiting: HashSet<i64>,
-    /// Lowest revision reported so far. Every watcher that has reported has received all events up
-    /// to it.
+    /// Lowest revision that a watcher has reported for this progress request. The progress response
+    /// carries it, because every watcher has then received all events up to it.
     floor: i64,
 }
 
@@ -92,7 +100,8 @@ impl Outbox {
         if !inner.watchers.contains_key(&id) {
             return OfferResult::Closed;
         }
-        // An empty outbox accepts a response of any size.
+        // Refuse the response if its fragments do not all fit in the queue. Skip this check for an
+        // empty queue, because waiting could not free more space.
         if self.out.capacity() < fragments.len() && self.out.capacity() < RESPONSES_MAX {
             return OfferResult::Full;
         }
@@ -105,7 +114,8 @@ impl Outbox {
         OfferResult::Queued
     }
 
-    /// Queues one response. The byte limit applies only if `is_bounded` is set.
+    /// Queues one response for the client without waiting. Returns `Full` if the queue holds
+    /// `RESPONSES_MAX` responses or, when `is_bounded` is set, would exceed `BYTES_MAX`.
     fn push(
         &self,
         inner: &mut Inner,
@@ -121,8 +131,9 @@ impl Outbox {
         self.bytes.fetch_add(size, Ordering::Relaxed);
         match self.out.try_send(Ok(response)) {
             Ok(()) => {
-                // Keep the highest revision, because a response for a compacted watch has none in
-                // its header.
+                // Remember the header with the highest revision rather than the latest header,
+                // because the response that cancels a compacted watch has no revision in its
+                // header.
                 let newest = |known: &pb::ResponseHeader| {
                     header.as_ref().is_none_or(|h| h.revision < known.revision)
                 };
@@ -214,8 +225,8 @@ impl Outbox {
         let header = header.copied().or(inner.header);
         if let Some(header) = header.filter(|_| floor < i64::MAX) {
             let header = pb::ResponseHeader { revision: floor, ..header };
-            // The notification is dropped if the outbox is full. The client can request progress
-            // again.
+            // This progress response is dropped if the client's queue is full, which is safe
+            // because the client can request progress again.
             let response = pb::WatchResponse {
                 header: Some(header),
                 watch_id: INVALID_WATCH_ID,
@@ -225,14 +236,16 @@ impl Outbox {
         }
     }
 
-    /// Returns whether the outbox is at most half full, by both count and bytes.
+    /// Returns whether the client's response queue is at most half full, by both count and bytes,
+    /// which is when paused watchers may resume.
     fn has_capacity(&self) -> bool {
         self.out.capacity() >= RESPONSES_MAX / 2
             && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
     }
 
-    /// Waits until the outbox drains or closes, then sends deferred responses and restarts the
-    /// parked watchers.
+    /// Waits until the client's response queue is half empty or closed. Then queues the
+    /// cancellations and the error that did not fit, and restarts the watchers that were paused
+    /// because it was full.
     async fn resume(self: Arc<Self>) {
         loop {
             let mut dequeued = std::pin::pin!(self.dequeued.notified());
@@ -302,8 +315,9 @@ impl RequestHandler {
             };
             match request.request_union {
                 Some(RequestUnion::CreateRequest(request)) => {
-                    // The watcher keeps the token, and the proxy may open a stream of its own with
-                    // the same keys and token.
+                    // Charge the memory budget for several copies of the watch's keys and auth
+                    // token. The watcher keeps them, and so does the watch that the proxy may open
+                    // on the cluster for it.
                     let token = self.options.token.as_ref().map_or(0, String::len);
                     match self.account.charge(3 * (grpc::watcher_footprint(&request) + token)) {
                         Ok(charge) => self.create(request, charge).await,
@@ -382,8 +396,8 @@ impl RequestHandler {
         .await;
     }
 
-    /// Requests progress for every watcher of the stream. The response carries the revision of the
-    /// slowest one.
+    /// Handles a client's progress request by requesting progress for every watcher on its stream.
+    /// The client gets one response, with the lowest revision that they report.
     fn progress(&self) {
         let watchers = {
             let mut inner = self.outbox.inner.lock();

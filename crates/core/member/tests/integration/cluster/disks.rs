@@ -173,7 +173,8 @@ fn full_cluster_backs_off_leadership_transfers() {
 }
 
 /// A flush rewrites the records that share a page with deleted ones. With large values, that is far
-/// more data than was deleted.
+/// more data than was deleted, so the compaction must be split over several flushes to bound its
+/// memory use.
 #[test]
 fn compaction_among_large_values_spans_several_flushes() {
     let mut cluster = Cluster::new(&[1]);
@@ -369,7 +370,8 @@ fn restart_raises_commit_index_to_consistent_index() {
     );
 }
 
-/// Simulates a data directory that was restored from an older copy.
+/// Simulates a data directory that was restored from an older copy, by sending a heartbeat whose
+/// commit index is beyond the follower's log. The follower must fail with a fatal error.
 #[test]
 fn member_that_lost_acknowledged_entries_stops() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
@@ -407,7 +409,7 @@ fn compaction_drops_unflushed_records_on_full_disk() {
             ..Default::default()
         })
     };
-    // Write nine compaction batches of revisions without flushing them.
+    // Write 900 revisions without flushing them. That is nine times the `compaction_batch` of 100.
     (0..900).for_each(|_| assert!(cluster.call(leader, put()).is_ok()));
     cluster.node(leader).disk.inject(Fault::Full(512 << 10));
     cluster.run_jobs();

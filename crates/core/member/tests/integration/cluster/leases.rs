@@ -248,8 +248,8 @@ fn forwarded_time_to_live_does_not_leak_unreadable_keys() {
     assert_eq!(query(&mut cluster), (2, Err(api::Error::PermissionDenied)));
 }
 
-/// A lease expires while entries that revoke and regrant its ID are still uncommitted. Found by
-/// simulation seeds 2325, 9831 and 19084.
+/// A lease expires while entries that revoke and regrant its ID are still uncommitted. The expiry
+/// must not revoke the new lease. Found by simulation seeds 2325, 9831 and 19084.
 #[test]
 fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
     let mut cluster = Cluster::new(&[1, 2, 3]);

@@ -168,7 +168,8 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     });
     assert!(matches!(cluster.call(leader, delete), Ok(Response::DeleteRange(r)) if r.deleted == 0));
     assert!(cluster.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
-    // The earlier write either committed, or was overwritten by a new leader and timed out.
+    // The write submitted before the leader stepped down either committed, or was overwritten by a
+    // new leader and timed out.
     assert!(
         matches!(cluster.responses[&early], Ok(_) | Err(api::Error::TimeoutDueToConnectionLost)),
         "{:?}",
@@ -326,7 +327,8 @@ fn downgrade_check_runs_at_configured_interval() {
         cluster.advance(20_000);
         cluster.version_fetches
     };
-    // The cluster version monitor alone fetches versions every four seconds.
+    // An interval of 0 disables the downgrade check. The remaining fetches come from the cluster
+    // version monitor, which runs every four seconds.
     let baseline = fetches_in_20_seconds(0);
     assert_eq!(baseline, 5);
     assert_eq!(fetches_in_20_seconds(5000) - baseline, 4);
@@ -445,8 +447,8 @@ fn failed_leader_can_be_removed_during_election() {
         matches!(&response, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2),
         "{response:?}"
     );
-    // Without a quorum, a change times out. The next change is then queued too, instead of being
-    // refused.
+    // Without a quorum, a membership change waits for a leader until it times out. Only one can
+    // wait at a time, so try twice to check that the expired change does not block the next.
     let last = cluster.leader();
     cluster.isolated.extend([1, 2, 3].into_iter().filter(|id| *id != last));
     for _ in 0..4 * ELECTION_TICKS {
@@ -494,7 +496,8 @@ fn uncommitted_bytes_limit_applies_to_forwarded_proposals() {
         last(&mut cluster) - before
     );
     cluster.stalled.clear();
-    // Flush the backends to release the memory.
+    // Flush the backends, so that unflushed changes drop below `max_unwritten_bytes` and writes are
+    // accepted again.
     cluster.advance(6000);
     cluster.run_jobs();
     cluster.put(leader, "later");
@@ -635,7 +638,8 @@ fn promotion_waits_one_election_timeout_for_started_learner() {
     };
     let id = added.member.unwrap().id;
     cluster.add(id, &[]);
-    // The learner publishes its name, but has acknowledged nothing.
+    // Stall the learner's WAL. It still publishes its name and so counts as started, but it
+    // acknowledges no entries.
     cluster.stalled.insert(id);
     cluster.advance(1000);
     for _ in 0..5 {

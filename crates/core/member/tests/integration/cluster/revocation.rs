@@ -10,8 +10,9 @@ use member::{Principal, Request, WatchAccess};
 use std::sync::Arc;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
 
-/// The password hashes "x" and "y" in base64.
+/// A dummy password hash for new users: "x" in base64.
 const HASH: &str = "eA==";
+/// A dummy password hash for password changes: "y" in base64.
 const NEW_HASH: &str = "eQ==";
 
 fn add_user(name: &str, hash: &str) -> Request {
@@ -94,7 +95,8 @@ fn client(name: &str, revision: Option<u64>, login_revision: Option<u64>) -> Pri
 fn db_snapshot_revokes_same_tokens_as_skipped_entries() {
     let unrelated =
         vec![add_user("bob", HASH), add_role("s"), grant_key("s", "c"), grant_role("bob", "s")];
-    // The skipped entries, and whether the simple tokens of alice and root remain valid.
+    // Each case lists the requests that the lagging member misses and learns of only through a
+    // database snapshot, and whether the simple tokens of `alice` and `root` remain valid there.
     let cases = [
         (vec![], [true, true]),
         (unrelated.clone(), [true, true]),
@@ -212,7 +214,9 @@ fn watch_through(
 fn watches_end_exactly_when_their_access_is_revoked() {
     let recreate = vec![delete_user("alice"), add_user("alice", HASH), grant_role("alice", "r")];
     let (none, both, ended) = (Ok(vec![]), Ok(vec![0, 1]), Err(Error::InvalidAuthToken));
-    // The changes, and the outcomes for a token and for a client certificate.
+    // Each case lists the auth changes, then the expected result for a client with a token and for
+    // one with a certificate. A result is the canceled watch IDs, or the error that ends the
+    // stream.
     let cases = [
         (
             vec![add_role("s"), add_user("bob", HASH), change_password("root")],

@@ -130,7 +130,8 @@ fn follower_catches_up_from_log_after_slow_snapshot() {
     );
 }
 
-/// The transport aborts a snapshot transfer to a removed member without reporting a result.
+/// The transport aborts a snapshot transfer to a removed member without reporting a result. The
+/// leader must still stop retaining its raft log for that member.
 #[test]
 fn removing_snapshot_recipient_resumes_log_compaction() {
     let mut cluster = Cluster::with_catchup_entries(100, &[1, 2, 3]);
@@ -171,8 +172,8 @@ fn fall_behind(cluster: &mut Cluster, leader: u64, lagging: u64) {
     for n in 0..3000 {
         cluster.put(leader, &format!("k{}", n % 50));
     }
-    // The other members finish flushing their first 1000 entries, and their next flush is due
-    // immediately.
+    // Run the pending flush jobs of all members except `lagging`, whose jobs are set aside. Those
+    // jobs cover only the first 1000 entries, so the next flush is due immediately.
     let kept = std::mem::take(&mut cluster.node(lagging).jobs);
     cluster.run_jobs();
     cluster.node(lagging).jobs = kept;

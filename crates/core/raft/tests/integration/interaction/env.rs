@@ -19,8 +19,8 @@ const HEARTBEAT_TICK: usize = 1;
 struct Node {
     raw: RawNode,
     asynchronous: bool,
-    /// The log as written by the append thread. The node's own storage is updated when it receives
-    /// the response.
+    /// The log as written by the simulated append thread. The storage inside `raw` is updated only
+    /// when the node receives the `MsgStorageAppendResp`.
     disk: MemoryStorage,
     append_work: VecDeque<Message>,
     apply_work: VecDeque<Message>,

@@ -28,8 +28,8 @@ impl CommandHandler for QuorumEnv {
     }
 }
 
-/// Returns the voters in order of first mention, which is the order in which a command lists their
-/// values.
+/// Returns the voter IDs in the order in which they first appear in the command's `cfg` and `cfgj`
+/// arguments. The `idx` and `votes` arguments list their values in that order.
 fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
     let named = c.values("cfg").iter().chain(c.values("cfgj")).filter_map(|id| id.parse().ok());
     let mut order: Vec<u64> = Vec::new();
@@ -95,8 +95,8 @@ fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
     acked.values().copied().filter(both).max().unwrap_or(0)
 }
 
-/// Draws a bar for each voter, whose length is the number of voters with a lower acknowledged
-/// index.
+/// Formats the voters' acknowledged indexes as the bar chart that etcd-io/raft's test data expects.
+/// The length of a voter's bar is the number of voters with a lower index.
 fn table(voters: &[u64], acked: &BTreeMap<u64, u64>) -> String {
     let n = voters.len();
     if n == 0 {

@@ -1,4 +1,4 @@
-//! A node's durable state, in a form shared by both raft implementations.
+//! A test node's durable state, in a form that the adapters for oxetcd and raft-rs share.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 

@@ -57,7 +57,8 @@ impl Cluster {
         &mut *self.members[id as usize - 1]
     }
 
-    /// Replaces the randomized election timeouts with values that are the same in both clusters.
+    /// Replaces the randomized election timeouts with fixed values, so that the oxetcd and raft-rs
+    /// clusters time out on the same ticks.
     fn set_timeouts(&mut self) {
         for id in self.ids() {
             self.at(id).set_timeout(ELECTION_TICK + (id as usize * 2) % ELECTION_TICK);
@@ -182,8 +183,8 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
     let (mut terms, mut commits, mut reads) = (0, 0, 0);
     let count = seeds.clone().count() as u64;
     for seed in seeds {
-        // Use inflight windows that never fill, because the implementations differ when they are
-        // full.
+        // Use inflight windows that never fill, because oxetcd and raft-rs send different messages
+        // when a window is full.
         let settings = Settings {
             max_inflight_msgs: 256,
             max_size_per_msg: 1 << 20,

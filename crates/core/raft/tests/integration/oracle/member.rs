@@ -1,4 +1,4 @@
-//! A common test interface to nodes of both raft implementations.
+//! A common test interface to oxetcd and raft-rs nodes.
 
 use super::disk::Disk;
 use super::ours::Ours;
@@ -10,7 +10,7 @@ use raft::{ReadState, Role};
 pub const ELECTION_TICK: usize = 6;
 pub const HEARTBEAT_TICK: usize = 2;
 
-/// Raft settings shared by both implementations.
+/// Raft settings that are given to both oxetcd and raft-rs nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub pre_vote: bool,
@@ -41,7 +41,8 @@ pub enum Kind {
     Theirs,
 }
 
-/// The outputs of processing a node's pending work, in order.
+/// The messages sent, entries written and applied, and reads confirmed by one call to
+/// `Member::process_ready`.
 #[derive(Debug, Default)]
 pub struct Output {
     pub messages: Vec<Message>,
@@ -57,7 +58,7 @@ pub enum Applied {
     Snapshot(u64, u64),
 }
 
-/// The node state that must be equal in both implementations.
+/// The state that an oxetcd node and a raft-rs node must agree on after the same inputs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View {
     pub role: Role,

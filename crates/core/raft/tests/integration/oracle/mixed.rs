@@ -20,7 +20,8 @@ struct History {
     entries: BTreeMap<(u64, u64), (Entry, u64)>,
     /// Applied entries by index, each with the term in which it was first applied.
     applied: BTreeMap<u64, (Entry, u64)>,
-    /// Minimum valid read index for each read ID.
+    /// For each read ID, the highest index that any node had applied when the read was requested. A
+    /// lower read index would be stale.
     reads: BTreeMap<u64, u64>,
     reads_done: usize,
     led_by: [usize; 2],
@@ -30,7 +31,8 @@ struct Node {
     member: Box<dyn Member>,
     kind: Kind,
     applied: u64,
-    /// The hard state at the previous check.
+    /// The hard state last seen by `check_elections`, kept to detect a changed vote or a decreasing
+    /// term or commit index.
     state: HardState,
 }
 
@@ -50,7 +52,8 @@ impl World {
     fn new(seed: u64, size: u64, voters: u64) -> World {
         let (mut random, settings) = (Random::new(seed), Settings::from_seed(seed));
         let conf = ConfState { voters: (1..=voters).collect(), ..ConfState::default() };
-        // A bitmask of the oxetcd nodes, chosen so that both implementations are present.
+        // A bitmask of the nodes that run oxetcd; the others run raft-rs. The range ensures at
+        // least one of each.
         let ours = random.between(1, (1 << size) - 2);
         let nodes = (1..=size).map(|id| {
             let kind = if ours >> (id - 1) & 1 == 1 { Kind::Ours } else { Kind::Theirs };
@@ -134,7 +137,8 @@ impl World {
     fn check_written(&mut self, id: u64, entry: &Entry) {
         let disk = self.node(id).member.disk();
         if disk.term(entry.index) != Some(entry.term) {
-            // The entry was already overwritten or compacted in the same round.
+            // Skip the log matching check, because a later write in the same `process_ready` call
+            // has replaced this entry on disk.
             return;
         }
         let Some(before) = disk.term(entry.index - 1) else { return };
@@ -327,7 +331,8 @@ impl World {
     }
 }
 
-/// Runs the seeds, and fails if they produced too few elections, entries or reads to be meaningful.
+/// Simulates one mixed cluster per seed. Also fails if the runs produced too few elections, entries
+/// or reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
     let (mut led_by, mut applied, mut reads) = ([0; 2], 0, 0);
     let count = seeds.clone().count();

@@ -50,8 +50,8 @@ impl History {
                     .to_vec(),
                 None => terms.last().map_or(vec![], |r| r.log.clone()),
             };
-            // The inherited log may conflict with entries committed since, so overwrite it with the
-            // committed prefix.
+            // This term's log was copied from a random earlier leader and may conflict with entries
+            // committed since. Overwrite its start with the committed entries.
             if let Some(last) = terms.last() {
                 log.splice(..committed as usize, last.log[..committed as usize].iter().cloned());
                 if log.windows(2).any(|w| w[0].term > w[1].term) {
@@ -85,7 +85,8 @@ fn match_index(disk: &Disk, leader_term: &LeaderTerm) -> u64 {
     (1..=disk.last().min(leader_term.last())).take_while(same).last().unwrap_or(0)
 }
 
-/// The two nodes under comparison, and the inputs that they have received.
+/// The oxetcd and raft-rs nodes under comparison, with a record of their inputs for failure
+/// messages.
 struct Pair {
     ours: Box<dyn Member>,
     theirs: Box<dyn Member>,
@@ -225,8 +226,8 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
         94..96 => base(T::MsgHeartbeatResp, peer, term),
         96..98 => Message { entries: vec![request(random)], ..base(T::MsgProp, peer, 0) },
         98 => Message { entries: vec![request(random)], ..base(T::MsgReadIndex, peer, 0) },
-        // raft-rs also treats the read index as a commit index, so use one that is already
-        // committed.
+        // Generate a `MsgReadIndexResp` whose index is already committed, because raft-rs, unlike
+        // oxetcd, also treats the read index as a commit index.
         _ => {
             let (index, entries) = (disk.hard_state.commit, vec![request(random)]);
             Message { index, entries, ..base(T::MsgReadIndexResp, from, term) }
@@ -291,7 +292,8 @@ fn run_follower(seed: u64, compared: &mut usize) {
     *compared += pair.compared;
 }
 
-/// Creates both nodes and grants them votes. Returns `None` if they do not become leader.
+/// Creates an oxetcd node and a raft-rs node, makes them campaign, and grants them a quorum of
+/// votes. Returns `None` if they do not become leader.
 fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
     let conf = ConfState {
         voters: (1..=3 + seed % 2 * 2).collect(),
@@ -326,13 +328,15 @@ fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
     (pair.ours.view().role == Role::Leader).then_some(pair)
 }
 
-/// Returns false for an empty `MsgApp`. The implementations send these differently, to propagate
-/// the commit index and when the inflight window is full.
+/// Returns whether oxetcd and raft-rs must agree on sending `m`. An empty `MsgApp` is exempt,
+/// because they differ in when they send one to propagate the commit index or with a full inflight
+/// window.
 fn is_comparable(m: &Message) -> bool {
     m.kind != MessageType::MsgApp || !m.entries.is_empty()
 }
 
-/// Gives both leaders a random follower message or application call.
+/// Gives the oxetcd leader and the raft-rs leader the same random follower message or application
+/// call.
 fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)]) {
     use MessageType as T;
     let view = pair.ours.view();
@@ -382,9 +386,9 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
             });
         }
         66..78 => pair.both("tick", |m| m.tick()),
-        // Read only with three voters and after the term's first commit. raft-rs counts
-        // confirmations separately for each read, which differs with more voters, and it drops
-        // earlier reads.
+        // Request a read only where raft-rs behaves like oxetcd. With more than three voters it
+        // differs because it counts confirmations separately for each read. Before the term's first
+        // commit it drops reads.
         78..88
             if view.conf.voters.len() == 3
                 && view.disk.term(view.disk.hard_state.commit) == Some(term) =>
@@ -405,7 +409,8 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
 fn run_leader(seed: u64, compared: &mut usize) {
     let mut random = Random::new(seed);
     let Some(mut pair) = elect(&mut random, seed) else { return };
-    // Heartbeat contexts for the same reads, as (recipient, oxetcd context, raft-rs context).
+    // The contexts of the ReadIndex heartbeats sent so far, as (recipient, oxetcd context, raft-rs
+    // context). The formats differ, so a simulated response must echo each node's own context.
     let mut contexts: Vec<(u64, Bytes, Bytes)> = Vec::new();
     for _ in 0..200 {
         random_leader_input(&mut random, &mut pair, &contexts);

@@ -195,8 +195,8 @@ impl Member for Theirs {
     fn step(&mut self, message: Message) {
         let raft = &self.raw.raft;
         if message.kind == MessageType::MsgReadIndexResp && message.term == raft.term {
-            // Handle the response here, because raft-rs would also use the read index as a commit
-            // index, unlike etcd-io/raft.
+            // Report the read directly instead of passing `MsgReadIndexResp` to raft-rs, which
+            // would also use the read index as a commit index, unlike etcd-io/raft.
             if raft.state == StateRole::Follower {
                 let request_ctx =
                     message.entries.into_iter().next().map(|e| e.data).unwrap_or_default();

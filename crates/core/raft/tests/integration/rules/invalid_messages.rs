@@ -97,7 +97,8 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
             1 => EntryKind::ConfChangeV2,
             _ => EntryKind::Normal,
         };
-        // Half of the conf changes cannot be decoded, and the rest are empty.
+        // Give half of the entries data that cannot be decoded as a conf change, and leave the
+        // others empty.
         let data = if random.below(2) == 0 { vec![0x7f, random.next() as u8] } else { vec![] };
         entries.push(Entry { term: number(random, term), index, kind, data: data.into() });
     }
@@ -150,8 +151,8 @@ fn random_messages_never_cause_a_panic() {
     }
 }
 
-/// Completes most pending storage work. Entries are reported as applied without being decoded,
-/// because they may be forged.
+/// Delivers the responses of about 90% of the pending storage messages and drops the others.
+/// Entries are reported as applied without being decoded, because their data is random.
 fn store(raw: &mut RawNode, random: &mut Random) {
     while raw.has_ready() {
         for m in raw.ready().messages.into_iter().filter(|m| !m.responses.is_empty()) {

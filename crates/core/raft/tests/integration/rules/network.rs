@@ -100,7 +100,8 @@ struct History {
     entries: BTreeMap<(u64, u64), (bytes::Bytes, u64)>,
     /// Applied entries by index, each with the term in which it was first applied.
     applied: BTreeMap<u64, (Entry, u64)>,
-    /// Minimum valid read index for each read ID.
+    /// For each read ID, the highest index that any node had applied when the read was requested. A
+    /// lower read index would be stale.
     reads: BTreeMap<u64, u64>,
     reads_done: usize,
 }
@@ -486,7 +487,8 @@ impl World {
     }
 }
 
-/// Runs the seeds, and fails if they produced too few elections, entries or reads to be meaningful.
+/// Simulates one cluster per seed. Also fails if the runs produced too few elections, entries or
+/// reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, reconfigure: bool) {
     let (mut leaders, mut applied, mut reads) = (0, 0, 0);
     for seed in seeds.clone() {
