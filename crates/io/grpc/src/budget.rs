@@ -318,7 +318,7 @@ impl Claim {
         Claim { owner: self.owner.clone(), share: self.share.take() }
     }
 
-    /// Sets the size of this claim on [`REQUESTS`] to `bytes`.
+    /// Sets the size of this claim on `REQUESTS` to `bytes`.
     ///
     /// A request counts as at most three quarters of the budget, so that one request of any
     /// permitted size fits.
@@ -443,7 +443,7 @@ impl Drop for Charge {
     }
 }
 
-/// Makes `data` count against [`REQUESTS`] until its last clone is dropped.
+/// Makes `data` count against `REQUESTS` until its last clone is dropped.
 ///
 /// # Errors
 /// As [`Claim::hold`].

@@ -173,7 +173,7 @@ pub enum Body {
     /// A plain HTTP body, which has no trailers.
     Text(Bytes),
     /// A single length-prefixed message, or `None` once it is sent and only the trailers remain.
-    /// [`Body::split_large`] converts a large one to `Chunked`.
+    /// `Body::split_large` converts a large one to `Chunked`.
     Message(Option<Bytes>),
     /// A single large length-prefixed message, sent as one body frame per chunk.
     Chunked(Box<ChunkedMessage>),

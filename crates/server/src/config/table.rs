@@ -106,6 +106,7 @@ macro_rules! settings {
     ($( $section:ident { $( $field:ident: $kind:ident, $name:literal, $default:literal, $key:literal, $help:literal; )* } )*) => {
         /// The server configuration. An empty string means that a setting is unset.
         #[derive(Clone, Debug, PartialEq, Eq)]
+        #[allow(rustdoc::broken_intra_doc_links, reason = "the field docs are plain help text")]
         pub struct Config { $($( #[doc = $help] pub $field: field_type!($kind), )*)* }
 
         impl Config {

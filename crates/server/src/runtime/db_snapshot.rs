@@ -8,7 +8,7 @@
 //!   its pages are released.
 //! * If there is no space for that, snapshots whose receivers have stalled are aborted. One that is
 //!   being read never is.
-//! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
+//! * A snapshot that has not been read for `IDLE_MAX` is aborted.
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use disk::RealDisk;

@@ -6,7 +6,7 @@
 //! queue [share one read](RangeCoalescer).
 //!
 //! A reader never waits for a client. Streams submit one bounded step at a time (see
-//! [`super::streams`]).
+//! `super::streams`).
 
 use super::queue::{Sender, queue};
 use super::responder::Responder;

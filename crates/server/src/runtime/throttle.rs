@@ -10,7 +10,7 @@
 //! | occasional | as long as the slice |
 //! | during every slice | at least as long as the slice |
 //!
-//! In the last case, the sleep also limits all background work to 1/[`SHARE_DIVISOR`] of the CPUs.
+//! In the last case, the sleep also limits all background work to 1/`SHARE_DIVISOR` of the CPUs.
 //! If that limit applies, the next slice is shorter.
 //!
 //! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and
