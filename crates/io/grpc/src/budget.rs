@@ -43,15 +43,17 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
-/// Size in bytes up to which a claim is not counted.
+/// Size in bytes up to which a memory claim is always granted and not counted against a budget.
 pub(crate) const EXEMPT: usize = 4 << 10;
-/// Size in bytes of one frame plus the start of a request from the previous frame.
+/// Size in bytes of a small request buffer: one HTTP/2 frame plus the start of a request from the
+/// previous frame.
 pub(crate) const SMALL: usize = 32 << 10;
-/// How long a call may wait for its client while more than half of the budget is in use. Clients
-/// time out sooner.
+/// How long a call may wait for the rest of its request while more than half of the memory budget
+/// is in use. Clients time out sooner.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit of each budget in bytes. With the reserve, a budget holds about 1 GiB.
+/// Limit of each memory budget in bytes. Including the reserve for connections below their fair
+/// share, a budget holds about 1 GiB.
 const LIMIT: usize = 864 << 20;
 
 /// Memory budget for in-flight requests. It is larger than the backlog that the WAL accepts, so
@@ -263,9 +265,10 @@ impl Budget {
     /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was
     /// allowed.
     ///
-    /// The reserve has three equal parts. Using the second starts evictions. The third is only for
-    /// owners that hold very little, so that ordinary requests succeed even while evicted
-    /// connections are still releasing their memory.
+    /// The reserve, which is the memory available beyond the limit, has three equal parts. Using
+    /// the second part starts evicting connections. The third part is only for owners that hold
+    /// very little, so that ordinary requests succeed even while evicted connections are still
+    /// releasing their memory.
     fn try_change(&self, owner: &Owner, before: usize, after: usize) -> bool {
         let mut usage = self.usage.lock();
         let held = usage.change(owner, before, after);
@@ -290,7 +293,8 @@ impl Budget {
 #[derive(Debug, Default)]
 pub struct Claim {
     owner: Owner,
-    /// Boxed because most calls claim nothing and their futures are moved.
+    /// The reserved bytes and their budget, if any. Boxed to keep call futures small, because most
+    /// calls claim nothing.
     share: Option<Box<Share>>,
 }
 

@@ -84,7 +84,8 @@ pub(crate) enum Step {
         /// The request of a server-streaming call, held until the client half-closes the stream.
         first: Option<Bytes>,
     },
-    /// Waiting for the member. A read keeps its caller, because it may have to be repeated.
+    /// Waiting for the member's response. A read keeps its `Caller`, because it is repeated if
+    /// there is no memory for the response.
     AwaitingMember(ResponseReceiver, Option<Caller>),
     /// A read whose result was discarded under memory pressure is waiting to be retried; see
     /// [`crate::responses`].
@@ -317,7 +318,8 @@ impl<M: MemberApi> ActiveCall<M> {
         Ok(None)
     }
 
-    /// Serves a request within the limit of [`crate::Owner::lease_lists`].
+    /// Serves LeaseLeases, or LeaseTimeToLive with keys, within the connection's limit on such
+    /// concurrent calls; see [`crate::Owner::lease_lists`].
     fn list_leases(&self, caller: Caller, request: member::Request) -> Step {
         let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
         let permits = self.messages.owner().lease_lists();
@@ -384,8 +386,8 @@ impl<M: MemberApi> ActiveCall<M> {
 }
 
 impl<M: MemberApi> Drop for ActiveCall<M> {
-    /// A request stays in the member's queues when its call is canceled or times out, so it stays
-    /// in the budget too.
+    /// Keeps the request's memory claimed until the member responds, because the request stays in
+    /// the member's queues when its call is canceled or times out.
     fn drop(&mut self) {
         let claim = self.messages.take_claim();
         if !claim.is_exempt()

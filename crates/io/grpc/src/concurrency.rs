@@ -92,7 +92,8 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
         stream.taken.fetch_add(1, Ordering::Relaxed);
         let response = match message {
             WatchOutput::Response(response) => response,
-            // The watchers of these streams never overlap, so a burst has one response.
+            // A burst holds one response per matching watcher. Lock and election watchers on one
+            // stream never overlap, so there is only one.
             WatchOutput::Burst(burst) => burst.responses().next().unwrap_or_default(),
             WatchOutput::Revoked(err) => return Err(err),
         };
@@ -191,8 +192,9 @@ impl<M: MemberApi> Drop for Waiter<M> {
             };
             let failed = should_retry(services.txn(&member, delete.clone()).await);
             let Some(ahead) = ahead.filter(|_| failed) else { return };
-            // By now the client may be waiting on this key at another member. It cannot have won
-            // while an older key exists.
+            // By now the client may be waiting on the same key at another member. Retry the delete
+            // only while the older key `ahead` exists, because until then the client cannot hold
+            // the lock.
             delete.compare.push(created_at(&ahead.key, ahead.create_revision));
             while should_retry(services.txn(&member, delete.clone()).await) {
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -461,8 +463,8 @@ impl<M: MemberApi> Observer<'_, M> {
         }
     }
 
-    /// Waits for the first key after `revision`, at which there was none. Returns `None` if the
-    /// watch was canceled.
+    /// Waits for the first candidate key created after `revision`, at which the election had no
+    /// candidates. Returns `None` if the watch was canceled.
     async fn first_candidate(
         &self,
         revision: i64,

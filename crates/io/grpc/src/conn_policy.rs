@@ -42,15 +42,16 @@ pub(crate) const PREFACE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of premature pings that are tolerated before the connection is closed (grpc-go's
 /// `maxPingStrikes`).
 const STRIKES_MAX: u32 = 2;
-/// How long to wait for the client to close its direction. grpc-go waits equally long.
+/// How long a closing connection waits for the client to close its sending side. grpc-go waits
+/// equally long.
 const LINGER: Duration = Duration::from_secs(1);
 /// How long a half-closed HTTP/1 connection waits for its response to begin. This exceeds the
 /// timeout of a health check.
 const HALF_CLOSE_MAX: Duration = Duration::from_secs(10);
 /// How long a connection may stay idle after the first GOAWAY before it gets the final one.
 const DRAIN_IDLE: Duration = Duration::from_millis(700);
-/// Replaces [`LINGER`] after [`DRAIN_IDLE`], so that an unresponsive client delays a shutdown by
-/// one second in total.
+/// How long to wait for an idle client to disconnect after the final GOAWAY of a shutdown. Together
+/// with [`DRAIN_IDLE`], an unresponsive client delays the shutdown by one second.
 const DRAIN_LINGER: Duration = Duration::from_millis(300);
 
 /// Bytes charged for an open stream in addition to its headers. This covers h2's state, the call's
@@ -62,12 +63,12 @@ const BACKLOG_FRAME_COST: usize = 512;
 /// Maximum size of an HTTP/1 request head, in bytes (Go's `DefaultMaxHeaderBytes` plus its 4 KiB of
 /// slack).
 pub(crate) const HTTP1_HEAD_MAX: usize = (1 << 20) + 4096;
-/// A connection's charge is rounded down to a multiple of this, so that most requests do not touch
-/// the shared counter.
+/// The memory charged to a connection is rounded down to a multiple of this many bytes, so that
+/// most requests do not update the process-wide budget.
 const CHARGE_STEP: usize = 128 << 10;
-/// Total cost of new streams after which reading yields to other tasks. h2 reads all available
-/// input before it hands out the first request, and it keeps the streams that the client has
-/// already reset until then.
+/// Bytes of memory charged for newly opened streams after which reading yields to other tasks.
+/// Without yielding, h2 reads all available input before it hands out the first request, and until
+/// then keeps even the streams that the client has reset.
 const BURST_MAX: usize = 8 << 20;
 
 /// A client connection with keepalive enforcement, memory accounting and graceful closing.
@@ -78,7 +79,7 @@ pub(crate) struct PolicyStream<S> {
     min_time: Option<Duration>,
     remote: Option<SocketAddr>,
     phase: Phase,
-    /// Filtered input that has not been read yet.
+    /// Client input that has passed the `Inbound` frame filter, but that hyper has not read yet.
     unread: VecDeque<u8>,
     claim: Claim,
     closing: Option<Closing>,
@@ -121,7 +122,7 @@ struct State {
     /// The sum of the costs in `open`.
     open_cost: usize,
     last_stream: u32,
-    /// The cost of the streams opened since reading last yielded.
+    /// Bytes of memory charged for the streams opened since reading last yielded to other tasks.
     burst: usize,
     /// Whether the last write found the socket full.
     is_write_blocked: bool,
@@ -190,7 +191,8 @@ impl State {
             (Kind::GoAway, code) => {
                 log_error(remote, None, code, &String::from_utf8_lossy(debug_data))
             }
-            // These end a stream whose response is complete or no longer wanted.
+            // These RST_STREAM codes are not logged, because they end a stream whose response is
+            // complete or no longer wanted.
             (_, frames::NO_ERROR | frames::CANCEL) => {}
             (_, code) => log_error(remote, Some(frame.stream), code, ""),
         }
@@ -318,8 +320,8 @@ impl<S> PolicyStream<S> {
         self.claim.owner().clone()
     }
 
-    /// Fails once the connection has been evicted. It gets no GOAWAY, because its client may not be
-    /// reading.
+    /// Fails once a memory budget has evicted the connection. No GOAWAY is sent, because the client
+    /// may not be reading.
     fn check_evicted(&self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.claim.owner().poll_evicted(cx) {
             Poll::Ready(()) => Err(closed_by_server()),
@@ -327,12 +329,13 @@ impl<S> PolicyStream<S> {
         }
     }
 
-    /// Keeps `slot` until the connection is dropped.
+    /// Holds `slot`, a permit of the listener's connection limit, until the connection is dropped.
     pub fn with_permit(self, slot: OwnedSemaphorePermit) -> PolicyStream<S> {
         PolicyStream { _slot: Some(slot), ..self }
     }
 
-    /// Processes bytes from the client. Returns how many of them to pass on ahead of `self.unread`.
+    /// Processes bytes from the client. Returns how many leading bytes hyper may read unchanged.
+    /// Filtered output that must follow them is left in `self.unread`.
     fn on_read(&mut self, bytes: &[u8]) -> usize {
         let mut preface_len = 0;
         if let Phase::Preface(matched, _) = &mut self.phase {

@@ -6,8 +6,8 @@
 use api::pb::etcdserverpb as pb;
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-/// Bytes per comparison or operation of a Txn. The factor covers the growth of vectors and the
-/// operation's response.
+/// Estimated bytes per decoded comparison or operation of a Txn. An operation's size is counted
+/// twice to cover spare vector capacity and the operation's response.
 const TXN_ELEMENT: usize = 2 * size_of::<pb::RequestOp>() + size_of::<pb::Compare>() / 2;
 /// Extra elements counted for each nested transaction, because a vector of one element allocates
 /// space for four.
@@ -38,7 +38,7 @@ pub fn watcher_footprint(request: &pb::WatchCreateRequest) -> usize {
 /// transactions.
 ///
 /// Returns `None` for a message that is malformed or contains groups. The caller must then assume
-/// the worst case.
+/// the worst case, that the message consists entirely of empty operations.
 fn scan_txn(mut message: &[u8]) -> Option<usize> {
     // The unread rest of each enclosing message. Levels alternate between `TxnRequest` and
     // `RequestOp`.

@@ -19,7 +19,7 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 pub(crate) const CONTINUATION: u8 = 9;
 
-// Flags.
+// Bits of the flags byte in an HTTP/2 frame header.
 pub(crate) const END_STREAM: u8 = 0x1;
 pub(crate) const ACK: u8 = 0x1;
 pub(crate) const END_HEADERS: u8 = 0x4;
@@ -126,8 +126,8 @@ impl GoAway {
     pub const FRAME_TOO_LARGE: GoAway =
         GoAway { code: FRAME_SIZE_ERROR, reason: "header_frame_too_large" };
 
-    /// Returns the frame. The client may safely retry streams above `last_stream` on another
-    /// connection.
+    /// Returns the encoded GOAWAY frame. The client may safely retry streams above `last_stream` on
+    /// another connection.
     pub fn frame(self, last_stream: u32) -> Vec<u8> {
         let payload =
             [&last_stream.to_be_bytes(), &self.code.to_be_bytes(), self.reason.as_bytes()].concat();

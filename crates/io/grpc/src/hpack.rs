@@ -60,7 +60,7 @@ enum Kind {
     Te,
     ContentType,
     ContentLength,
-    /// A field that h2 must not see.
+    /// A field that grpc-go ignores but h2 would reject, so the filter removes it.
     Ignored,
     /// A field for which Go resets the stream.
     Malformed,
@@ -146,7 +146,8 @@ pub(crate) struct HeaderFilter {
     table: VecDeque<Entry>,
     table_size: usize,
     table_limit: usize,
-    /// Whether h2's dynamic table has stopped following the client's.
+    /// Whether h2's HPACK dynamic table differs from the client's because a header block was
+    /// rewritten. All later blocks must then be rewritten too.
     diverged: bool,
     /// Reused buffer for Huffman decoding.
     scratch: Vec<u8>,
@@ -209,7 +210,8 @@ impl HeaderFilter {
                 match field.kind {
                     Kind::Ignored => {}
                     Kind::Malformed => out.extend_from_slice(FORBIDDEN_FIELD),
-                    // The content type, which decides whether to keep this field, may come later.
+                    // Set `content-length` aside. It is dropped only from gRPC requests, and
+                    // `content-type` may come later in the block.
                     Kind::ContentLength => content_lengths.extend(field.parts.concat()),
                     _ => field.parts.iter().for_each(|part| out.extend_from_slice(part)),
                 }
@@ -297,7 +299,7 @@ impl HeaderFilter {
             let text = value.text(scratch)?;
             (name.kind.with_value(text), text.len())
         } else {
-            // The shortest Huffman code has five bits.
+            // Bound the decoded length without decoding: the shortest Huffman code has five bits.
             (name.kind, value.payload.len() * 8 / 5)
         };
         let size = FIELD_OVERHEAD + name.len + value_len;

@@ -21,13 +21,13 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Maximum number of a stream's keepalives in each of its two queues. The stream is not read while
-/// they are full.
+/// Maximum number of a stream's keepalives in each of two queues: the channel from its reader task,
+/// and `KeepAlive::pending`. The stream is not read while both are full.
 const QUEUE_MAX: usize = 1024;
 /// Bytes of a queued keepalive: its response channel and its slot in the queue.
 const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
-/// Each keepalive's token is verified separately. A token of this many bytes halves the queues,
-/// which bounds the work that is wasted before a stream with a huge invalid token gets its error.
+/// Auth token length in bytes at which a stream's keepalive queue limit is halved. The token is
+/// verified for each keepalive, so shorter queues bound the work wasted on a huge invalid token.
 const TOKEN_UNIT: usize = 16 << 10;
 
 /// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of

@@ -22,8 +22,9 @@ pub struct Caller {
     /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
     /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
     pub common_name: Option<String>,
-    /// An already authenticated identity that replaces the credentials in the internal calls of a
-    /// long wait, which may outlast the token. Never set from a client's request.
+    /// An already authenticated identity that is used instead of the token. Lock and Election calls
+    /// set it for their internal requests, because they may wait until after the token expires.
+    /// Never set from a client's request.
     pub principal: Option<Principal>,
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,

@@ -69,8 +69,8 @@ impl<B> MessageReader<B> {
         MessageReader { meter, ..self }
     }
 
-    /// Counts `bytes` for the last message, in place of its encoded size, until the next message is
-    /// requested.
+    /// Charges `bytes` to the request memory budget for the last message, in place of its encoded
+    /// size, until the next message is requested.
     ///
     /// # Errors
     /// As [`Claim::hold`].
@@ -78,7 +78,7 @@ impl<B> MessageReader<B> {
         self.claim.hold(bytes + self.buffer.bytes().len())
     }
 
-    /// Takes over the claim of the last message.
+    /// Transfers the memory budget claim for the last message to the caller.
     pub fn take_claim(&mut self) -> Claim {
         self.claim.take()
     }
@@ -135,7 +135,8 @@ where
         }
     }
 
-    /// Discards input until the client has ended its side of the stream, or the claim is overdue.
+    /// Discards input until the client has ended its side of the stream, or has taken too long
+    /// while request memory is short.
     pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.body.is_end_stream() {
             match Pin::new(&mut self.body).poll_frame(cx) {
@@ -156,8 +157,8 @@ where
         {}
     }
 
-    /// Accounts for a stream while the caller cannot take more messages. Completes only if the
-    /// stream must fail.
+    /// Charges the stream's unread input to the memory budget while the caller cannot take more
+    /// messages. Completes only if the stream must fail.
     ///
     /// h2 buffers up to a window of input for a stream that is not read, and does not report how
     /// much. A stream that is more than [`SMALL`] bytes behind is therefore charged for the whole

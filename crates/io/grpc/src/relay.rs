@@ -52,7 +52,7 @@ struct MeteredState {
     method: String,
     is_unary: bool,
     is_finished: bool,
-    /// A message whose prefix has been yielded.
+    /// A message whose gRPC length prefix has been yielded. It becomes the next body frame.
     pending: Option<Bytes>,
 }
 
@@ -104,7 +104,8 @@ impl Body for Metered {
         else {
             return Poll::Ready(None);
         };
-        // The proxy's decoder and its client each copy the message.
+        // Charge for three copies of the message, because the proxy's decoder and its upstream
+        // client each copy it.
         state.messages.hold(3 * message.len() + 2 * decoded_footprint(&state.method, &message))?;
         let mut prefix = vec![0; PREFIX_LEN];
         prefix[1..].copy_from_slice(&(message.len() as u32).to_be_bytes());

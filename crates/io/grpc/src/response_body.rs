@@ -232,7 +232,7 @@ impl Body {
         Body::Chunked(Box::new(ChunkedMessage { take: Box::new(take), bytes, throttle }))
     }
 
-    /// Converts a message that is larger than one chunk to a chunked body.
+    /// Converts a message of more than `CHUNK_SIZE` bytes to a body that is sent in several frames.
     pub(crate) fn split_large(&mut self) {
         if let Body::Message(Some(framed)) = self
             && framed.len() > CHUNK_SIZE
@@ -242,7 +242,8 @@ impl Body {
         }
     }
 
-    /// Keeps `unsent` until h2 has written or dropped every byte of this unary response.
+    /// Holds `unsent`, which counts this unary response against the memory limits, until h2 has
+    /// written or dropped every byte of the response.
     pub(crate) fn track(self, unsent: Unsent) -> Body {
         match self {
             Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
@@ -352,8 +353,8 @@ pub(crate) struct StreamEncoder<S, T> {
     last_batch_len: usize,
     /// The bytes currently being passed to the connection.
     sending: Bytes,
-    /// Throttles messages that span several chunks. Unsynced watchers and RangeStream produce many
-    /// of these in a row.
+    /// Slows the sending of messages larger than `CHUNK_SIZE` in favor of the thread's other calls.
+    /// Unsynced watchers and RangeStream produce many such messages in a row.
     throttle: Throttle,
     /// Returns whether the stream has a request in flight whose response is expected soon.
     response_pending: fn(&S) -> bool,

@@ -22,7 +22,10 @@ use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, Semaphore, Semapho
 use tokio::time::timeout;
 use tonic::Status;
 
+/// Total bytes of unsent read responses above which each connection gets only one counted response
+/// at a time.
 const SOFT_LIMIT: usize = 512 << 20;
+/// Total bytes of unsent read responses above which large reads wait until memory is freed.
 const HARD_LIMIT: usize = 1 << 30;
 /// Size in bytes above which a response is subject to `HARD_LIMIT`. It exceeds the default request
 /// limit, so that a read of one key never waits for other connections.
@@ -31,7 +34,8 @@ const LARGE: usize = 2 << 20;
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_BYTES: u64 = 256 << 10;
 
-/// A host that holds fewer bytes than this does not wait for other hosts.
+/// A client host with fewer bytes of unsent responses than this is exempt from `HARD_LIMIT`, so
+/// other hosts cannot block its reads.
 const HOST_MIN: usize = 64 << 20;
 /// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer
 /// of a stream.
@@ -40,7 +44,8 @@ const UNDELAYED_EXEMPT: usize = 128 << 10;
 /// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because
 /// the chunks of a RangeStream count here too and should be delayed first.
 static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
-/// Limits the RangeStream steps that are being read, because their size is not known yet.
+/// Limits how many RangeStream batches are read from the store at once, because their memory cannot
+/// be counted until their size is known.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
 /// Tracks unsent read responses. It never refuses a claim; the functions below compare its total
 /// with the limits.
@@ -79,7 +84,8 @@ impl Drop for Unsent {
     }
 }
 
-/// Counts a response that cannot be delayed, until the returned bytes are dropped.
+/// Counts a response that cannot be discarded and recomputed, such as the result of a write,
+/// against a memory budget until the returned bytes are dropped.
 ///
 /// # Errors
 /// Closes the connection if it holds too much. The error is `request timed out`, so that a client
@@ -96,7 +102,7 @@ pub fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     Ok(guarded(data, claim))
 }
 
-/// Permission to read the next step of a RangeStream.
+/// Permission to read the next batch of keys (a step) of a RangeStream from the store.
 #[derive(Debug)]
 pub struct StreamStep {
     unsent: Unsent,
@@ -105,7 +111,7 @@ pub struct StreamStep {
 }
 
 impl StreamStep {
-    /// Waits until there is memory for a step.
+    /// Waits until there is memory for the next batch of keys of a RangeStream.
     ///
     /// Other clients queue behind this future and its result, so it must run in a task that does
     /// not wait for a client.
@@ -123,7 +129,8 @@ impl StreamStep {
         }
     }
 
-    /// Counts the `bytes` that the step has read, until the result is dropped.
+    /// Counts the `bytes` read for this RangeStream batch as unsent response memory, until the
+    /// returned guard is dropped.
     pub fn finish(mut self, bytes: usize) -> Unsent {
         self.unsent.claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
         RELEASED.notify_one();
@@ -147,9 +154,10 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     Some(Unsent::new(owner, bytes, permit))
 }
 
-/// Waits until a read whose response had `bytes` bytes may be repeated.
+/// Waits until there is memory to repeat a read whose response of `bytes` bytes was discarded.
 ///
-/// The caller passes the first guard to [`Unsent::new`], and holds the second until then.
+/// Returns the connection's read permit, which the caller passes to [`Unsent::new`]. For a large
+/// read it also returns a process-wide lock, which the caller holds until that call.
 pub(crate) async fn wait(
     owner: &Owner,
     bytes: usize,

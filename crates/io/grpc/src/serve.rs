@@ -343,8 +343,8 @@ impl<M> Clone for Server<M> {
     }
 }
 
-/// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the last two
-/// each accept only one HTTP version.
+/// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the gRPC-only
+/// builder accepts only HTTP/2, and the HTTP-only builder only HTTP/1.
 struct Builders {
     all: auto::Builder<TokioExecutor>,
     grpc: auto::Builder<TokioExecutor>,

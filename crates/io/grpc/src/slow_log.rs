@@ -298,7 +298,8 @@ pub fn txn_text(r: &pb::TxnRequest) -> String {
     text
 }
 
-/// Appends to one buffer, so that the cost does not grow with the depth of nested transactions.
+/// Appends the log text of transaction `r` to `out`. Nested transactions share the buffer, so that
+/// their text is not copied at each level.
 fn write_txn(r: &pb::TxnRequest, out: &mut String) {
     out.push_str("compare:<");
     out.push_str(&r.compare.iter().map(compare_text).collect::<Vec<_>>().join(" "));

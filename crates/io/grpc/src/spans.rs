@@ -107,7 +107,7 @@ pub(crate) fn request_span(parent: &dyn Span, request: &Request) -> Option<Box<d
         Request::Compact(r) => {
             child(parent, "compact", [("is_physical", Bool(r.physical)), ("rev", Int(r.revision))])
         }
-        // The ID is taken from the response, because the member may choose it.
+        // The lease ID attribute is added from the response, because the member may choose the ID.
         Request::LeaseGrant(r) => child(parent, "lease_grant", [("ttl", Int(r.ttl))]),
         Request::LeaseRevoke(r) => child(parent, "lease_revoke", [("id", Int(r.id))]),
         Request::LeaseKeepAlive(r) => child(parent, "lease_renew", [("id", Int(r.id))]),
@@ -203,7 +203,8 @@ impl WatchSpans {
         let Some(pb::watch_request::RequestUnion::CreateRequest(r)) = &request.request_union else {
             return;
         };
-        // Go records the range after normalizing it.
+        // Normalize the range as Go etcd does for its span: an empty key becomes `\0`, and a range
+        // end of `\0` becomes empty.
         let attributes = [
             ("key", text(if r.key.is_empty() { b"\0" } else { &r.key })),
             ("range_end", text(if r.range_end == "\0" { b"" } else { &r.range_end })),

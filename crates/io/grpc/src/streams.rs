@@ -25,7 +25,8 @@ use tonic::Status;
 pub(crate) struct WatchResponseStream {
     outbox: mpsc::Receiver<WatchOutput>,
     taken: Arc<AtomicUsize>,
-    /// The responses of the current burst that have not been sent yet.
+    /// The unsent responses of the current burst, which delivers the same events to several
+    /// watchers of this stream.
     burst: Option<BurstResponses>,
     /// Receives the error that ended the request side. A dropped sender means that the client
     /// merely half-closed.
@@ -39,7 +40,8 @@ pub(crate) struct WatchResponseStream {
 /// header is encoded once.
 pub(crate) struct BurstResponses {
     burst: Burst,
-    /// Number of the burst's watchers whose response has already been taken.
+    /// Number of leading entries of `burst.watch_ids` whose responses have already been split off
+    /// for sending.
     sent: usize,
 }
 

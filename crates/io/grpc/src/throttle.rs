@@ -24,19 +24,20 @@ use tokio::time::Instant;
 
 /// Maximum number of bytes passed to a connection at once.
 pub(crate) const CHUNK_SIZE: usize = 64 << 10;
-/// Approximate time to encode and send one full chunk.
+/// Approximate time to encode and send `CHUNK_SIZE` bytes of a large response.
 const CHUNK_TIME: Duration = Duration::from_micros(100);
-/// Chunk size in bytes after a sleep. It is small because a put, which takes about 300 µs in total,
-/// passes through this thread twice.
+/// Bytes of a large response that are sent after each throttling sleep. It is small because sending
+/// blocks the network thread, which a put passes through twice in its total of about 300 µs.
 const SMALL_CHUNK_SIZE: usize = 16 << 10;
 /// Ratio of time spent waiting for other tasks to time spent sending. It guarantees large responses
 /// one fifth of a saturated thread.
 const WAIT_TO_SEND_RATIO: u32 = 4;
-/// Average amount by which a pause may overrun on a thread that is not saturated. Measured: 60 µs
-/// with 8 writing clients, 230 µs with 64.
+/// Average amount by which a pause in sending a large response overruns on a thread that is not
+/// saturated. Measured: 60 µs with 8 writing clients, 230 µs with 64.
 const TYPICAL_OVERSLEEP: Duration = Duration::from_micros(200);
-/// Accumulated oversleep at which the thread counts as saturated and large responses start to earn
-/// send credit. It is long enough for a backlog of calls after a brief stall to drain first.
+/// Accumulated overrun of throttling pauses at which the network thread counts as saturated. Large
+/// responses may then send longer between pauses, so that they do not starve. It is long enough for
+/// the backlog of calls after a brief stall to drain first.
 const SATURATION_THRESHOLD: Duration = Duration::from_millis(50);
 /// Maximum oversleep counted for one pause, because a single stall does not indicate load. This
 /// also limits a burst of sending to 2 ms.
@@ -45,16 +46,19 @@ const MAX_OVERSLEEP: Duration = Duration::from_millis(8);
 /// traffic has gaps when clients stall or all wait for the same fsync, and the calls after such a
 /// gap must not be delayed further.
 const MAX_TRAILING_SLEEPS: u32 = 64;
-/// Sleep between small chunks on a single CPU, which allows about 18 MB/s. The previous chunk is
-/// written during the sleep. Half this value raised the p99 latency of puts 25% above the baseline.
+/// Sleep after each `SMALL_CHUNK_SIZE` bytes of a large response on a single CPU, which allows
+/// about 18 MB/s. Those bytes are written during the sleep. Half this value raised the p99 latency
+/// of puts 25% above the baseline.
 const SLEEP: Duration = Duration::from_micros(800);
 /// Minimum sleep between chunks. A shorter sleep would end before the chunk is written.
 const MIN_SLEEP: Duration = Duration::from_micros(50);
-/// Total weight of waiting responses up to which the full sleep applies. Above it, the sleep
+/// Total weight of a thread's throttled responses up to which the full sleep between writes
+/// applies. A unary response weighs 1, and a stream `STREAM_WEIGHT`. Above this total the sleep
 /// shrinks proportionally, because large responses are then the thread's main workload.
 const BASE_WEIGHT: u32 = 32;
-/// Throttling weight of a stream, which must keep up with writes. A unary response has weight 1
-/// because it only has to meet its deadline.
+/// Throttling weight of a streaming response; more weight shortens the sleeps between writes. A
+/// stream must keep up with changes to the store, whereas a unary response has weight 1 because it
+/// only has to meet its deadline.
 const STREAM_WEIGHT: u32 = 2 * BASE_WEIGHT;
 
 thread_local! {
@@ -149,7 +153,8 @@ struct Pacer {
 }
 
 impl Pacer {
-    /// Deducts one chunk from the send credit, and returns whether the credit is exhausted.
+    /// Deducts the time to send `CHUNK_SIZE` bytes from the time allowed for sending without a
+    /// pause, and returns whether none is left.
     fn is_pause_due(&mut self) -> bool {
         self.credit = self.credit.saturating_sub(CHUNK_TIME);
         self.credit.is_zero()

@@ -12,10 +12,12 @@ use tonic::Status;
 
 /// Bytes of a response to a request while it waits in the stream's outbox.
 const RESPONSE_COST: usize = size_of::<crate::member_api::WatchOutput>() + 64;
-/// The member stops taking a stream's requests at about this many unread responses.
+/// Maximum number of unread responses whose memory is charged to a Watch stream. The member stops
+/// taking the stream's requests at about this many.
 const UNREAD_MAX: usize = 1100;
 
-/// Shared by the task that forwards a stream's requests and the body that sends its responses.
+/// The memory charged for one Watch stream's watchers and unread responses. Shared by the task that
+/// forwards the stream's requests and the body that sends its responses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WatchLedger(Arc<Mutex<Charges>>);
 
@@ -26,7 +28,8 @@ struct Charges {
     creating: VecDeque<Charge>,
     /// Watchers by their ID.
     watchers: BTreeMap<i64, Charge>,
-    /// One charge for each request since the outbox was last empty.
+    /// Memory charged for responses that may be unread: one charge for each request since the
+    /// stream's outbox was last empty.
     unread: Vec<Charge>,
 }
 

@@ -40,7 +40,8 @@ const LATENCIES: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 
 const VERSIONS_MAX: usize = 64;
 /// Maximum length in bytes of a client API version with its own series. A typical one is `3.7`.
 const VERSION_LEN_MAX: usize = 64;
-/// The label value of the series that aggregates all versions beyond the limits.
+/// The `client_api_version` label value that aggregates versions beyond `VERSIONS_MAX` or longer
+/// than `VERSION_LEN_MAX`.
 const OTHERS: &str = "others";
 
 /// Counts of unary and streaming calls per client API version. Looking up a known version only

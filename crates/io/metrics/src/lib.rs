@@ -90,7 +90,8 @@ pub fn scrape(
     member: Option<&MemberStats>,
     headers: &HeaderMap,
 ) -> Result<Response<Bytes>, String> {
-    // Go exports all three series from the first scrape on.
+    // Create the scrape counter for each HTTP status code, because Go exports all three from the
+    // first scrape on.
     let [succeeded, failed, _] = ["200", "500", "503"].map(|code| SCRAPES.with(&[code]));
     SCRAPES_IN_FLIGHT.inc();
     let result = encode(&collect(member), headers);

@@ -22,14 +22,13 @@ pub struct PeerMetrics {
     pub sent_failures: u64,
     /// Number of failed receives (`etcd_network_peer_received_failures_total`).
     pub received_failures: u64,
-    /// Number of database snapshots sent. This and the next three fields are exported as
-    /// `etcd_network_snapshot_send_*`.
+    /// Number of database snapshots sent successfully (`etcd_network_snapshot_send_success`).
     pub snapshot_sent: u64,
     pub snapshot_send_failures: u64,
     pub snapshot_sending: u64,
     pub snapshot_send_time: Histogram,
-    /// Number of database snapshots received. This and the next three fields are exported as
-    /// `etcd_network_snapshot_receive_*`.
+    /// Number of database snapshots received successfully
+    /// (`etcd_network_snapshot_receive_success`).
     pub snapshot_received: u64,
     pub snapshot_receive_failures: u64,
     pub snapshot_receiving: u64,

@@ -67,7 +67,8 @@ pub fn start() -> Result<(), String> {
 }
 
 fn is_available() -> bool {
-    // This also succeeds if jemalloc is not the global allocator. Profiles are then empty.
+    // Reading jemalloc's `prof` option succeeds even if jemalloc is not the global allocator. Heap
+    // profiles are then empty.
     profiling::prof::read().unwrap_or(false)
 }
 

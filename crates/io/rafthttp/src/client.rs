@@ -248,7 +248,8 @@ pub async fn promote(
     let text = response.text();
     let rejection = match response.status {
         StatusCode::REQUEST_TIMEOUT => E::Timeout,
-        // Check the longer message first, because the two messages overlap.
+        // Check `LEARNER_NOT_READY` before the shorter `MEMBER_NOT_LEARNER`, because their texts
+        // overlap.
         StatusCode::PRECONDITION_FAILED if text.contains(LEARNER_NOT_READY) => E::LearnerNotReady,
         StatusCode::PRECONDITION_FAILED if text.contains(MEMBER_NOT_LEARNER) => E::MemberNotLearner,
         StatusCode::NOT_FOUND => E::MemberNotFound,

@@ -26,14 +26,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use std::fmt;
 
-/// Maximum size in bytes of a message on a stream or in a POST, and of all entries in one 0x01
-/// frame (Go etcd's `readBytesLimit`).
+/// Maximum size in bytes of a raft message on a stream or in a POST, and of all entries in one
+/// msgappv2 entries frame (Go etcd's `readBytesLimit`).
 pub const MESSAGE_MAX: u64 = 512 << 20;
 /// Maximum size in bytes of the raft message that precedes a database snapshot (`snapshotLimitByte`
 /// in Go etcd 3.6.14 and 3.7.1).
 pub const SNAPSHOT_MESSAGE_MAX: u64 = 64 << 20;
-/// Maximum number of entries in one 0x01 frame. Go etcd sends at most 1 MiB of entries at a time,
-/// and each takes at least four bytes.
+/// Maximum number of raft entries in one msgappv2 entries frame (type 0x01). Go etcd sends at most
+/// 1 MiB of entries at a time, and each takes at least four bytes.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 /// Minimum number of bytes by which the buffer for a partially received field grows.
 const GROWTH: usize = 16 << 10;
@@ -63,7 +63,8 @@ pub enum CodecError {
     },
     TooManyEntries(u64),
     UnknownType(u8),
-    /// A 0x01 frame arrived before any 0x02 frame had set the base term and index.
+    /// A msgappv2 entries frame (type 0x01) arrived before any full message (type 0x02) had set the
+    /// term and index that it continues from.
     MissingBase,
     Malformed(Malformed),
 }
@@ -242,17 +243,17 @@ pub struct AppDecoder {
     term: u64,
     index: u64,
     next: Next,
-    /// Number of entries of the current 0x01 frame that are still to be read.
+    /// Number of raft entries still to be read in the current msgappv2 entries frame.
     left: u64,
-    /// The entries of the current 0x01 frame that were read so far.
+    /// The raft entries read so far from the current msgappv2 entries frame.
     entries: Vec<Entry>,
     /// Total encoded size of `entries` in bytes.
     bytes: u64,
 }
 
 impl AppDecoder {
-    /// Creates a decoder for messages from `remote` to `local`. The IDs are needed because 0x01
-    /// frames omit them.
+    /// Creates a decoder for messages from `remote` to `local`. The member IDs are needed because
+    /// msgappv2 entries frames omit them.
     pub fn new(local: u64, remote: u64) -> AppDecoder {
         AppDecoder {
             input: Input::default(),
@@ -320,7 +321,8 @@ impl AppDecoder {
     fn begin(&self, frame_type: u8) -> Result<Step, CodecError> {
         match frame_type {
             LINK_HEARTBEAT => Ok(Step::Done(Frame::LinkHeartbeat)),
-            // Raft would treat a message with term 0 as a local message.
+            // An entries frame inherits the term of the last full message. Without one its term
+            // would be 0, which raft treats as a local message.
             ENTRIES if self.term == 0 => Err(CodecError::MissingBase),
             ENTRIES => Ok(Step::Continue(Next::Count)),
             MESSAGE => Ok(Step::Continue(Next::MessageLength)),
@@ -347,8 +349,8 @@ impl AppDecoder {
         Ok(Step::Continue(self.after_entry()))
     }
 
-    /// Builds the MsgApp of a 0x01 frame. The term and index, which the frame omits, continue from
-    /// the previous message.
+    /// Builds the MsgApp of a msgappv2 entries frame. The term and index, which the frame omits,
+    /// continue from the previous message.
     fn app(&mut self, commit: u64) -> Message {
         let entries = std::mem::take(&mut self.entries);
         let index = self.index;
@@ -381,7 +383,7 @@ enum Step {
     Done(Frame),
 }
 
-/// Returns the term and index from which a 0x01 frame after `message` continues.
+/// Returns the term and index from which a msgappv2 entries frame after `message` continues.
 fn base(message: &Message) -> (u64, u64) {
     (message.term, message.entries.last().map_or(message.index, |e| e.index))
 }
@@ -410,7 +412,8 @@ pub struct AppEncoder {
 }
 
 impl AppEncoder {
-    /// Appends the shortest frame for a MsgApp.
+    /// Appends a MsgApp: only its entries and commit index if it continues the previous one, and
+    /// the full message otherwise.
     pub fn put(&mut self, buffer: &mut BytesMut, message: &Message) {
         if self.is_continuation(message) {
             self.put_entries(buffer, message);
@@ -426,9 +429,9 @@ impl AppEncoder {
         buffer.put_u8(LINK_HEARTBEAT);
     }
 
-    /// Returns whether `m` continues the previous message and can be sent as a 0x01 frame. In
-    /// addition to Go etcd's rule, the last index must match the entry count, because the decoder
-    /// derives it from that count.
+    /// Returns whether `m` continues the previous MsgApp, so that only its entries and commit index
+    /// need to be sent. Unlike Go etcd, this also requires the last index to match the entry count,
+    /// because the decoder derives it from that count.
     fn is_continuation(&self, m: &Message) -> bool {
         let count = m.entries.len() as u64;
         self.term != 0

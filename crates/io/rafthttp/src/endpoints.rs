@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::oneshot::error::RecvError;
 use tokio::time::timeout;
 
-/// This and the following error messages are Go etcd's. Peers match on them in response bodies.
+/// Go etcd's error message for a compacted revision. Peers match on this text in response bodies.
 pub(crate) const COMPACTED: &str = "mvcc: required revision has been compacted";
 pub(crate) const FUTURE_REV: &str = "mvcc: required revision is a future revision";
 pub(crate) const MEMBER_NOT_LEARNER: &str = "membership: can only promote a learner member";

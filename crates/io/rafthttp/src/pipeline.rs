@@ -142,8 +142,9 @@ pub(crate) async fn check_post_response(
     let body = read_body(response.into_body(), RESPONSE_MAX).await?;
     match status {
         StatusCode::NO_CONTENT => Ok(()),
-        // A different member now has that address, perhaps replacing a removed one. This does not
-        // mean that the local member was removed.
+        // This 403 means that a different member now listens at the peer's address, perhaps
+        // replacing a removed one. Unlike other 403s, it does not mean that the local member was
+        // removed.
         StatusCode::FORBIDDEN if String::from_utf8_lossy(&body).contains(MISMATCH_MEMBER) => {
             Err(PostError::Other(MISMATCH_MEMBER.to_owned()))
         }

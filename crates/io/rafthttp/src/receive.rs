@@ -309,8 +309,8 @@ impl RequestHandler {
         Ok(Response::new(Body::stream(stream)))
     }
 
-    /// Registers the sender of a stream request as a remote. Its ID `from` comes from the request
-    /// path.
+    /// Registers the sender of a stream request as a remote, so that it gets replies although it is
+    /// not in the member list yet. Its ID `from` comes from the request path.
     fn add_stream_remote(&self, from: u64, headers: &HeaderMap) -> Result<(), AbortConnection> {
         let mut headers = headers.clone();
         let from = HeaderValue::from_str(&hex(from)).map_err(|_| AbortConnection)?;

@@ -30,7 +30,8 @@ use tokio::time::{Instant, timeout};
 
 /// Number of bytes read from the database at a time.
 const CHUNK_SIZE: u64 = 128 << 10;
-/// Maximum number of chunks queued for the network.
+/// Maximum number of database snapshot reads, of up to `CHUNK_SIZE` bytes each, that are queued for
+/// the network.
 const QUEUE: usize = 2;
 /// While a disk read is pending, one byte is sent at this interval to keep the connection open.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +97,8 @@ async fn send(guard: TransferGuard, message: Message) {
     let link = guard.link.clone();
     let Some(db) = guard.db.as_ref() else { return };
     let result = exchange(&link, &message, db).await;
-    // Finish this transfer first, because the report may start the next one.
+    // Finish this transfer before reporting its result to raft, because the report may start the
+    // next transfer.
     drop(guard);
     match result {
         Ok(()) => link.shared.local.report_snapshot(link.id, true),
@@ -218,7 +220,8 @@ async fn feed(
                         return;
                     }
                 }
-                // No withheld bytes are left to send, so keep waiting for the disk.
+                // No held-back bytes are left to trickle out as a keepalive, so just keep waiting
+                // for the disk.
                 Err(_) => {}
             }
         };

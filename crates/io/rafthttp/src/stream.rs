@@ -47,7 +47,8 @@ const HEARTBEAT: Duration = Duration::from_millis(IO_TIMEOUT.as_millis() as u64 
 pub(crate) enum Kind {
     /// Carries only MsgApp messages, in msgappv2 framing.
     App,
-    /// Carries all other messages.
+    /// Carries the raft messages that do not go over the MsgApp stream, such as heartbeats and
+    /// votes.
     Message,
 }
 

@@ -374,8 +374,8 @@ impl Transport {
             removal_reported: AtomicBool::new(false),
         };
         let (stop, mut stopped) = watch::channel(false);
-        // The local member validates received entries on this thread, and they can be deeply
-        // nested.
+        // Use a large stack, because the local member validates received raft entries on this
+        // thread, and their transactions can be deeply nested.
         let builder = std::thread::Builder::new().stack_size(api::wire::STACK_BYTES);
         let handle = builder.name("peer".to_owned()).spawn(move || {
             // An error means that the last `Transport` handle was dropped, which also stops the
@@ -427,8 +427,8 @@ impl Transport {
         if table.stopped || table.peers.contains_key(&id) {
             return Ok(());
         }
-        // Keep the pipeline of a known remote, because a joining member's first proposal may still
-        // be in it.
+        // If the member was already reachable by POST as a remote, keep its send queue, because a
+        // joining member's first proposal may still be in it.
         let remote = table
             .remotes
             .remove(&id)
@@ -483,7 +483,8 @@ impl Transport {
         }
     }
 
-    /// Removes all peers, but keeps the remotes.
+    /// Removes all peers, but keeps the remotes, which are members outside the member list that are
+    /// reached only by POST.
     pub fn remove_all(&self) {
         let peers = std::mem::take(&mut self.shared.table.write().peers);
         drop(peers);

@@ -88,8 +88,8 @@ impl Client {
     {
         let settings = self.store.settings();
         let host = settings.server_name.as_deref().unwrap_or(host);
-        // This name is only used for SNI. rustls sends none for an IP address, so one stands in for
-        // names that it rejects.
+        // This name is only used for SNI. If rustls rejects the host name, substitute an IP
+        // address, for which it sends no SNI.
         let name =
             ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
         let report = Arc::<VerifyReport>::default();

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::sync::{Notify, Semaphore};
 
-/// Maximum number of handshake steps before yielding to the thread's other tasks, about a
+/// Maximum number of polls of TLS handshakes before yielding to the thread's other tasks, about a
 /// millisecond of CPU.
 const STEPS_MAX: usize = 2;
 
@@ -75,7 +75,8 @@ impl HandshakeLimiter {
         }
     }
 
-    /// Runs `work`, acquiring a permit for each poll.
+    /// Runs the handshake `work`, acquiring a permit for each poll, so that only a few polls run
+    /// before the thread's other tasks do.
     pub async fn run<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         let wake_flag = Arc::new(WakeFlag::default());

@@ -179,7 +179,7 @@ pub fn read_cert_summary(file: &str) -> Result<CertSummary, String> {
     Ok(read_chain(file)?.0.summary())
 }
 
-/// Returns the stamps of all files that `settings` names.
+/// Returns the file metadata used to detect changes, for all TLS files that `settings` names.
 pub(crate) fn stamps(settings: &Settings) -> Vec<Stamp> {
     let Settings { cert, key, client_cert, client_key, trusted_ca, crl, .. } = settings;
     let files = [cert, key, client_cert, client_key, trusted_ca, crl];

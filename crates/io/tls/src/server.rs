@@ -93,7 +93,8 @@ impl Server {
     }
 
     /// Performs the server handshake with a 10 second timeout. `limiter` schedules the
-    /// CPU-intensive steps, and an idle client uses only its connection.
+    /// CPU-intensive steps. A handshake that is waiting for its client does not hold up other
+    /// handshakes.
     ///
     /// # Errors
     /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.

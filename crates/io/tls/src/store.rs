@@ -85,7 +85,8 @@ impl CertStore {
     /// Returns the latest valid set of files, reloading it first if needed.
     pub(crate) fn material(&self) -> Arc<Material> {
         let mut current = self.current.lock();
-        // Take the stamps before reading, so that a concurrent write is detected next time.
+        // Record the files' metadata before reading them, so that a concurrent write is detected
+        // next time.
         let stamps = stamps(&self.settings);
         let has_changed = stamps != current.stamps;
         if has_changed
@@ -101,7 +102,8 @@ impl CertStore {
     }
 
     fn reload(&self, current: &mut Current, has_changed: bool) {
-        // A CA file that is being rewritten is empty for a moment.
+        // Treat an empty CA file as a failed reload and keep the previous CAs, because a file that
+        // is being rewritten is empty for a moment.
         let loaded = Material::read(&self.settings)
             .and_then(|material| self.check_roots(&material).map(|()| material));
         match loaded {

@@ -56,7 +56,8 @@ impl VerifyReport {
 pub(crate) struct Verifier {
     pub settings: Settings,
     pub material: Arc<Material>,
-    /// `None` disables chain and host name verification (`--insecure-skip-tls-verify`).
+    /// The trusted CA certificates. `None` disables chain and host name verification
+    /// (`--insecure-skip-tls-verify`).
     pub roots: Option<Arc<Roots>>,
     /// The host that a server's certificate must be valid for. `None` when verifying a client.
     pub host: Option<String>,

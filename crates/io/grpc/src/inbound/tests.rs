@@ -74,8 +74,8 @@ fn fields() -> impl Strategy<Value = HeaderMap> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// The request at `odd` has a field that h2 rejects, so later requests are rewritten from our
-    /// copy of the table.
+    /// The request at index `odd` has a field that h2 rejects, so later requests are rewritten from
+    /// the filter's copy of the HPACK dynamic table. Their fields must arrive unchanged.
     #[test]
     fn other_fields_survive_rewriting(requests in prop::collection::vec(fields(), 1..16), odd in 0..16_usize, chunk in 1..3000_usize) {
         let mut sent = requests.clone();

@@ -22,8 +22,8 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 /// transaction adds three levels. Conversion is recursive and relies on a stack of
 /// [`api::wire::STACK_BYTES`].
 const DEPTH_MAX: usize = 10_000;
-/// Nesting up to which a request takes the fast path, whose worst case costs its size times its
-/// depth.
+/// Maximum JSON nesting depth at which a request is parsed from a slice and encoded directly. That
+/// is faster for shallow requests, but its worst-case cost is the size times the depth.
 const SHALLOW_MAX: usize = 16;
 
 /// Returns the request and response descriptors of `/package.Service/Method`, or `None` if the
@@ -47,7 +47,8 @@ pub(crate) fn decode_request(descriptor: &MessageDescriptor, json: &[u8]) -> Res
     let convert = |json: &[u8]| transcode(descriptor, json, depth).map_err(|e| e.to_string());
     let normalized = || super::normalize::normalize(descriptor, json).map(|json| convert(&json));
     if has_floats {
-        // Normalize first, because the parser would silently round such numbers to `f64`.
+        // Normalize first, because the parser would silently round integers written with a fraction
+        // or an exponent to `f64`.
         return normalized().unwrap_or_else(|| convert(json));
     }
     convert(json).or_else(|error| normalized().unwrap_or(Err(error)))

@@ -132,8 +132,8 @@ async fn read_single_request(
     descriptor: MessageDescriptor,
 ) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-    // The conversion continues on another thread if the client cancels, so the claim goes with the
-    // value.
+    // Tie the memory claim to the JSON bytes, because their conversion continues on another thread
+    // even if the client cancels.
     let message = decode_json(descriptor, guarded(value, values.release())).await;
     message.map_err(Status::invalid_argument)
 }

@@ -12,7 +12,8 @@ use tonic::Status;
 /// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its
 /// field map.
 const JSON_OBJECT: usize = 1024;
-/// Bytes per JSON array element or object member.
+/// Estimated bytes of memory per JSON array element or object member while a request is converted
+/// to protobuf.
 const JSON_VALUE: usize = 128;
 
 /// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including

@@ -33,9 +33,9 @@ const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Number of websocket messages buffered in each direction.
 const CHANNEL_CAPACITY: usize = 4;
 
-/// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64
-/// needs 8. There has to be a limit because tungstenite allocates a frame's announced length before
-/// its payload arrives.
+/// Maximum size of a websocket message, as a multiple of the largest gRPC message. A message grows
+/// eightfold as JSON if every base64 digit is a `\u` escape. There has to be a limit because
+/// tungstenite allocates a frame's announced length before its payload arrives.
 const MESSAGE_FACTOR: usize = 16;
 
 /// Bytes that precede the payload of a client's control frame (RFC 6455, section 5.2).
@@ -244,7 +244,8 @@ where
     }
     let message = socket.next().await;
     if let Some(Ok(message)) = &message {
-        // Control frames can arrive in the middle of a fragmented message.
+        // A control frame releases only its own bytes, because it can arrive in the middle of a
+        // fragmented message that is still buffered.
         let unparsed = &mut socket.get_mut().unparsed;
         *unparsed = if message.is_text() || message.is_binary() {
             0

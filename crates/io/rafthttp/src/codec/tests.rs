@@ -93,7 +93,8 @@ fn msgapp_stream_sends_full_message_then_entry_frames() {
         encoder.put(&mut buffer, m);
         buffer.to_vec()
     };
-    // The first message is a 0x02 frame, which sets the base to term 3 and index 11.
+    // The first message is sent in full (frame type 0x02). The next one can continue from its term
+    // 3 and index 11.
     let first = frame(&app(3, 3, 10, vec![entry(3, 11, b"a")], 9));
     assert_eq!(first[0], 2);
     // A continuation is a 0x01 frame: one entry as Go etcd 3.7 encodes it, then the commit index.

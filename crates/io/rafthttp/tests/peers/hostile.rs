@@ -100,7 +100,8 @@ fn number_of_remotes_is_limited() {
         assert_eq!(response.status, 204);
     }
     node.transport.send((100..300).map(|to| node.message(T::MsgHeartbeat, to, 1)).collect());
-    // Only the first 64 senders became remotes, so only those are dialed and reported unreachable.
+    // The transport remembers only the first 64 unknown senders (`REMOTES_MAX`), so only those are
+    // dialed and reported unreachable.
     let mut reported = std::collections::BTreeSet::new();
     node.member.wait("64 reports", |event| {
         if let Event::Unreachable(id) = event {

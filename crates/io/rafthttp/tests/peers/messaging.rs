@@ -19,7 +19,8 @@ fn messages_use_pipeline_until_streams_connect() {
     b.member.wait_for(&Event::Processed(a.message(T::MsgApp, 0xb, 7)));
     b.send(b.message(T::MsgAppResp, 0xa, 7));
     a.member.wait_for(&Event::Processed(b.message(T::MsgAppResp, 0xa, 7)));
-    // A remote is never reported as active, even after a successful send.
+    // B knows A only from A's requests, not as a peer, so it does not report A as active even after
+    // a successful send.
     assert_eq!(b.transport.active_since(0xa), None);
 
     b.add_peer(&a);

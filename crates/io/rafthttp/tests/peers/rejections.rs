@@ -147,8 +147,8 @@ fn member_detects_its_removal_from_streams_and_posts() {
         let (a, b) = (Node::start(1), Node::start(2));
         b.member.removed.lock().insert(1);
         if by_post {
-            // Send as a different removed member. Otherwise, the stream would detect the removal
-            // before the POST does.
+            // Mark member 3 as removed instead of A, and post in its name. Otherwise, A's stream
+            // request would detect the removal before the POST does.
             b.member.removed.lock().clear();
             b.member.removed.lock().insert(3);
             a.add_peer(&b);

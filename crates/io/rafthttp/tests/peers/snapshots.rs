@@ -205,7 +205,8 @@ fn later_term_replaces_running_transfer() {
             break stream;
         }
     };
-    // This exceeds the socket buffers, so the transfer stays in progress until it is read.
+    // The 20 MiB snapshot exceeds the socket buffers, so its transfer stays in progress until the
+    // test reads it.
     let db = TestDbSnapshot::new(20 << 20);
     node.transport.send_snapshot(message(1, 2, 42), db.clone());
     let mut first = posted();
@@ -235,7 +236,8 @@ fn later_term_replaces_running_transfer() {
 #[test]
 fn member_detects_its_removal_from_snapshot_response() {
     let (a, b) = (Node::start(1), Node::start(2));
-    // Send as a different removed member, so that the streams do not detect the removal first.
+    // Mark member 3 as removed instead of A, and send in its name, so that A's stream requests do
+    // not detect the removal first.
     b.member.removed.lock().insert(3);
     a.add_peer(&b);
     a.transport.send_snapshot(message(3, 2, 42), TestDbSnapshot::new(10));

@@ -15,7 +15,8 @@ pub(super) struct Key(NonNull<ffi::EVP_PKEY>);
 // SAFETY: the key is not modified after parsing, and AWS-LC documents signing and verifying as
 // thread-safe.
 unsafe impl Send for Key {}
-// SAFETY: as for `Send`.
+// SAFETY: the key is not modified after parsing, and AWS-LC documents signing and verifying as
+// thread-safe.
 unsafe impl Sync for Key {}
 
 impl Key {
@@ -104,7 +105,8 @@ type Init = unsafe extern "C" fn(
 
 impl Context {
     fn new(key: &Key, scheme: Scheme, init: Init) -> Option<Context> {
-        // Special values of `EVP_PKEY_CTX_set_rsa_pss_saltlen`.
+        // Special salt length for `EVP_PKEY_CTX_set_rsa_pss_saltlen`: the salt is as long as the
+        // hash.
         const SALT_LIKE_HASH: i32 = -1;
         const SALT_DETECTED: i32 = -2;
         let (hash, salt) = match scheme {

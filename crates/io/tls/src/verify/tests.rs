@@ -66,8 +66,8 @@ fn verify_case(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> Strin
     }
 }
 
-/// Messages must equal Go's, except for the description of a syntax error and the serial number of
-/// a nameless CA.
+/// Returns the part of a verification result that must equal Go's. It leaves out the description of
+/// a syntax error and the serial number of a nameless CA.
 fn comparable(result: &str) -> &str {
     let separator = if result.starts_with("tls: failed to parse") { ": x509" } else { "\"serial:" };
     result.split(separator).next().unwrap()

@@ -232,15 +232,16 @@ fn issuer_candidates<'a>(
     candidates.into_iter()
 }
 
-/// Cross-signed copies of a certificate count as the same entity, which stops the search from
-/// looping.
+/// Returns whether two certificates have the same subject, key and SANs, as cross-signed copies do.
+/// Chain building skips such repeats so that it cannot loop.
 fn is_same_entity(a: &Certificate, b: &Certificate) -> bool {
     let [a_names, b_names] =
         [a, b].map(|certificate| certificate.extensions.alt_names.as_ref().map(|names| &names.raw));
     a.subject.raw == b.subject.raw && a.raw_key == b.raw_key && a_names == b_names
 }
 
-/// Applies the checks that hold for every position in a chain.
+/// Checks that a certificate is within its validity period and has no unhandled critical extension.
+/// This applies to leaves, intermediates and roots.
 fn check_usable(certificate: &Certificate, now: i64) -> Result<(), VerifyError> {
     if certificate.extensions.has_unhandled_critical {
         Err(VerifyError::UnhandledCriticalExtension)

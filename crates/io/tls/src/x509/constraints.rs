@@ -238,7 +238,8 @@ impl Network {
             .then_some(Network { address, host_bits })
     }
 
-    /// An IPv4-mapped address is only in ranges that are themselves IPv4-mapped.
+    /// Returns whether `ip` is in this range. An IPv4-mapped address is only in ranges that are
+    /// themselves IPv4-mapped.
     fn contains(&self, ip: IpAddr) -> bool {
         let family = |ip: IpAddr| (ip.is_ipv4(), ip.to_canonical().is_ipv4());
         family(ip) == family(self.address)

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 /// The contents of an object identifier.
 pub(crate) type Oid = Vec<u8>;
 
-/// The tags of the `GeneralName` forms that Go understands.
+/// DER tag of an email address in an X.509 `GeneralName`.
 pub(super) const EMAIL: u8 = primitive(1);
 pub(super) const DNS: u8 = primitive(2);
 pub(super) const URI: u8 = primitive(6);

@@ -7,7 +7,8 @@
 use super::{CertNames, Certificate};
 use std::net::IpAddr;
 
-/// An error reports the number of names instead of listing them if there are at least this many.
+/// Number of SANs from which a host name mismatch error reports their count instead of listing
+/// them.
 const LISTED_MAX: usize = 100;
 
 impl Certificate {

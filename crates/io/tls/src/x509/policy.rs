@@ -15,7 +15,8 @@ const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
 pub(super) fn is_satisfied(chain: &[&Certificate]) -> bool {
     // The root's own policies and policy constraints are ignored.
     let [leaf, intermediates @ .., _root] = chain else { return true };
-    // Each counter is the number of certificates after which the restriction takes effect.
+    // RFC 5280's policy counters: how many more certificates may follow before an explicit policy
+    // is required, policy mapping is forbidden, and `anyPolicy` stops matching, respectively.
     let [mut require_explicit, mut inhibit_mapping, mut inhibit_any] = [chain.len(); 3];
     // The policies that the next certificate may assert. `None` after a certificate without
     // policies.

@@ -91,7 +91,8 @@ fn host_of(scheme: &str, authority: &str) -> Option<String> {
             (host, split.map_or("", |(_, port)| port))
         }
     };
-    // Other escapes in a host stand for non-ASCII bytes, which a domain cannot contain.
+    // Accept only the escape `%25` in a host. The other escapes that Go allows there stand for
+    // non-ASCII bytes, which a domain cannot contain.
     let is_valid =
         name.split("%25").all(|part| consists_of_alphanumerics_and(part, "-_.~!$&'()*+,;=:]<>\""));
     (is_valid && port.bytes().all(|byte| byte.is_ascii_digit())).then(|| host.replace("%25", "%"))
