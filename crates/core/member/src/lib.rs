@@ -40,6 +40,6 @@ pub use ids::IdGenerator;
 pub use layout::Layout;
 pub use member::*;
 pub use request::{Request, Response};
-pub use tokens::{TokenChange, TokenStatus, Tokens, index as token_index};
+pub use tokens::{TokenChange, TokenStatus, Tokens};
 pub use wal_writer::{WalSynced, WalTask, WalWriter};
 pub use watch_access::WatchAccess;

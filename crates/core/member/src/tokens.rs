@@ -102,7 +102,7 @@ impl Tokens {
     }
 
     /// Returns the user of a valid token, and resets the token's TTL.
-    pub fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
+    fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
         known.deadline_ms = now_ms.saturating_add(self.ttl_ms);
         Some(User {
@@ -142,7 +142,7 @@ impl Tokens {
 
 /// Returns the raft index that must be applied before `token` can be validated, or `None` if it is
 /// not a simple token.
-pub fn index(token: &str) -> Option<u64> {
+fn index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|b| b.is_ascii_digit());
     digits.then(|| index.parse().ok()).flatten()

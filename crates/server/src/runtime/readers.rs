@@ -15,6 +15,7 @@ use super::slow;
 use super::threads::background;
 use super::throttle::Throttle;
 use api::pb::etcdserverpb as pb;
+use member::Responder as _;
 use member::coalesce::{self, RangeCoalescer};
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
@@ -255,7 +256,7 @@ fn serve_read(
 ) {
     let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
     // Skip canceled reads, so that they do not compete with their own retries.
-    waiters.retain(|(responder, _)| responder.is_awaited());
+    waiters.retain(|(responder, _)| !responder.is_canceled());
     let (responders, denied) = coalesce::authorize(waiters, request, &applied);
     for (responder, error) in denied {
         responder.respond(Err(error));
@@ -268,7 +269,7 @@ fn serve_read(
                 canceled.get()
                     + responders[canceled.get()..]
                         .iter()
-                        .take_while(|responder| !responder.is_awaited())
+                        .take_while(|responder| responder.is_canceled())
                         .count(),
             );
             canceled.get() < responders.len()

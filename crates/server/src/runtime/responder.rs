@@ -49,16 +49,6 @@ impl Responder {
         }
     }
 
-    /// Returns whether the client has canceled its call, or the call's deadline has passed.
-    pub fn is_abandoned(&self) -> bool {
-        match self {
-            Responder::Unary { out, .. } => out.is_closed(),
-            Responder::RangeStream { out, .. } => out.is_closed(),
-            Responder::Snapshot(out) => out.is_closed(),
-            Responder::Callback(_) => false,
-        }
-    }
-
     /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request
     /// that waits outside of a bounded queue must use this, because a client can send and cancel
     /// any number of them.
@@ -75,11 +65,6 @@ impl Responder {
         Responder::Callback(Callback(Box::new(callback)))
     }
 
-    /// Returns `false` if this is a unary call that the client has canceled.
-    pub fn is_awaited(&self) -> bool {
-        !matches!(self, Responder::Unary { out, .. } if out.is_closed())
-    }
-
     /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
     pub fn respond(self, result: Result<Response, api::Error>) {
         match (self, result) {
@@ -93,8 +78,14 @@ impl Responder {
 }
 
 impl member::Responder for Responder {
+    /// Returns whether the client has canceled its call, or the call's deadline has passed.
     fn is_canceled(&self) -> bool {
-        self.is_abandoned()
+        match self {
+            Responder::Unary { out, .. } => out.is_closed(),
+            Responder::RangeStream { out, .. } => out.is_closed(),
+            Responder::Snapshot(out) => out.is_closed(),
+            Responder::Callback(_) => false,
+        }
     }
 
     fn is_forwarded(&self) -> bool {

@@ -144,8 +144,8 @@ pub struct Report {
     pub crashes_before_apply: u64,
     pub crashes_before_sync: u64,
     pub crashes_in_compaction: u64,
-    /// Number of member event loop steps that ended with a raft entry only partially applied.
-    pub partial_applies: u64,
+    /// Steps that ended while an apply job was running or an entry was partially applied.
+    pub steps_during_apply: u64,
     /// Number of crashes during a compaction while the latest revision contained a deletion.
     pub crashes_compacting_deletes: u64,
     pub crashes_with_alarm: u64,
@@ -340,7 +340,7 @@ impl Report {
             ("flushes", self.flushes),
             ("flushes, failed on a full disk", self.flushes_refused),
             ("database snapshots sent", self.db_snapshots),
-            ("steps that left an entry partially applied", self.partial_applies),
+            ("steps that ended with apply in progress", self.steps_during_apply),
             ("database snapshot transfers interrupted by a crash", self.crashes_in_transfer),
             ("database snapshots rejected", self.rejected_db_snapshots),
             ("database snapshots installed", self.installed),

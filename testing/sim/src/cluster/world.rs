@@ -332,7 +332,7 @@ impl World {
         match process.step(now_ms, active) {
             Ok(effects) => {
                 process.busy = true;
-                self.report.partial_applies += u64::from(process.member.is_mid_apply());
+                self.report.steps_during_apply += u64::from(process.member.is_mid_apply());
                 let cost =
                     if self.rng.one_in(50) { self.rng.below(30_000) } else { self.rng.below(100) };
                 self.queue.schedule(cost, Event::StepDone(id, incarnation, Box::new(effects)));
