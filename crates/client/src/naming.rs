@@ -163,7 +163,8 @@ impl Naming {
         Ok(Naming { client: client.clone(), prefix: [target, b"/"].concat().into() })
     }
 
-    /// Returns the etcd key of the endpoint called `name`.
+    /// Returns the key under which the endpoint `name` is registered: the service's prefix, a slash
+    /// and `name`. The name is any label that is unique within the service, often its address.
     pub fn key(&self, name: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix[..], name.as_ref()].concat().into()
     }

@@ -2,6 +2,7 @@
 
 use crate::model::Model;
 use crate::verify;
+use api::Revision;
 use disk::{OpenOptions, SimDisk, SimOptions};
 use std::path::Path;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ pub fn check(applied: &Applied, model: &Model) -> Result<(), String> {
         return Ok(());
     }
     let hash = applied
-        .hash_kv(0, &|_| ())
+        .hash_kv(Revision(0), &|_| ())
         .map_err(|e| format!("failed to hash the database snapshot: {e}"))?
         .hash;
     match hash == model.hash_kv(model.revision) {

@@ -35,7 +35,7 @@ fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
         .filter_map(|m| recorded.iter().find(|r| (r.index, r.term) == (m.index, m.term)))
         .next();
     Wal::read_only(disk, wal_dir, newest.unwrap_or(&WalSnapshot::default()))?;
-    Ok(recorded.last().map_or(0, |snapshot| snapshot.index))
+    Ok(recorded.last().map_or(0, |snapshot| snapshot.index.0))
 }
 
 /// Returns the consistent index stored in the database file.
@@ -44,5 +44,5 @@ fn recover_like_go(disk: &SharedDisk) -> Result<u64, WalError> {
 /// Fails if the file is missing or unreadable.
 pub fn stored_index(disk: &SharedDisk) -> Result<u64, String> {
     let stored = store::read_consistent_index(disk.clone(), Path::new("/data/member/snap/db"));
-    stored.map_err(|e| format!("failed to read the backend: {e}"))
+    stored.map(u64::from).map_err(|e| format!("failed to read the backend: {e}"))
 }

@@ -7,6 +7,7 @@ use crate::ops::{self, Generator};
 use crate::rng::Rng;
 use crate::watchers::{Spec, Watcher};
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId};
 use bytes::Bytes;
 use member::Principal;
 use member::watch::{Effects, Feed, Input, StreamRequest, Update, WatchService};
@@ -138,8 +139,8 @@ pub struct Streams {
 fn new_service(applied: &Applied, progress_interval_ms: u64) -> WatchService<()> {
     let (header, max_request_bytes) = (applied.header(), 1 << 10);
     WatchService::new(Config {
-        member_id: header.member_id,
-        cluster_id: header.cluster_id,
+        member_id: MemberId(header.member_id),
+        cluster_id: ClusterId(header.cluster_id),
         revision: applied.revision(),
         term: applied.term(),
         max_request_bytes,
@@ -162,7 +163,7 @@ impl Streams {
             service: new_service(applied, progress_interval_ms),
             feed: Feed::default(),
             subscribed: false,
-            revision: applied.revision(),
+            revision: applied.revision().0,
             unsent: None,
             leak: None,
             inbox: VecDeque::new(),
@@ -206,7 +207,8 @@ impl Streams {
     /// Creates a new hub after a member restart and reconnects every client.
     pub fn restart(&mut self, applied: &Applied) {
         self.service = new_service(applied, self.progress_interval_ms);
-        (self.feed, self.subscribed, self.revision) = (Feed::default(), false, applied.revision());
+        (self.feed, self.subscribed, self.revision) =
+            (Feed::default(), false, applied.revision().0);
         self.inbox.clear();
         (self.unsent, self.job, self.want_prev) = (None, None, None);
         (0..self.clients.len()).for_each(|at| self.connect(at));
@@ -273,7 +275,7 @@ impl Streams {
     /// watch hub later, so that watch requests can overtake them.
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
         self.send_update();
-        self.revision = applied.revision();
+        self.revision = applied.revision().0;
         self.unsent = Some(Update::new(applied, changes));
     }
 
@@ -291,7 +293,7 @@ impl Streams {
     /// the skipped changes were never published.
     pub fn on_state_replaced(&mut self, applied: &Applied) {
         self.send_update();
-        self.revision = applied.revision();
+        self.revision = applied.revision().0;
         self.feed.mark_gap();
     }
 

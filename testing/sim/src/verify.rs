@@ -12,6 +12,7 @@ use crate::lease_clocks::LeaseClocks;
 use crate::model::{Auth, KeyEvent, Model, User, normalize};
 use crate::ops::Op;
 use api::pb::{authpb, etcdserverpb as pb};
+use api::{LeaseId, Revision};
 use member::Response;
 use std::collections::BTreeMap;
 use store::{Applied, Change, Event, Prev};
@@ -215,13 +216,13 @@ impl Search<'_> {
     /// Checks that the member published exactly the events of the model's latest revision.
     fn check_change(&self, model: &Model, description: &str) -> Result<(), String> {
         let revision = model.revision;
-        if revision > self.observed.applied.revision() {
+        if revision > self.observed.applied.revision().0 {
             return Err(format!(
                 "{description} creates revision {revision}, but the member is at {}",
                 self.observed.applied.revision()
             ));
         }
-        if self.observed.crashed && revision <= self.observed.applied.compact_revision() {
+        if self.observed.crashed && revision <= self.observed.applied.compact_revision().0 {
             // A revision recovered after a crash may already be compacted, so its events cannot be
             // compared.
             return Ok(());
@@ -252,11 +253,14 @@ impl Search<'_> {
     fn finish(&self, mut execution: Execution, all: bool) -> Result<Model, String> {
         let applied = self.observed.applied;
         if all {
-            while execution.model.revision < applied.revision() {
+            while Revision(execution.model.revision) < applied.revision() {
                 execution.model = self.expire_next(&execution.model)?;
             }
-            for id in
-                execution.model.lease_ids().into_iter().filter(|id| applied.lease(*id).is_none())
+            for id in execution
+                .model
+                .lease_ids()
+                .into_iter()
+                .filter(|id| applied.lease(LeaseId(*id)).is_none())
             {
                 if execution.model.attached(id).is_empty() {
                     execution.model = self.expire(&execution.model, id)?;
@@ -325,7 +329,7 @@ fn text(name: &bytes::Bytes) -> String {
 /// Describes the first difference.
 pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     let seen = (applied.revision(), applied.compact_revision());
-    if seen != (model.revision, model.compacted) {
+    if seen != (Revision(model.revision), Revision(model.compacted)) {
         let expected = (model.revision, model.compacted);
         return Err(format!(
             "the member is at revision {} (compacted {}), the model {expected:?}",
@@ -333,7 +337,7 @@ pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
         ));
     }
     let leases: BTreeMap<_, _> =
-        applied.leases().map(|(id, l)| (id, (l.ttl(), l.keys()))).collect();
+        applied.leases().map(|(id, l)| (id.0, (l.ttl(), l.keys()))).collect();
     if leases != model.leases() {
         return Err(format!("leases are {leases:?}, the model has {:?}", model.leases()));
     }

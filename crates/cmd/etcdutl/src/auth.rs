@@ -16,6 +16,7 @@
 use crate::member_state::MemberState;
 use crate::{file, verify};
 use api::pb::authpb::{Role, User, UserAddOptions};
+use api::{LogIndex, Term};
 use bolt::{Fill, View};
 use bytes::Bytes;
 use cli::{Call, Command, Exit, Flag, Kind, print_line};
@@ -218,7 +219,7 @@ fn hash_password(call: &Call, cost: u32, member: &MemberState) -> Result<Bytes, 
     }
     let seed = Sha256::new()
         .chain_update(b"etcdutl auth reset-root")
-        .chain_update(member.cluster_id.to_be_bytes())
+        .chain_update(member.cluster_id.0.to_be_bytes())
         .chain_update(revision(&member.db.view())?.to_be_bytes())
         .finalize();
     let salt = std::array::from_fn(|at| seed[at]);
@@ -253,7 +254,7 @@ fn print_result(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> 
 fn print_cluster_steps(
     disable: bool,
     others: usize,
-    (term, index): (u64, u64),
+    (term, index): (Term, LogIndex),
 ) -> Result<(), Exit> {
     let (command, marker, consequence) = match disable {
         true => (

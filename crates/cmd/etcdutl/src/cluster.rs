@@ -2,6 +2,7 @@
 //! bootstrap checks.
 
 use crate::log;
+use api::{ClusterId, MemberId};
 use gocompat::log_string;
 use sha1::{Digest as _, Sha1};
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,7 @@ use std::net::ToSocketAddrs as _;
 /// An initial member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    pub id: u64,
+    pub id: MemberId,
     pub name: String,
     /// Peer URLs, in sorted order.
     pub peer_urls: Vec<String>,
@@ -26,7 +27,7 @@ impl Member {
 /// The ID and initial members of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    pub id: u64,
+    pub id: ClusterId,
     /// Members, sorted by ID.
     pub members: Vec<Member>,
 }
@@ -50,12 +51,12 @@ impl Cluster {
         }
         members.sort_by_key(|member| member.id);
         let mut hash = Sha1::new();
-        members.iter().for_each(|member| hash.update(member.id.to_be_bytes()));
-        Ok(Cluster { id: id_from_digest(&hash.finalize()), members })
+        members.iter().for_each(|member| hash.update(member.id.0.to_be_bytes()));
+        Ok(Cluster { id: ClusterId(id_from_digest(&hash.finalize())), members })
     }
 }
 
-fn format_member(id: u64, name: &str, urls: &[String]) -> String {
+fn format_member(id: MemberId, name: &str, urls: &[String]) -> String {
     format!("{{ID:{id:x} name:{name} peerURLs:[{}]}}", urls.join(" "))
 }
 
@@ -64,11 +65,11 @@ fn id_from_digest(digest: &[u8]) -> u64 {
 }
 
 /// Computes an initial member's ID from its sorted peer URLs and the cluster token.
-fn member_id(peer_urls: &[String], token: &str) -> u64 {
+fn member_id(peer_urls: &[String], token: &str) -> MemberId {
     let mut hash = Sha1::new();
     peer_urls.iter().for_each(|url| hash.update(url));
     hash.update(token);
-    id_from_digest(&hash.finalize())
+    MemberId(id_from_digest(&hash.finalize()))
 }
 
 /// Parses an `--initial-cluster` value of the form `name=url,name=url`.
@@ -219,12 +220,15 @@ mod tests {
         let cluster = Cluster::new(&urls, "etcd-cluster").unwrap();
         assert_eq!(
             (cluster.id, cluster.members[0].id),
-            (0xcdf8_1819_4e3a_8c32, 0x8e9e_05c5_2164_694d)
+            (ClusterId(0xcdf8_1819_4e3a_8c32), MemberId(0x8e9e_05c5_2164_694d))
         );
         let three =
             initial_cluster("a=http://127.0.0.1:1,b=http://127.0.0.1:3,c=http://127.0.0.1:2")
                 .unwrap();
-        assert_eq!(Cluster::new(&three, "etcd-cluster").unwrap().id, 0x8db7_cbf7_c4ca_d526);
+        assert_eq!(
+            Cluster::new(&three, "etcd-cluster").unwrap().id,
+            ClusterId(0x8db7_cbf7_c4ca_d526)
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use crate::{file, status};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
+use api::{ClusterId, LogIndex, MemberId, Revision, Term};
 use bolt::{Db, View};
 use cli::Exit;
 use disk::RealDisk;
@@ -22,21 +23,21 @@ const MISSING_WAL_HINT: &str =
 /// The on-disk state of a stopped member. Holds the database lock until dropped.
 pub struct MemberState {
     pub dir: PathBuf,
-    pub member_id: u64,
-    pub cluster_id: u64,
+    pub member_id: MemberId,
+    pub cluster_id: ClusterId,
     pub hard_state: HardState,
     /// Term and index of the newest raft snapshot recorded in the WAL.
-    pub snapshot: (u64, u64),
+    pub snapshot: (Term, LogIndex),
     /// The WAL's entries after its newest raft snapshot (`snapshot`).
     pub entries: Vec<Entry>,
     /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause
     /// is corruption, or a torn write of entries that other members have.
     pub damage: Option<TornRecord>,
     /// The consistent index: the last entry applied to the database.
-    pub applied: u64,
-    pub revision: i64,
+    pub applied: LogIndex,
+    pub revision: Revision,
     /// The membership after all entries in the WAL, including uncommitted ones.
-    pub members: BTreeMap<u64, Member>,
+    pub members: BTreeMap<MemberId, Member>,
     pub db: Db,
 }
 
@@ -63,7 +64,7 @@ impl MemberState {
             Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display()))
         })?;
         let view = db.view();
-        let applied = read_meta_u64(&view, b"consistent_index")?;
+        let applied = LogIndex(read_meta_u64(&view, b"consistent_index")?);
         let last = log.entries.last().map_or(snapshot.index, |entry| entry.index);
         let revision =
             status::records(&view)?.try_fold(0, |_, record| record.map(|record| record.main))?;
@@ -74,8 +75,8 @@ impl MemberState {
             .try_for_each(|entry| apply_conf_change(&mut members, entry))?;
         let state = MemberState {
             dir: dir.to_path_buf(),
-            member_id: metadata.node_id(),
-            cluster_id: metadata.cluster_id(),
+            member_id: MemberId(metadata.node_id()),
+            cluster_id: ClusterId(metadata.cluster_id()),
             hard_state: log.hard_state,
             snapshot: (snapshot.term, snapshot.index),
             entries: log.entries,
@@ -86,7 +87,7 @@ impl MemberState {
                 .map(|torn| TornRecord { commit: torn.commit.max(applied), ..torn })
                 .filter(|torn| torn.commit > last),
             applied,
-            revision,
+            revision: Revision(revision),
             members,
             db,
         };
@@ -123,13 +124,13 @@ impl MemberState {
 
     /// Returns the term and index of the last entry. Of two members, the one with the higher value
     /// has the more up-to-date log.
-    pub fn last(&self) -> (u64, u64) {
+    pub fn last(&self) -> (Term, LogIndex) {
         self.entries.last().map_or(self.snapshot, |entry| (entry.term, entry.index))
     }
 
     /// Returns the term and index of the last applied non-empty entry. Empty entries are skipped,
     /// because each new leader appends one that members stopped earlier do not have.
-    pub fn last_change(&self) -> (u64, u64) {
+    pub fn last_change(&self) -> (Term, LogIndex) {
         let mut changes = self
             .entries
             .iter()
@@ -139,8 +140,8 @@ impl MemberState {
     }
 
     /// Returns the term of the entry at `index`, if the WAL still has it.
-    pub fn term_at(&self, index: u64) -> Option<u64> {
-        let at = index.checked_sub(self.entries.first()?.index)?;
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+        let at = index.offset_from(self.entries.first()?.index)?;
         self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
     }
 
@@ -158,7 +159,7 @@ impl MemberState {
     }
 
     /// Returns the IDs of the voting members.
-    pub fn voters(&self) -> Vec<u64> {
+    pub fn voters(&self) -> Vec<MemberId> {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
     }
 
@@ -175,7 +176,7 @@ fn read_meta_u64(view: &View, name: &[u8]) -> Result<u64, Exit> {
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
-fn members(view: &View) -> Result<BTreeMap<u64, Member>, Exit> {
+fn members(view: &View) -> Result<BTreeMap<MemberId, Member>, Exit> {
     let mut members = BTreeMap::new();
     for pair in view
         .range(b"members", Bound::Unbounded, Bound::Unbounded)
@@ -197,7 +198,7 @@ pub fn parse_member(json: &[u8]) -> Result<Member, String> {
 }
 
 /// Applies `entry` to `members` if it is a conf change.
-fn apply_conf_change(members: &mut BTreeMap<u64, Member>, entry: &Entry) -> Result<(), Exit> {
+fn apply_conf_change(members: &mut BTreeMap<MemberId, Member>, entry: &Entry) -> Result<(), Exit> {
     if entry.kind != EntryKind::ConfChange {
         return Ok(());
     }

@@ -81,11 +81,13 @@ fn stats(created: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::MemberId;
 
     #[test]
     fn v2_json_contains_all_members() {
         let member = |id, url: &str| Member { id, name: "n".into(), peer_urls: vec![url.into()] };
-        let text = v2_json(&[member(2, "http://b:1"), member(0x1f, "http://a:1")]);
+        let text =
+            v2_json(&[member(MemberId(2), "http://b:1"), member(MemberId(0x1f), "http://a:1")]);
         let store: serde_json::Value = serde_json::from_str(&text).unwrap();
         let members = &store["Root"]["Children"]["0"]["Children"]["members"]["Children"];
         assert_eq!(

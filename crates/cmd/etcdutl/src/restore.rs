@@ -17,6 +17,7 @@ use api::pb::etcdserverpb::Metadata;
 use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
 };
+use api::{LogIndex, MemberId, Term};
 use bolt::Fill;
 use bytes::Bytes;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
@@ -353,7 +354,7 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
 
 fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
     let bumped = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
-    let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX).ok_or_else(|| {
+    let bumped = bumped.filter(|bumped| *bumped <= store::REVISION_MAX.0).ok_or_else(|| {
         Exit::error(format!(
             "--bump-revision={bump} raises revision {newest} beyond the largest supported \
              revision ({})",
@@ -392,7 +393,7 @@ fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
         .iter()
         .find(|m| m.name == plan.name)
         .ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
-    let metadata = Metadata { node_id: Some(own.id), cluster_id: Some(plan.cluster.id) };
+    let metadata = Metadata { node_id: Some(own.id.0), cluster_id: Some(plan.cluster.id.0) };
     let disk = RealDisk::shared();
     let mut log = Wal::create(
         disk.clone(),
@@ -404,17 +405,26 @@ fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
     let entries: Vec<Entry> =
         (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
     let (commit, term) = (members.len() as u64, 1);
-    let vote = members.first().map_or(0, |member| member.id);
-    log.append(&HardState { term, vote, commit }, &entries).map_err(failed)?;
+    let vote = members.first().map_or(MemberId::NONE, |member| member.id);
+    log.append(&HardState { term: Term(term), vote, commit: LogIndex(commit) }, &entries)
+        .map_err(failed)?;
     let conf_state =
         ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
     let snapshot = Snapshot {
         data: membership::v2_json(members).into(),
-        metadata: SnapshotMetadata { conf_state: conf_state.clone(), index: commit, term },
+        metadata: SnapshotMetadata {
+            conf_state: conf_state.clone(),
+            index: LogIndex(commit),
+            term: Term(term),
+        },
     };
     Snapshotter::new(disk, snap_dir).save(&snapshot).map_err(failed)?;
-    log.save_snapshot(&WalSnapshot { index: commit, term, conf_state: Some(conf_state) })
-        .map_err(failed)?;
+    log.save_snapshot(&WalSnapshot {
+        index: LogIndex(commit),
+        term: Term(term),
+        conf_state: Some(conf_state),
+    })
+    .map_err(failed)?;
     log.sync().map_err(failed)?;
     log.close().map_err(failed)
 }
@@ -426,5 +436,10 @@ fn add_member_entry(index: u64, member: &cluster::Member) -> Entry {
         node_id: member.id,
         context: member.json().into(),
     };
-    Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
+    Entry {
+        term: Term(1),
+        index: LogIndex(index),
+        kind: EntryKind::ConfChange,
+        data: change.encode().into(),
+    }
 }

@@ -1,5 +1,6 @@
 //! Computes member and cluster IDs exactly as Go etcd does (`server/etcdserver/api/membership`).
 
+use crate::{ClusterId, MemberId};
 use sha1::{Digest, Sha1};
 
 fn truncate_to_u64(digest: &[u8]) -> u64 {
@@ -10,7 +11,7 @@ fn truncate_to_u64(digest: &[u8]) -> u64 {
 /// seconds at which the member was added.
 ///
 /// Initial members have no `added_s`. Members added later use an empty `token`.
-pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64 {
+pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
@@ -21,18 +22,18 @@ pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64
     if let Some(seconds) = added_s {
         hash.update(seconds.to_string());
     }
-    truncate_to_u64(&hash.finalize())
+    MemberId(truncate_to_u64(&hash.finalize()))
 }
 
 /// Computes the cluster ID by hashing the sorted IDs of the initial members.
-pub fn cluster_id(members: &[u64]) -> u64 {
+pub fn cluster_id(members: &[MemberId]) -> ClusterId {
     let mut ids = members.to_vec();
     ids.sort_unstable();
     let mut hash = Sha1::new();
     for id in ids {
-        hash.update(id.to_be_bytes());
+        hash.update(id.0.to_be_bytes());
     }
-    truncate_to_u64(&hash.finalize())
+    ClusterId(truncate_to_u64(&hash.finalize()))
 }
 
 #[cfg(test)]
@@ -42,8 +43,8 @@ mod tests {
     #[test]
     fn default_ids_match_go_etcd() {
         let member = member_id(&["http://localhost:2380".into()], "etcd-cluster", None);
-        assert_eq!(member, 0x8e9e_05c5_2164_694d);
-        assert_eq!(cluster_id(&[member]), 0xcdf8_1819_4e3a_8c32);
+        assert_eq!(member, MemberId(0x8e9e_05c5_2164_694d));
+        assert_eq!(cluster_id(&[member]), ClusterId(0xcdf8_1819_4e3a_8c32));
     }
 
     /// The expected IDs come from the output shown in two etcd tutorials.
@@ -54,14 +55,14 @@ mod tests {
         assert!(
             [0xae_1193_8136_e019, 0x50aa_2c95_a5a6_c74b, 0x1a36_316d_0859_0385]
                 .iter()
-                .all(|id| http_ids.contains(id))
+                .all(|id| http_ids.contains(&MemberId(*id)))
         );
         let id = |ip: &str| member_id(&[format!("https://{ip}:2380")], "etcd-cluster", None);
         let https_ids = ["172.16.68.218", "172.16.68.219", "172.16.68.220"].map(id);
         assert!(
             [0x42f9_3285_6eb8_87aa, 0xa413_3386_5e3c_22ac, 0x7fc7_8604_4098_7164]
                 .iter()
-                .all(|id| https_ids.contains(id))
+                .all(|id| https_ids.contains(&MemberId(*id)))
         );
     }
 
@@ -69,6 +70,9 @@ mod tests {
     fn ids_are_independent_of_input_order() {
         let (a, b) = ("http://a:1".to_owned(), "http://b:1".to_owned());
         assert_eq!(member_id(&[a.clone(), b.clone()], "t", None), member_id(&[b, a], "t", None));
-        assert_eq!(cluster_id(&[1, 2]), cluster_id(&[2, 1]));
+        assert_eq!(
+            cluster_id(&[MemberId(1), MemberId(2)]),
+            cluster_id(&[MemberId(2), MemberId(1)])
+        );
     }
 }

@@ -8,6 +8,7 @@
 //! * [`recipes`]: request builders for locks and elections.
 //! * [`error`]: etcd's errors. Their codes and messages are part of the API, because clients match
 //!   on them.
+//! * [`types`]: distinct types for IDs, log indexes, terms and revisions.
 //! * [`version`]: the versions that this build reports.
 //! * [`wire`]: protobuf decoding by Go's rules, for requests and log entries.
 
@@ -16,7 +17,9 @@ pub mod identity;
 pub mod pb;
 pub mod raft;
 pub mod recipes;
+pub mod types;
 pub mod version;
 pub mod wire;
 
 pub use error::{Code, Error};
+pub use types::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision, Term};

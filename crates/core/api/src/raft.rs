@@ -6,6 +6,7 @@
 //! this encoding.
 
 use crate::pb::raftpb as pb;
+use crate::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -39,8 +40,8 @@ pub enum EntryKind {
 /// A raft log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    pub term: u64,
-    pub index: u64,
+    pub term: Term,
+    pub index: LogIndex,
     pub kind: EntryKind,
     pub data: Bytes,
 }
@@ -48,8 +49,8 @@ pub struct Entry {
 impl Entry {
     pub fn to_pb(&self) -> pb::Entry {
         pb::Entry {
-            term: Some(self.term),
-            index: Some(self.index),
+            term: Some(self.term.0),
+            index: Some(self.index.0),
             r#type: (self.kind != EntryKind::Normal).then_some(self.kind as i32),
             data: (!self.data.is_empty()).then(|| self.data.clone()),
         }
@@ -62,7 +63,12 @@ impl Entry {
             2 => EntryKind::ConfChangeV2,
             other => return Err(Malformed(format!("unknown entry type {other}"))),
         };
-        Ok(Entry { term: e.term(), index: e.index(), kind, data: e.data.unwrap_or_default() })
+        Ok(Entry {
+            term: Term(e.term()),
+            index: LogIndex(e.index()),
+            kind,
+            data: e.data.unwrap_or_default(),
+        })
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -83,9 +89,9 @@ impl Entry {
 /// acknowledgments that depend on it are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    pub term: u64,
-    pub vote: u64,
-    pub commit: u64,
+    pub term: Term,
+    pub vote: MemberId,
+    pub commit: LogIndex,
 }
 
 impl HardState {
@@ -94,13 +100,21 @@ impl HardState {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        pb::HardState { term: Some(self.term), vote: Some(self.vote), commit: Some(self.commit) }
-            .encode_to_vec()
+        pb::HardState {
+            term: Some(self.term.0),
+            vote: Some(self.vote.0),
+            commit: Some(self.commit.0),
+        }
+        .encode_to_vec()
     }
 
     pub fn decode(bytes: Bytes) -> Result<HardState, Malformed> {
         let h = pb::HardState::decode(bytes)?;
-        Ok(HardState { term: h.term(), vote: h.vote(), commit: h.commit() })
+        Ok(HardState {
+            term: Term(h.term()),
+            vote: MemberId(h.vote()),
+            commit: LogIndex(h.commit()),
+        })
     }
 }
 
@@ -109,20 +123,20 @@ impl HardState {
 /// no data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {
-    pub voters: Vec<u64>,
-    pub learners: Vec<u64>,
-    pub voters_outgoing: Vec<u64>,
-    pub learners_next: Vec<u64>,
+    pub voters: Vec<MemberId>,
+    pub learners: Vec<MemberId>,
+    pub voters_outgoing: Vec<MemberId>,
+    pub learners_next: Vec<MemberId>,
     pub auto_leave: bool,
 }
 
 impl ConfState {
     pub fn to_pb(&self) -> pb::ConfState {
         pb::ConfState {
-            voters: self.voters.clone(),
-            learners: self.learners.clone(),
-            voters_outgoing: self.voters_outgoing.clone(),
-            learners_next: self.learners_next.clone(),
+            voters: self.voters.iter().copied().map(u64::from).collect(),
+            learners: self.learners.iter().copied().map(u64::from).collect(),
+            voters_outgoing: self.voters_outgoing.iter().copied().map(u64::from).collect(),
+            learners_next: self.learners_next.iter().copied().map(u64::from).collect(),
             auto_leave: Some(self.auto_leave),
         }
     }
@@ -130,10 +144,10 @@ impl ConfState {
     pub fn from_pb(c: pb::ConfState) -> ConfState {
         let auto_leave = c.auto_leave();
         ConfState {
-            voters: c.voters,
-            learners: c.learners,
-            voters_outgoing: c.voters_outgoing,
-            learners_next: c.learners_next,
+            voters: c.voters.into_iter().map(MemberId).collect(),
+            learners: c.learners.into_iter().map(MemberId).collect(),
+            voters_outgoing: c.voters_outgoing.into_iter().map(MemberId).collect(),
+            learners_next: c.learners_next.into_iter().map(MemberId).collect(),
             auto_leave,
         }
     }
@@ -142,8 +156,8 @@ impl ConfState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMetadata {
     pub conf_state: ConfState,
-    pub index: u64,
-    pub term: u64,
+    pub index: LogIndex,
+    pub term: Term,
 }
 
 /// A raft snapshot: application data (in etcd, the membership as v2 store JSON) with its log
@@ -156,7 +170,7 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub fn is_empty(&self) -> bool {
-        self.metadata.index == 0
+        self.metadata.index == LogIndex(0)
     }
 
     pub fn to_pb(&self) -> pb::Snapshot {
@@ -164,8 +178,8 @@ impl Snapshot {
             data: Some(self.data.clone()),
             metadata: Some(pb::SnapshotMetadata {
                 conf_state: Some(self.metadata.conf_state.to_pb()),
-                index: Some(self.metadata.index),
-                term: Some(self.metadata.term),
+                index: Some(self.metadata.index.0),
+                term: Some(self.metadata.term.0),
             }),
         }
     }
@@ -175,8 +189,8 @@ impl Snapshot {
         Snapshot {
             data: s.data.unwrap_or_default(),
             metadata: SnapshotMetadata {
-                index: m.index(),
-                term: m.term(),
+                index: LogIndex(m.index()),
+                term: Term(m.term()),
                 conf_state: ConfState::from_pb(m.conf_state.unwrap_or_default()),
             },
         }
@@ -199,18 +213,18 @@ pub use pb::MessageType;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
     pub kind: MessageType,
-    pub to: u64,
-    pub from: u64,
-    pub term: u64,
-    pub log_term: u64,
-    pub index: u64,
+    pub to: MemberId,
+    pub from: MemberId,
+    pub term: Term,
+    pub log_term: Term,
+    pub index: LogIndex,
     pub entries: Vec<Entry>,
-    pub commit: u64,
+    pub commit: LogIndex,
     /// The vote to persist. Set only in `MsgStorageAppend`.
-    pub vote: u64,
+    pub vote: MemberId,
     pub snapshot: Option<Snapshot>,
     pub reject: bool,
-    pub reject_hint: u64,
+    pub reject_hint: LogIndex,
     pub context: Bytes,
     /// Messages to deliver once the append or apply has completed. Set only in storage messages.
     pub responses: Vec<Message>,
@@ -223,17 +237,17 @@ impl Message {
         let some = |v: u64| (v != 0).then_some(v);
         pb::Message {
             r#type: Some(self.kind as i32),
-            to: some(self.to),
-            from: some(self.from),
-            term: some(self.term),
-            log_term: some(self.log_term),
-            index: some(self.index),
+            to: some(self.to.0),
+            from: some(self.from.0),
+            term: some(self.term.0),
+            log_term: some(self.log_term.0),
+            index: some(self.index.0),
             entries: self.entries.iter().map(Entry::to_pb).collect(),
-            commit: some(self.commit),
-            vote: some(self.vote),
+            commit: some(self.commit.0),
+            vote: some(self.vote.0),
             snapshot: self.snapshot.as_ref().map(Snapshot::to_pb),
             reject: self.reject.then_some(true),
-            reject_hint: some(self.reject_hint),
+            reject_hint: some(self.reject_hint.0),
             context: (!self.context.is_empty()).then(|| self.context.clone()),
             responses: Vec::new(),
         }
@@ -249,15 +263,15 @@ impl Message {
         Ok(Message {
             kind: MessageType::try_from(kind)
                 .map_err(|_| Malformed(format!("unknown message type {kind}")))?,
-            to: m.to(),
-            from: m.from(),
-            term: m.term(),
-            log_term: m.log_term(),
-            index: m.index(),
-            commit: m.commit(),
-            vote: m.vote(),
+            to: MemberId(m.to()),
+            from: MemberId(m.from()),
+            term: Term(m.term()),
+            log_term: Term(m.log_term()),
+            index: LogIndex(m.index()),
+            commit: LogIndex(m.commit()),
+            vote: MemberId(m.vote()),
             reject: m.reject(),
-            reject_hint: m.reject_hint(),
+            reject_hint: LogIndex(m.reject_hint()),
             entries: m.entries.into_iter().map(Entry::from_pb).collect::<Result<_, _>>()?,
             snapshot: m.snapshot.map(Snapshot::from_pb),
             context: m.context.unwrap_or_default(),
@@ -282,7 +296,7 @@ pub struct ConfChange {
     /// The request ID, which the proposer uses to wait for the result.
     pub id: u64,
     pub kind: ConfChangeKind,
-    pub node_id: u64,
+    pub node_id: MemberId,
     /// The affected member, encoded as JSON.
     pub context: Bytes,
 }
@@ -292,7 +306,7 @@ impl ConfChange {
         pb::ConfChange {
             id: (self.id != 0).then_some(self.id),
             r#type: Some(self.kind as i32),
-            node_id: Some(self.node_id),
+            node_id: Some(self.node_id.0),
             context: (!self.context.is_empty()).then(|| self.context.clone()),
         }
         .encode_to_vec()
@@ -310,7 +324,7 @@ impl ConfChange {
         Ok(ConfChange {
             id: c.id(),
             kind,
-            node_id: c.node_id(),
+            node_id: MemberId(c.node_id()),
             context: c.context.unwrap_or_default(),
         })
     }
@@ -322,24 +336,36 @@ mod tests {
 
     #[test]
     fn entry_encoding_matches_go_etcd_3_7() {
-        let e =
-            Entry { term: 2, index: 3, kind: EntryKind::Normal, data: Bytes::from_static(b"x") };
+        let e = Entry {
+            term: Term(2),
+            index: LogIndex(3),
+            kind: EntryKind::Normal,
+            data: Bytes::from_static(b"x"),
+        };
         assert_eq!(e.encode(), [0x10, 2, 0x18, 3, 0x22, 1, b'x']);
-        let noop = Entry { term: 2, index: 4, ..Entry::default() };
+        let noop = Entry { term: Term(2), index: LogIndex(4), ..Entry::default() };
         assert_eq!(noop.encode(), [0x10, 2, 0x18, 4]);
-        let cc = Entry { term: 1, index: 1, kind: EntryKind::ConfChange, data: Bytes::new() };
+        let cc = Entry {
+            term: Term(1),
+            index: LogIndex(1),
+            kind: EntryKind::ConfChange,
+            data: Bytes::new(),
+        };
         assert_eq!(cc.encode(), [0x08, 1, 0x10, 1, 0x18, 1]);
         assert_eq!(Entry::decode(e.encode().into()).unwrap(), e);
     }
 
     #[test]
     fn hard_state_encodes_zero_fields() {
-        assert_eq!(HardState { term: 1, vote: 0, commit: 1 }.encode(), [0x08, 1, 0x10, 0, 0x18, 1]);
+        assert_eq!(
+            HardState { term: Term(1), vote: MemberId::NONE, commit: LogIndex(1) }.encode(),
+            [0x08, 1, 0x10, 0, 0x18, 1]
+        );
     }
 
     #[test]
     fn conf_state_is_unpacked_with_auto_leave() {
-        let c = ConfState { voters: vec![1, 2], ..ConfState::default() };
+        let c = ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
         assert_eq!(c.to_pb().encode_to_vec(), [0x08, 1, 0x08, 2, 0x28, 0]);
     }
 

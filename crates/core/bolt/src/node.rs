@@ -446,7 +446,7 @@ pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mu
     }
     match child {
         Child::Node(node) => Ok(node),
-        Child::Page(_) => Err(Error::Misuse("child is not a node after decoding")),
+        Child::Page(_) => Err(Error::Misuse("a B+tree page was modified before it was loaded")),
     }
 }
 

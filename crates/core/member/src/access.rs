@@ -6,8 +6,8 @@
 //! time are in `store::auth`.
 
 use crate::{Request, Response};
-use api::Error;
 use api::pb::etcdserverpb as pb;
+use api::{Error, LeaseId, LogIndex};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::Applied;
@@ -198,10 +198,10 @@ const MAX_CACHED_CHECKS: usize = 4096;
 /// renewed 1,000 times per second would monopolize the consensus thread.
 #[derive(Debug, Default)]
 pub struct LeaseAccessCache {
-    index: u64,
+    index: LogIndex,
     /// Check results, keyed by user, auth revision, lease ID (0 for all leases) and whether write
     /// access is required.
-    results: BTreeMap<(String, u64, i64, bool), Result<(), Error>>,
+    results: BTreeMap<(String, u64, LeaseId, bool), Result<(), Error>>,
 }
 
 impl LeaseAccessCache {
@@ -209,14 +209,16 @@ impl LeaseAccessCache {
         &mut self,
         applied: &Applied,
         claim: &Claim,
-        lease: i64,
+        lease: LeaseId,
         access: AccessType,
     ) -> Result<(), Error> {
         if self.index != applied.index() || self.results.len() >= MAX_CACHED_CHECKS {
             *self = LeaseAccessCache { index: applied.index(), results: BTreeMap::new() };
         }
         let check = || match lease {
-            0 => applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, access)),
+            LeaseId::NONE => {
+                applied.leases().try_for_each(|(id, _)| applied.check_lease(claim, id, access))
+            }
             id => applied.check_lease(claim, id, access),
         };
         let key = (claim.user.clone(), claim.revision, lease, access == AccessType::Write);
@@ -252,14 +254,14 @@ pub fn check_admission(
             match request {
                 // No lease has ID 0, which the cache uses to mean all leases.
                 Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => {
-                    cache.check(applied, &claim, r.id, AccessType::Read)
+                    cache.check(applied, &claim, LeaseId(r.id), AccessType::Read)
                 }
                 _ => Ok(()),
             }
         }
         RequiredAccess::AllLeasesReader => {
             let claim = principal.require_user(auth)?;
-            cache.check(applied, &claim, 0, AccessType::Read)
+            cache.check(applied, &claim, LeaseId::NONE, AccessType::Read)
         }
         RequiredAccess::Admin if failpoint::mutant!("rootCheckForgotten") => Ok(()),
         RequiredAccess::Admin => auth.check_admin(&principal.claim(auth)?),
@@ -280,7 +282,7 @@ pub fn check_user(principal: &Principal, applied: &Applied) -> Result<(), Error>
 /// The credentials are missing or invalid, or permission is denied.
 pub fn check_renewal(
     principal: &Principal,
-    lease: i64,
+    lease: LeaseId,
     applied: &Applied,
     cache: &mut LeaseAccessCache,
 ) -> Result<(), Error> {
@@ -289,7 +291,11 @@ pub fn check_renewal(
     }
     let claim = principal.require_user(applied.auth())?;
     // No lease has ID 0, which the cache uses to mean all leases.
-    if lease == 0 { Ok(()) } else { cache.check(applied, &claim, lease, AccessType::Write) }
+    if lease == LeaseId::NONE {
+        Ok(())
+    } else {
+        cache.check(applied, &claim, lease, AccessType::Write)
+    }
 }
 
 /// Checks that the caller may run this read against `applied`.

@@ -9,6 +9,7 @@
 //! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is
 //! positive and has changed.
 
+use api::Revision;
 use std::collections::VecDeque;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -35,8 +36,8 @@ pub struct AutoCompactor {
     /// Whether a compaction has been attempted. The first attempt waits for the whole retention
     /// period.
     tried: bool,
-    samples: VecDeque<i64>,
-    compacted_revision: i64,
+    samples: VecDeque<Revision>,
+    compacted_revision: Revision,
 }
 
 impl AutoCompactor {
@@ -47,7 +48,7 @@ impl AutoCompactor {
             last_ms: now_ms,
             tried: false,
             samples: VecDeque::new(),
-            compacted_revision: 0,
+            compacted_revision: Revision(0),
         };
         if let Policy::Revision { .. } = policy {
             compactor.next_ms = now_ms + REVISION_INTERVAL_MS;
@@ -57,7 +58,7 @@ impl AutoCompactor {
 
     /// Returns the revision to compact to, if a compaction is due. Call periodically, and report
     /// success with [`Self::compacted`].
-    pub fn poll(&mut self, now_ms: u64, revision: i64, leader: bool) -> Option<i64> {
+    pub fn poll(&mut self, now_ms: u64, revision: Revision, leader: bool) -> Option<Revision> {
         if now_ms < self.next_ms {
             return None;
         }
@@ -68,7 +69,8 @@ impl AutoCompactor {
             Policy::Revision { retention } => {
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
                 let target = revision - retention;
-                (leader && target > 0 && target != self.compacted_revision).then_some(target)
+                (leader && target > Revision(0) && target != self.compacted_revision)
+                    .then_some(target)
             }
         }
     }
@@ -79,9 +81,9 @@ impl AutoCompactor {
         &mut self,
         now_ms: u64,
         period_ms: u64,
-        revision: i64,
+        revision: Revision,
         leader: bool,
-    ) -> Option<i64> {
+    ) -> Option<Revision> {
         let interval = (period_ms.min(HOUR_MS) / 10).max(1);
         self.next_ms = now_ms + interval;
         let target = self.samples.front().copied();
@@ -99,7 +101,7 @@ impl AutoCompactor {
     }
 
     /// Records that the compaction to `revision` succeeded or had already been done.
-    pub fn compacted(&mut self, revision: i64, now_ms: u64) {
+    pub fn compacted(&mut self, revision: Revision, now_ms: u64) {
         self.compacted_revision = revision;
         self.last_ms = now_ms;
     }
@@ -116,12 +118,12 @@ mod tests {
         let mut compactions = Vec::new();
         for step in 0..40 {
             let now = step * 100;
-            if let Some(rev) = c.poll(now, step as i64 + 1, true) {
+            if let Some(rev) = c.poll(now, Revision(step as i64 + 1), true) {
                 compactions.push((now, rev));
                 c.compacted(rev, now);
             }
         }
-        assert_eq!(compactions, [(1000, 1), (2000, 10), (3000, 20)]);
+        assert_eq!(compactions, [(1000, Revision(1)), (2000, Revision(10)), (3000, Revision(20))]);
     }
 
     #[test]
@@ -129,7 +131,7 @@ mod tests {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
         let tries: Vec<u64> = (0..13)
             .map(|s| s * 100)
-            .filter(|&now| c.poll(now, now as i64 + 5, true).is_some())
+            .filter(|&now| c.poll(now, Revision(now as i64 + 5), true).is_some())
             .collect();
         assert_eq!(tries, [1000, 1100, 1200]);
     }
@@ -139,28 +141,29 @@ mod tests {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 1000 }, 0);
         let mut compactions = Vec::new();
         for now in (0..50).map(|step| step * 100) {
-            if let Some(rev) = c.poll(now, if now < 2300 { 7 } else { 8 }, true) {
+            if let Some(rev) = c.poll(now, if now < 2300 { Revision(7) } else { Revision(8) }, true)
+            {
                 compactions.push((now, rev));
                 c.compacted(rev, now);
             }
         }
-        assert_eq!(compactions, [(1000, 7), (3400, 8)]);
+        assert_eq!(compactions, [(1000, Revision(7)), (3400, Revision(8))]);
     }
 
     #[test]
     fn revision_mode_keeps_retention_and_skips_compacted_revisions() {
         let mut c = AutoCompactor::new(Policy::Revision { retention: 10 }, 0);
-        assert_eq!(c.poll(1, 100, true), None);
-        assert_eq!(c.poll(REVISION_INTERVAL_MS, 100, true), Some(90));
-        c.compacted(90, REVISION_INTERVAL_MS);
-        assert_eq!(c.poll(2 * REVISION_INTERVAL_MS, 100, true), None);
-        assert_eq!(c.poll(3 * REVISION_INTERVAL_MS, 105, true), Some(95));
-        assert_eq!(c.poll(4 * REVISION_INTERVAL_MS, 5, true), None);
+        assert_eq!(c.poll(1, Revision(100), true), None);
+        assert_eq!(c.poll(REVISION_INTERVAL_MS, Revision(100), true), Some(Revision(90)));
+        c.compacted(Revision(90), REVISION_INTERVAL_MS);
+        assert_eq!(c.poll(2 * REVISION_INTERVAL_MS, Revision(100), true), None);
+        assert_eq!(c.poll(3 * REVISION_INTERVAL_MS, Revision(105), true), Some(Revision(95)));
+        assert_eq!(c.poll(4 * REVISION_INTERVAL_MS, Revision(5), true), None);
     }
 
     #[test]
     fn follower_never_compacts() {
         let mut c = AutoCompactor::new(Policy::Periodic { period_ms: 10 }, 0);
-        assert!((0..100).all(|now| c.poll(now, 50, false).is_none()));
+        assert!((0..100).all(|now| c.poll(now, Revision(50), false).is_none()));
     }
 }

@@ -4,6 +4,7 @@
 //! Hashes are compared only if both the revision and the compact revision match. Otherwise two
 //! healthy members may hash different records.
 
+use api::{MemberId, Revision};
 use std::collections::BTreeMap;
 use store::KvHash;
 
@@ -11,9 +12,9 @@ use store::KvHash;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
     pub hash: u32,
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The peer's current revision.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// The result of comparing the members' hashes of one compaction.
@@ -26,12 +27,12 @@ pub enum HashComparison {
     Unknown,
     /// IDs of the members whose hash differs from the majority's, or just 0 if there is no
     /// majority.
-    Corrupt(Vec<u64>),
+    Corrupt(Vec<MemberId>),
 }
 
 /// Returns the peers that have a different hash at the same compact revision. Used by the
 /// corruption check at startup.
-pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<u64, PeerHash>) -> Vec<u64> {
+pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<MemberId, PeerHash>) -> Vec<MemberId> {
     let differs =
         |peer: &PeerHash| peer.hash != own.hash && peer.compact_revision == own.compact_revision;
     peers.iter().filter(|(_, peer)| differs(peer)).map(|(id, _)| *id).collect()
@@ -42,11 +43,11 @@ pub fn mismatched_peers(own: KvHash, peers: &BTreeMap<u64, PeerHash>) -> Vec<u64
 /// `before` is the leader's hash when the peers were queried. `after` and `newest` are its hash and
 /// revision after a subsequent linearizable read, when no peer's response can be ahead of it.
 pub fn find_corrupt_member(
-    own: u64,
+    own: MemberId,
     before: KvHash,
-    (after, newest): (KvHash, i64),
-    peers: &BTreeMap<u64, PeerHash>,
-) -> Option<(u64, &'static str)> {
+    (after, newest): (KvHash, Revision),
+    peers: &BTreeMap<MemberId, PeerHash>,
+) -> Option<(MemberId, &'static str)> {
     let same_revisions =
         |a: KvHash, b: KvHash| (a.revision, a.compact_revision) == (b.revision, b.compact_revision);
     if same_revisions(before, after) && before.hash != after.hash {
@@ -69,14 +70,14 @@ pub fn find_corrupt_member(
 /// Compares the members' hashes of one compaction. `peers` has an entry for every other member,
 /// which is `None` if that member did not respond.
 pub fn compare_compaction(
-    own: u64,
+    own: MemberId,
     hash: KvHash,
-    peers: &BTreeMap<u64, Option<PeerHash>>,
+    peers: &BTreeMap<MemberId, Option<PeerHash>>,
 ) -> HashComparison {
     let comparable = |peer: &Option<PeerHash>| {
         peer.filter(|peer| peer.compact_revision == hash.compact_revision)
     };
-    let known: Vec<(u64, u32)> =
+    let known: Vec<(MemberId, u32)> =
         peers.iter().filter_map(|(id, peer)| Some((*id, comparable(peer)?.hash))).collect();
     let mut by_hash = BTreeMap::from([(hash.hash, vec![own])]);
     for (id, hash) in &known {
@@ -99,7 +100,7 @@ pub fn compare_compaction(
         .flat_map(|(_, members)| members);
     match majority {
         Some(_) => HashComparison::Corrupt(others.collect()),
-        None => HashComparison::Corrupt(vec![0]),
+        None => HashComparison::Corrupt(vec![MemberId::NONE]),
     }
 }
 
@@ -110,18 +111,24 @@ mod tests {
     const OWN: u64 = 1;
 
     fn own(hash: u32, revision: i64, compact_revision: i64) -> KvHash {
-        KvHash { hash, revision, compact_revision }
+        KvHash { hash, revision: Revision(revision), compact_revision: Revision(compact_revision) }
     }
 
     fn peer(hash: u32, revision: i64, compact_revision: i64) -> PeerHash {
-        PeerHash { hash, compact_revision, revision }
+        PeerHash {
+            hash,
+            compact_revision: Revision(compact_revision),
+            revision: Revision(revision),
+        }
     }
 
     #[test]
     fn initial_check_compares_only_at_same_compact_revision() {
-        let peers = [(2, peer(7, 9, 3)), (3, peer(8, 9, 3)), (4, peer(8, 9, 4))].into();
-        assert_eq!(mismatched_peers(own(7, 9, 3), &peers), [3]);
-        assert_eq!(mismatched_peers(own(8, 9, 4), &peers), [] as [u64; 0]);
+        let peers = [(2, peer(7, 9, 3)), (3, peer(8, 9, 3)), (4, peer(8, 9, 4))]
+            .map(|(id, hash)| (MemberId(id), hash))
+            .into();
+        assert_eq!(mismatched_peers(own(7, 9, 3), &peers), [MemberId(3)]);
+        assert_eq!(mismatched_peers(own(8, 9, 4), &peers), []);
     }
 
     #[test]
@@ -129,41 +136,61 @@ mod tests {
         let healthy = peer(7, 9, 3);
         let find = |after: KvHash, newest, second: PeerHash| {
             find_corrupt_member(
-                OWN,
+                MemberId(OWN),
                 own(7, 9, 3),
                 (after, newest),
-                &[(2, healthy), (3, second)].into(),
+                &[(MemberId(2), healthy), (MemberId(3), second)].into(),
             )
             .map(|(id, _)| id)
         };
         let after = own(7, 9, 3);
-        assert_eq!(find(after, 9, healthy), None);
+        assert_eq!(find(after, Revision(9), healthy), None);
         assert_eq!(
-            find(own(6, 9, 3), 9, healthy),
-            Some(OWN),
+            find(own(6, 9, 3), Revision(9), healthy),
+            Some(MemberId(OWN)),
             "the leader's own hash changed at the same revision"
         );
-        assert_eq!(find(own(6, 10, 3), 10, healthy), None, "the leader's revision advanced");
-        assert_eq!(find(after, 9, peer(7, 10, 3)), Some(3), "the peer is ahead of the leader");
         assert_eq!(
-            find(after, 9, peer(1, 9, 4)),
-            Some(3),
+            find(own(6, 10, 3), Revision(10), healthy),
+            None,
+            "the leader's revision advanced"
+        );
+        assert_eq!(
+            find(after, Revision(9), peer(7, 10, 3)),
+            Some(MemberId(3)),
+            "the peer is ahead of the leader"
+        );
+        assert_eq!(
+            find(after, Revision(9), peer(1, 9, 4)),
+            Some(MemberId(3)),
             "the peer compacted further than the leader"
         );
         assert_eq!(
-            find(own(5, 9, 4), 9, peer(1, 9, 4)),
+            find(own(5, 9, 4), Revision(9), peer(1, 9, 4)),
             None,
             "the leader compacted during the check"
         );
-        assert_eq!(find(after, 9, peer(8, 9, 3)), Some(3), "the peer's hash differs");
-        assert_eq!(find(after, 9, peer(8, 9, 2)), None, "the peer has an older compact revision");
+        assert_eq!(
+            find(after, Revision(9), peer(8, 9, 3)),
+            Some(MemberId(3)),
+            "the peer's hash differs"
+        );
+        assert_eq!(
+            find(after, Revision(9), peer(8, 9, 2)),
+            None,
+            "the peer has an older compact revision"
+        );
     }
 
     #[test]
     fn compaction_hash_minority_is_corrupt() {
         let hash = own(7, 9, 3);
         let compare = |peers: &[(u64, Option<PeerHash>)]| {
-            compare_compaction(OWN, hash, &peers.iter().copied().collect())
+            compare_compaction(
+                MemberId(OWN),
+                hash,
+                &peers.iter().map(|&(id, hash)| (MemberId(id), hash)).collect(),
+            )
         };
         let (same, other, third) =
             (Some(peer(7, 20, 3)), Some(peer(8, 20, 3)), Some(peer(9, 20, 3)));
@@ -172,18 +199,21 @@ mod tests {
         assert_eq!(compare(&[(2, same), (3, same)]), HashComparison::Same);
         assert_eq!(compare(&[(2, same), (3, None)]), HashComparison::Unknown);
         assert_eq!(compare(&[(2, same), (3, other_compaction)]), HashComparison::Unknown);
-        assert_eq!(compare(&[(2, same), (3, other)]), HashComparison::Corrupt(vec![3]));
+        assert_eq!(compare(&[(2, same), (3, other)]), HashComparison::Corrupt(vec![MemberId(3)]));
         assert_eq!(
             compare(&[(2, other), (3, other)]),
-            HashComparison::Corrupt(vec![OWN]),
+            HashComparison::Corrupt(vec![MemberId(OWN)]),
             "the leader is in the minority"
         );
-        assert_eq!(compare(&[(2, third), (3, other)]), HashComparison::Corrupt(vec![0]));
+        assert_eq!(
+            compare(&[(2, third), (3, other)]),
+            HashComparison::Corrupt(vec![MemberId::NONE])
+        );
         assert_eq!(
             compare(&[(2, other), (3, None)]),
-            HashComparison::Corrupt(vec![0]),
+            HashComparison::Corrupt(vec![MemberId::NONE]),
             "neither hash has a majority"
         );
-        assert_eq!(compare(&[(2, other)]), HashComparison::Corrupt(vec![0]));
+        assert_eq!(compare(&[(2, other)]), HashComparison::Corrupt(vec![MemberId::NONE]));
     }
 }

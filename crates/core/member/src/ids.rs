@@ -7,6 +7,8 @@
 //! Each ID increments the low 48 bits. A restart uses a new start time, so IDs repeat only if the
 //! previous process averaged more than 2^8 IDs per millisecond.
 
+use api::MemberId;
+
 /// Generates request and lease IDs.
 #[derive(Clone, Debug)]
 pub struct IdGenerator {
@@ -20,9 +22,9 @@ const SUFFIX_MASK: u64 = (1 << SUFFIX_BITS) - 1;
 impl IdGenerator {
     /// Creates an ID generator. `now_ms` is the wall-clock time in milliseconds since the Unix
     /// epoch.
-    pub fn new(member_id: u64, now_ms: u64) -> IdGenerator {
+    pub fn new(member_id: MemberId, now_ms: u64) -> IdGenerator {
         let suffix = (now_ms & ((1 << 40) - 1)) << 8;
-        IdGenerator { prefix: (member_id & 0xffff) << SUFFIX_BITS, suffix }
+        IdGenerator { prefix: (member_id.0 & 0xffff) << SUFFIX_BITS, suffix }
     }
 
     /// Returns the next unique ID.
@@ -35,17 +37,18 @@ impl IdGenerator {
 #[cfg(test)]
 mod tests {
     use super::IdGenerator;
+    use api::MemberId;
 
     #[test]
     fn id_combines_member_time_and_counter() {
-        let mut ids = IdGenerator::new(0xabcd_1234, 0x12_3456_789a);
+        let mut ids = IdGenerator::new(MemberId(0xabcd_1234), 0x12_3456_789a);
         assert_eq!(ids.next_id(), 0x1234_1234_5678_9a01);
         assert_eq!(ids.next_id(), 0x1234_1234_5678_9a02);
     }
 
     #[test]
     fn counter_wraps_within_48_bits() {
-        let mut ids = IdGenerator::new(1, (1 << 40) - 1);
+        let mut ids = IdGenerator::new(MemberId(1), (1 << 40) - 1);
         let first = (0..255).map(|_| ids.next_id()).last().unwrap();
         assert_eq!(first, 0x0001_ffff_ffff_ffff);
         assert_eq!(ids.next_id(), 0x0001_0000_0000_0000);

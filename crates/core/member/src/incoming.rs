@@ -3,6 +3,7 @@
 //! names begin with `tmp`.
 
 use crate::member::db_snapshot_name;
+use api::LogIndex;
 use disk::{File, OpenOptions, SharedDisk};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// The temporary file could not be created.
-    pub fn begin(&self, index: u64) -> io::Result<IncomingSnapshot> {
+    pub fn begin(&self, index: LogIndex) -> io::Result<IncomingSnapshot> {
         let transfer = self.next_transfer.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("tmp.{index}.{transfer}"));
         // Restrict the file to its owner, because it becomes the backend, which holds every key and
@@ -57,7 +58,7 @@ pub struct IncomingSnapshot {
     dir: PathBuf,
     sync_bytes: u64,
     /// The index of the raft snapshot.
-    index: u64,
+    index: LogIndex,
     file: Box<dyn File>,
     temporary: PathBuf,
     written: u64,
@@ -184,9 +185,9 @@ mod tests {
     #[test]
     fn overlapping_transfers_use_separate_files() {
         let (disk, receiver) = receiver();
-        let mut first = receiver.begin(7).unwrap();
+        let mut first = receiver.begin(LogIndex(7)).unwrap();
         first.write(b"of the fir").unwrap();
-        let mut second = receiver.begin(7).unwrap();
+        let mut second = receiver.begin(LogIndex(7)).unwrap();
         second.write(b"sec").unwrap();
         first.write(b"st").unwrap();
         second.write(b"ond").unwrap();
@@ -199,10 +200,10 @@ mod tests {
     #[test]
     fn failed_transfers_leave_no_files() {
         let (disk, receiver) = receiver();
-        let empty = receiver.begin(7).unwrap().sync().unwrap();
+        let empty = receiver.begin(LogIndex(7)).unwrap().sync().unwrap();
         empty.commit().unwrap_err();
         disk.inject(Fault::Sync { after: 0 });
-        receiver.begin(7).unwrap().sync().unwrap_err();
+        receiver.begin(LogIndex(7)).unwrap().sync().unwrap_err();
         assert!(disk.shared().read_dir(&receiver.dir).unwrap().is_empty());
     }
 }

@@ -1,6 +1,7 @@
 //! Executes read requests against an immutable [`Applied`] state, usually on reader threads.
 
 use crate::{Request, Response};
+use api::Revision;
 use api::pb::etcdserverpb as pb;
 use store::{Applied, CancelCheck, Error, RangeOutput, YieldHook};
 
@@ -19,7 +20,7 @@ pub fn run(
     match request {
         Request::Range(r) => applied.range_throttled(&r, keep_going).map(Response::Range),
         Request::Txn(r) => applied.read_txn_throttled(&r, keep_going).map(Response::Txn),
-        Request::HashKv(r) => hash_kv(applied, r.revision, yield_hook),
+        Request::HashKv(r) => hash_kv(applied, Revision(r.revision), yield_hook),
         Request::Hash(_) => {
             let hash = applied.hash(yield_hook)?;
             Ok(Response::Hash(pb::HashResponse { header: Some(applied.header()), hash }))
@@ -59,13 +60,17 @@ pub fn try_inline(applied: &Applied, request: &Request) -> Option<Result<Respons
     }
 }
 
-fn hash_kv(applied: &Applied, revision: i64, yield_hook: YieldHook<'_>) -> Result<Response, Error> {
+fn hash_kv(
+    applied: &Applied,
+    revision: Revision,
+    yield_hook: YieldHook<'_>,
+) -> Result<Response, Error> {
     let hash = applied.hash_kv(revision, yield_hook)?;
     Ok(Response::HashKv(pb::HashKvResponse {
         header: Some(applied.header()),
         hash: hash.hash,
-        compact_revision: hash.compact_revision,
-        hash_revision: hash.revision,
+        compact_revision: hash.compact_revision.0,
+        hash_revision: hash.revision.0,
     }))
 }
 

@@ -9,6 +9,7 @@
 //! ```
 
 use crate::access::{Client, Principal, User};
+use api::LogIndex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use store::{Applied, Effect};
@@ -142,10 +143,10 @@ impl Tokens {
 
 /// Returns the raft index that must be applied before `token` can be validated, or `None` if it is
 /// not a simple token.
-fn index(token: &str) -> Option<u64> {
+fn index(token: &str) -> Option<LogIndex> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|b| b.is_ascii_digit());
-    digits.then(|| index.parse().ok()).flatten()
+    digits.then(|| index.parse().ok().map(LogIndex)).flatten()
 }
 
 #[cfg(test)]
@@ -186,8 +187,8 @@ mod tests {
 
     #[test]
     fn token_index_must_be_digits_after_single_dot() {
-        assert_eq!(index("abc.17"), Some(17));
-        assert_eq!(index(".0"), Some(0));
+        assert_eq!(index("abc.17"), Some(LogIndex(17)));
+        assert_eq!(index(".0"), Some(LogIndex(0)));
         for bad in ["", "abc", "abc.", "abc.+1", "abc.1.2", "abc.x", "abc.18446744073709551616"] {
             assert_eq!(index(bad), None, "{bad}");
         }

@@ -7,6 +7,7 @@
 use crate::{Fatal, Layout};
 use api::raft::{Entry, Snapshot};
 use api::version::Version;
+use api::{LogIndex, Term};
 use disk::SharedDisk;
 use store::V2Data;
 use wal::snap::Snapshotter;
@@ -28,7 +29,7 @@ pub(crate) const HINT: &str = "Copy what you need to v3 with etcd 3.5 (--enable-
 pub fn find(
     disk: &SharedDisk,
     layout: &Layout,
-    (term, index): (u64, u64),
+    (term, index): (Term, LogIndex),
     entries: &[Entry],
 ) -> Result<V2Data, String> {
     let name = format!("{term:016x}-{index:016x}.snap");
@@ -36,7 +37,7 @@ pub fn find(
     let failed =
         |e: &dyn std::fmt::Display| format!("cannot check {} for v2 data: {e}", path.display());
     let mut data = V2Data::default();
-    if index > 0 && disk.exists(&path).map_err(|e| failed(&e))? {
+    if index > LogIndex(0) && disk.exists(&path).map_err(|e| failed(&e))? {
         let snapshot =
             Snapshotter::new(disk.clone(), &layout.snap).load(&name).map_err(|e| failed(&e))?;
         data = V2Data::from_snapshot(&snapshot.data).map_err(|e| failed(&e))?;

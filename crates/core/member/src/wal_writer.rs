@@ -11,6 +11,7 @@
 
 use crate::Fatal;
 use api::raft::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
@@ -50,7 +51,7 @@ pub struct WalSynced {
     /// Whether a `WalTask::SyncAll` completed, making all earlier writes durable.
     pub all_synced: bool,
     /// Index of the newest local raft snapshot that was recorded in the WAL.
-    pub recorded_snapshot: Option<u64>,
+    pub recorded_snapshot: Option<LogIndex>,
     /// A raft snapshot from the leader that is now durable in the WAL. Its database must be
     /// installed before the local raft node processes `msgs_after_append`.
     pub received_snapshot: Option<SnapshotMetadata>,
@@ -79,7 +80,7 @@ pub struct WalWriter {
     max_wals: usize,
     snapshotter: Snapshotter,
     /// Index of the newest raft snapshot recorded since the WAL was opened.
-    newest_snapshot: u64,
+    newest_snapshot: LogIndex,
     /// Free disk space at the last query, in bytes.
     available: u64,
     appended_since_check: u64,
@@ -102,7 +103,7 @@ impl WalWriter {
             unsynced: false,
             max_wals,
             snapshotter,
-            newest_snapshot: 0,
+            newest_snapshot: LogIndex(0),
             available: 0,
             appended_since_check: 0,
             preallocation_failed: false,
@@ -131,7 +132,7 @@ impl WalWriter {
 
     fn append(&mut self, message: Message) -> Result<(), Fatal> {
         let state = match message.term {
-            0 => HardState::default(),
+            Term(0) => HardState::default(),
             term => HardState { term, vote: message.vote, commit: message.commit },
         };
         if let Some(snapshot) = message.snapshot {
@@ -179,7 +180,11 @@ impl WalWriter {
         }
         self.assert_consistent(if changed { state } else { self.hard_state }, entries);
         self.wal.append(
-            if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } },
+            if changed {
+                &state
+            } else {
+                &HardState { term: Term(0), vote: MemberId::NONE, commit: LogIndex(0) }
+            },
             entries,
         )?;
         // A change of only the commit index needs no sync, because it can be recovered from the

@@ -20,6 +20,7 @@
 
 use crate::{Principal, WatchAccess, access};
 use api::pb::etcdserverpb as pb;
+use api::{Revision, Term};
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeSet, VecDeque};
 use store::watch::{Config, Effect, HistoryResult, Hub, Input as HubInput, StreamId};
@@ -28,8 +29,8 @@ use store::{Applied, Change};
 /// A notification that the applier has published a new state.
 #[derive(Debug)]
 pub struct Update {
-    revision: i64,
-    term: u64,
+    revision: Revision,
+    term: Term,
     /// All changes since the previous update, or `None` if they must be read from history.
     changes: Option<Vec<Change>>,
 }
@@ -137,7 +138,7 @@ pub struct WatchService<P> {
     /// received no updates before that, so the next step must advance it to the published state.
     just_subscribed: bool,
     /// Requests that wait, in order of arrival, for the hub to reach the given revision.
-    barrier: VecDeque<(i64, Box<StreamRequest<P>>)>,
+    barrier: VecDeque<(Revision, Box<StreamRequest<P>>)>,
     progress_interval_ms: u64,
     /// State of the xorshift generator behind [`Self::next_jitter_ms`].
     jitter: u64,
@@ -214,7 +215,7 @@ impl<P> WatchService<P> {
     }
 
     /// Removes the oldest waiting request if the hub has reached its revision.
-    fn pop_ready(&mut self) -> Option<(i64, Box<StreamRequest<P>>)> {
+    fn pop_ready(&mut self) -> Option<(Revision, Box<StreamRequest<P>>)> {
         if failpoint::mutant!("watchBarrierSkipped") {
             return self.barrier.pop_front();
         }

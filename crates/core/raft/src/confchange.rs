@@ -12,6 +12,7 @@ use crate::progress::Progress;
 use crate::tracker::{MemberConfig, ProgressMap, Tracker};
 use api::pb::raftpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Malformed};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use prost::Message as _;
 use std::fmt;
@@ -35,7 +36,7 @@ pub struct ConfChangeSingle {
     /// Whether the member is added, removed or updated.
     pub kind: ConfChangeKind,
     /// The member to change. If 0, the change is ignored.
-    pub node_id: u64,
+    pub node_id: MemberId,
 }
 
 /// A configuration change that may affect several members. An empty change leaves a joint
@@ -55,7 +56,7 @@ impl ConfChangeV2 {
     pub fn encode(&self) -> Vec<u8> {
         let change = |c: &ConfChangeSingle| pb::ConfChangeSingle {
             r#type: Some(c.kind as i32),
-            node_id: (c.node_id != 0).then_some(c.node_id),
+            node_id: (c.node_id != MemberId::NONE).then_some(c.node_id.0),
         };
         pb::ConfChangeV2 {
             transition: (self.transition != Transition::Auto).then_some(self.transition as i32),
@@ -78,7 +79,10 @@ impl ConfChangeV2 {
             other => return Err(Malformed(format!("unknown conf change transition {other}"))),
         };
         let single = |c: pb::ConfChangeSingle| {
-            Ok(ConfChangeSingle { kind: kind(c.r#type.unwrap_or(0))?, node_id: c.node_id() })
+            Ok(ConfChangeSingle {
+                kind: kind(c.r#type.unwrap_or(0))?,
+                node_id: MemberId(c.node_id()),
+            })
         };
         let changes = c.changes.into_iter().map(single).collect::<Result<_, Malformed>>()?;
         Ok(ConfChangeV2 { transition, changes, context: c.context.unwrap_or_default() })
@@ -139,7 +143,7 @@ pub struct Changer {
     config: MemberConfig,
     progress: ProgressMap,
     inflights: Inflights,
-    last_index: u64,
+    last_index: LogIndex,
 }
 
 /// The new configuration and its members' progress, or the reason why the change is invalid.
@@ -148,7 +152,7 @@ pub type ChangeResult = Result<(MemberConfig, ProgressMap), String>;
 impl Changer {
     /// Creates a changer for the tracker's current configuration. `last_index` is the last index of
     /// the log.
-    pub fn new(tracker: &Tracker, last_index: u64) -> Changer {
+    pub fn new(tracker: &Tracker, last_index: LogIndex) -> Changer {
         Changer {
             config: tracker.config.clone(),
             progress: tracker.progress.clone(),
@@ -234,7 +238,7 @@ impl Changer {
     }
 
     fn apply(&mut self, changes: &[ConfChangeSingle]) -> Result<(), String> {
-        for change in changes.iter().filter(|c| c.node_id != 0) {
+        for change in changes.iter().filter(|c| c.node_id != MemberId::NONE) {
             match change.kind {
                 ConfChangeKind::AddNode => self.make_voter(change.node_id),
                 ConfChangeKind::AddLearnerNode => self.make_learner(change.node_id),
@@ -250,7 +254,7 @@ impl Changer {
     }
 
     /// Adds `id` as a voter. A promoted learner keeps its progress.
-    fn make_voter(&mut self, id: u64) {
+    fn make_voter(&mut self, id: MemberId) {
         match self.progress.get_mut(&id) {
             Some(progress) => progress.is_learner = false,
             None => self.init_progress(id, false),
@@ -262,7 +266,7 @@ impl Changer {
 
     /// Adds `id` as a learner or demotes it. An outgoing voter is demoted only when the joint
     /// configuration is left.
-    fn make_learner(&mut self, id: u64) {
+    fn make_learner(&mut self, id: MemberId) {
         let Some(mut progress) = self.progress.get(&id).cloned() else {
             self.init_progress(id, true);
             self.config.learners.insert(id);
@@ -281,7 +285,7 @@ impl Changer {
         self.progress.insert(id, progress);
     }
 
-    fn remove(&mut self, id: u64) {
+    fn remove(&mut self, id: MemberId) {
         self.config.voters.incoming.remove(id);
         self.config.learners.remove(&id);
         self.config.learners_next.remove(&id);
@@ -292,9 +296,9 @@ impl Changer {
 
     /// Creates the progress of a new member. It starts as recently active, so that the next quorum
     /// check does not make the leader step down.
-    fn init_progress(&mut self, id: u64, is_learner: bool) {
+    fn init_progress(&mut self, id: MemberId, is_learner: bool) {
         let mut progress =
-            Progress::new(self.last_index.max(1), self.inflights.clone(), is_learner);
+            Progress::new(self.last_index.max(LogIndex(1)), self.inflights.clone(), is_learner);
         progress.recent_active = true;
         self.progress.insert(id, progress);
     }
@@ -324,8 +328,12 @@ impl Changer {
 ///
 /// # Errors
 /// Fails if `state` is not a valid configuration.
-pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) -> ChangeResult {
-    let with = |kind, ids: &[u64]| {
+pub(crate) fn restore(
+    mut tracker: Tracker,
+    last_index: LogIndex,
+    state: &ConfState,
+) -> ChangeResult {
+    let with = |kind, ids: &[MemberId]| {
         ids.iter().map(|id| ConfChangeSingle { kind, node_id: *id }).collect::<Vec<_>>()
     };
     let mut incoming = with(ConfChangeKind::RemoveNode, &state.voters_outgoing);

@@ -2,13 +2,14 @@
 
 use crate::logging::LogLevel;
 use api::raft::{Entry, HardState, Message, Snapshot};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 
 /// Reserved ID of the local append thread, which receives `MsgStorageAppend` and sends its
 /// response.
-pub const LOCAL_APPEND_THREAD: u64 = u64::MAX;
+pub const LOCAL_APPEND_THREAD: MemberId = MemberId(u64::MAX);
 /// Reserved ID of the local apply thread, which receives `MsgStorageApply` and sends its response.
-pub const LOCAL_APPLY_THREAD: u64 = u64::MAX - 1;
+pub const LOCAL_APPLY_THREAD: MemberId = MemberId(u64::MAX - 1);
 
 /// How a leader confirms its leadership before serving a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,17 +28,17 @@ pub enum ReadOnlyOption {
 #[derive(Clone, Debug)]
 pub struct Config {
     /// ID of this node. Must not be 0 or the ID of a local storage thread.
-    pub id: u64,
+    pub id: MemberId,
     /// Minimum number of ticks without contact from a leader before campaigning. The actual timeout
     /// is random in `[n, 2n)`.
     pub election_tick: usize,
     /// Number of ticks between a leader's heartbeats.
     pub heartbeat_tick: usize,
     /// Index of the last entry that the application has already applied.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// Index known to be committed regardless of the stored commit index, because the state machine
     /// has persisted its effects. 0 if unknown.
-    pub committed: u64,
+    pub committed: LogIndex,
     /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
     pub max_size_per_msg: u64,
     /// Seed for the randomized election timeout.
@@ -79,11 +80,11 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Config {
         Config {
-            id: 0,
+            id: MemberId::NONE,
             election_tick: 10,
             heartbeat_tick: 1,
-            applied: 0,
-            committed: 0,
+            applied: LogIndex(0),
+            committed: LogIndex(0),
             max_size_per_msg: 1 << 20,
             seed: 0,
             async_storage_writes: true,
@@ -104,7 +105,7 @@ impl Default for Config {
 
 impl Config {
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let reason = if self.id == 0 || self.id >= LOCAL_APPLY_THREAD {
+        let reason = if self.id == MemberId::NONE || self.id >= LOCAL_APPLY_THREAD {
             "id must not be 0 or the ID of a local storage thread"
         } else if self.heartbeat_tick == 0 || self.election_tick <= self.heartbeat_tick {
             "heartbeat tick must be greater than 0, and election tick must be greater than \
@@ -173,7 +174,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SoftState {
     /// ID of the current leader, or 0 if unknown.
-    pub leader: u64,
+    pub leader: MemberId,
     /// The role of this node.
     pub role: Role,
 }
@@ -182,7 +183,7 @@ pub struct SoftState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadState {
     /// Log index that must be applied before the read is served.
-    pub index: u64,
+    pub index: LogIndex,
     /// The context that the caller passed to `RawNode::read_index`.
     pub request_ctx: Bytes,
 }
@@ -219,11 +220,11 @@ pub struct BasicStatus {
     /// Current term, vote and commit index, which may not be durable yet.
     pub hard_state: HardState,
     /// Index of the last applied entry.
-    pub applied: u64,
+    pub applied: LogIndex,
     /// ID of the current leader, or 0 if unknown.
-    pub leader: u64,
+    pub leader: MemberId,
     /// The role of this node.
     pub role: Role,
     /// Target of the leadership transfer in progress, or 0 if there is none.
-    pub transferee: u64,
+    pub transferee: MemberId,
 }

@@ -8,6 +8,7 @@ use crate::logging::emit;
 use crate::quorum::VoteResult;
 use crate::state::Raft;
 use crate::step::CAMPAIGN_TRANSFER;
+use api::MemberId;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use bytes::Bytes;
 
@@ -117,7 +118,7 @@ impl Raft {
     fn become_pre_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader can't become a candidate");
         self.tracker.reset_votes();
-        self.leader = 0;
+        self.leader = MemberId::NONE;
         self.role = Role::PreCandidate;
         emit!(self.logs, Info, "{:x} became pre-candidate at term {}", self.id, self.term);
     }
@@ -154,7 +155,7 @@ impl Raft {
             _ => (false, MessageType::MsgVoteResp),
         };
         let can_vote = self.vote == m.from
-            || (self.vote == 0 && self.leader == 0)
+            || (self.vote == MemberId::NONE && self.leader == MemberId::NONE)
             || (is_pre_vote && m.term > self.term);
         let can_vote = if failpoint::mutant!("voteTwice") { true } else { can_vote };
         let granted = can_vote && self.log.is_up_to_date(m.index, m.log_term);
@@ -253,7 +254,7 @@ impl Raft {
             }
             // After losing, become a follower at `self.term` and not `m.term`, because a pre-vote
             // response may carry the proposed future term.
-            VoteResult::Lost => self.become_follower(self.term, 0),
+            VoteResult::Lost => self.become_follower(self.term, MemberId::NONE),
             VoteResult::Pending => {}
         }
     }

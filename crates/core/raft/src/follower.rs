@@ -11,6 +11,7 @@ use crate::logging::emit;
 use crate::state::Raft;
 use crate::tracker::Tracker;
 use api::raft::{Message, MessageType, Snapshot};
+use api::{LogIndex, MemberId, Term};
 
 impl Raft {
     pub fn step_follower(&mut self, m: Message) -> Result<(), Error> {
@@ -51,7 +52,7 @@ impl Raft {
     }
 
     fn forward_proposal(&mut self, m: Message) -> Result<(), Error> {
-        if self.leader == 0 {
+        if self.leader == MemberId::NONE {
             emit!(
                 self.logs,
                 Info,
@@ -77,7 +78,7 @@ impl Raft {
     }
 
     fn forward(&mut self, m: Message, description: &str) {
-        if self.leader == 0 {
+        if self.leader == MemberId::NONE {
             emit!(
                 self.logs,
                 Info,
@@ -99,7 +100,7 @@ impl Raft {
         if self.config.read_only == ReadOnlyOption::LeaseBased {
             // Lease-based reads are safe only if followers do not vote during the leader lease.
             emit!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
-        } else if self.leader != 0 {
+        } else if self.leader != MemberId::NONE {
             emit!(
                 self.logs,
                 Info,
@@ -108,11 +109,11 @@ impl Raft {
                 self.leader,
                 self.term
             );
-            self.leader = 0;
+            self.leader = MemberId::NONE;
         }
     }
 
-    fn acknowledge(&mut self, to: u64, index: u64) {
+    fn acknowledge(&mut self, to: MemberId, index: LogIndex) {
         self.send(Message { kind: MessageType::MsgAppResp, to, index, ..Message::default() });
     }
 
@@ -136,7 +137,7 @@ impl Raft {
             Debug,
             "{:x} [logterm: {}, index: {}] rejected MsgApp [logterm: {}, index: {}] from {:x}",
             self.id,
-            self.log.term(m.index).unwrap_or(0),
+            self.log.term(m.index).unwrap_or(Term(0)),
             m.index,
             m.log_term,
             m.index,

@@ -3,6 +3,7 @@
 //! Messages are ordered by last index. The window never exceeds its message limit, and exceeds its
 //! byte limit by at most one message.
 
+use api::LogIndex;
 use std::collections::VecDeque;
 
 /// The last index and size of each unacknowledged `MsgApp` sent to a follower.
@@ -12,7 +13,7 @@ pub struct Inflights {
     /// Maximum total size of messages in flight, in bytes, or 0 for no limit.
     bytes_max: u64,
     bytes: u64,
-    window: VecDeque<(u64, u64)>,
+    window: VecDeque<(LogIndex, u64)>,
 }
 
 impl Inflights {
@@ -25,7 +26,7 @@ impl Inflights {
     ///
     /// # Panics
     /// Panics if the window is full. The caller must check `is_full` first.
-    pub fn add(&mut self, last_index: u64, bytes: u64) {
+    pub fn add(&mut self, last_index: LogIndex, bytes: u64) {
         assert!(
             !self.is_full(),
             "cannot add to a full inflight window (limit {} messages)",
@@ -36,7 +37,7 @@ impl Inflights {
     }
 
     /// Frees all messages whose last index is at most `index`.
-    pub fn free_to(&mut self, index: u64) {
+    pub fn free_to(&mut self, index: LogIndex) {
         while let Some((last, bytes)) = self.window.front()
             && *last <= index
         {

@@ -8,6 +8,7 @@ use crate::logging::emit;
 use crate::read_only::READS_WAITING_MAX;
 use crate::state::Raft;
 use api::raft::{ConfChange, Entry, EntryKind, Message, MessageType};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 
 impl Raft {
@@ -49,7 +50,7 @@ impl Raft {
                 "{:x} stepped down to follower since quorum is not active",
                 self.id
             );
-            self.become_follower(self.term, 0);
+            self.become_follower(self.term, MemberId::NONE);
         }
         let own = self.id;
         for (id, progress) in &mut self.tracker.progress {
@@ -65,7 +66,7 @@ impl Raft {
             // This leader has been removed from the cluster, so new entries might never commit.
             return Err(Error::ProposalDropped);
         }
-        if self.transferee != 0 {
+        if self.transferee != MemberId::NONE {
             emit!(
                 self.logs,
                 Debug,
@@ -93,7 +94,7 @@ impl Raft {
     fn admit_conf_changes(&mut self, entries: &mut [Entry]) -> Result<(), Error> {
         let changes: Vec<_> = entries.iter().map(conf_change).collect::<Result<_, _>>()?;
         for (index, (entry, change)) in
-            (self.log.last_index() + 1..).zip(entries.iter_mut().zip(changes))
+            (self.log.last_index() + 1).onward().zip(entries.iter_mut().zip(changes))
         {
             let Some(change) = change else { continue };
             match self.conf_change_rejection(&change) {
@@ -202,8 +203,8 @@ impl Raft {
 
     /// Returns the read index to the requester, which is either the local application or a
     /// follower.
-    fn respond_to_read(&mut self, index: u64, request: Message) {
-        if request.from == 0 || request.from == self.id {
+    fn respond_to_read(&mut self, index: LogIndex, request: Message) {
+        if request.from == MemberId::NONE || request.from == self.id {
             let request_ctx =
                 request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
             self.read_states.push(ReadState { index, request_ctx });
@@ -226,7 +227,7 @@ impl Raft {
         }
     }
 
-    fn send_heartbeat(&mut self, to: u64, context: Bytes) {
+    fn send_heartbeat(&mut self, to: MemberId, context: Bytes) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
         // Cap the commit index at the match index, because the follower's later entries may
         // conflict with the leader's.
@@ -265,7 +266,7 @@ impl Raft {
 
     /// Transfers leadership to `to` once its log has caught up. Proposals are dropped during the
     /// transfer, for at most one election timeout.
-    fn transfer_to(&mut self, to: u64) {
+    fn transfer_to(&mut self, to: MemberId) {
         let Some(progress) = self.tracker.progress.get(&to) else { return };
         if progress.is_learner {
             emit!(self.logs, Debug, "{:x} is learner. Ignored transferring leadership", self.id);
@@ -282,14 +283,14 @@ impl Raft {
             );
             return;
         }
-        if self.transferee != 0 {
+        if self.transferee != MemberId::NONE {
             emit!(
                 self.logs,
                 Info,
                 "{id:x} [term {term}] abort previous transferring leadership to {:x}",
                 self.transferee
             );
-            self.transferee = 0;
+            self.transferee = MemberId::NONE;
         }
         if to == id {
             emit!(
@@ -315,7 +316,7 @@ impl Raft {
         }
     }
 
-    pub fn send_timeout_now(&mut self, to: u64) {
+    pub fn send_timeout_now(&mut self, to: MemberId) {
         self.send(Message { kind: MessageType::MsgTimeoutNow, to, ..Message::default() });
     }
 }

@@ -12,12 +12,13 @@ use crate::MemoryStorage;
 use crate::logging::{LogBuffer, emit};
 use crate::unstable::Unstable;
 use api::raft::{Entry, Snapshot};
+use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// A batch of entries that the application is applying.
 #[derive(Debug)]
 struct Applying {
-    last_index: u64,
+    last_index: LogIndex,
     /// Encoded size of the entries, which counts toward `applying_bytes_max`.
     bytes: u64,
     /// Size of the entries' data, which counts toward the limit on uncommitted proposals.
@@ -29,9 +30,9 @@ struct Applying {
 pub(crate) struct Log {
     pub storage: MemoryStorage,
     pub unstable: Unstable,
-    pub committed: u64,
-    pub applying: u64,
-    pub applied: u64,
+    pub committed: LogIndex,
+    pub applying: LogIndex,
+    pub applied: LogIndex,
     in_apply: VecDeque<Applying>,
     applying_bytes: u64,
     applying_bytes_max: u64,
@@ -50,8 +51,8 @@ impl Log {
     /// `committed`.
     pub fn new(
         storage: MemoryStorage,
-        committed: u64,
-        applied: u64,
+        committed: LogIndex,
+        applied: LogIndex,
         applying_bytes_max: u64,
     ) -> Log {
         let (base, next) = (storage.first_index() - 1, storage.last_index() + 1);
@@ -75,20 +76,20 @@ impl Log {
         }
     }
 
-    pub fn first_index(&self) -> u64 {
+    pub fn first_index(&self) -> LogIndex {
         match self.unstable.snapshot() {
             Some(snapshot) => snapshot.metadata.index + 1,
             None => self.storage.first_index(),
         }
     }
 
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.unstable.last_index()
     }
 
     /// Returns the term at `index`, or `None` if it is out of range. The term of the index just
     /// before the first entry is retained.
-    pub fn term(&self, index: u64) -> Option<u64> {
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
         if let Some(term) = self.unstable.term(index) {
             return Some(term);
         }
@@ -96,17 +97,17 @@ impl Log {
         inside.then(|| self.storage.term(index)).flatten()
     }
 
-    pub fn last_term(&self) -> u64 {
-        self.term(self.last_index()).unwrap_or(0)
+    pub fn last_term(&self) -> Term {
+        self.term(self.last_index()).unwrap_or(Term(0))
     }
 
-    fn matches(&self, index: u64, term: u64) -> bool {
+    fn matches(&self, index: LogIndex, term: Term) -> bool {
         self.term(index) == Some(term)
     }
 
     /// Returns whether a log that ends at `last_index` and `last_term` is at least as up to date as
     /// this one (Raft paper, section 5.4.1).
-    pub fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
+    pub fn is_up_to_date(&self, last_index: LogIndex, last_term: Term) -> bool {
         if failpoint::mutant!("voteForShorterLog") {
             return true;
         }
@@ -115,19 +116,23 @@ impl Log {
 
     /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
     /// entry. Returns `None` if `low` has been compacted.
-    pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Option<Vec<Entry>> {
+    pub fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Option<Vec<Entry>> {
         self.entries_and_size(low, high, max_bytes).map(|(entries, _)| entries)
     }
 
     /// Like [`Log::entries`], but also returns the entries' encoded size.
-    fn entries_and_size(&self, low: u64, high: u64, max_bytes: u64) -> Option<(Vec<Entry>, u64)> {
+    fn entries_and_size(
+        &self,
+        low: LogIndex,
+        high: LogIndex,
+        max_bytes: u64,
+    ) -> Option<(Vec<Entry>, u64)> {
         if low < self.first_index() {
             return None;
         }
         let high = high.min(self.last_index() + 1);
         let offset = self.unstable.offset;
-        let (mut found, mut bytes) =
-            (Vec::with_capacity(high.saturating_sub(low).min(64) as usize), 0);
+        let (mut found, mut bytes) = (Vec::with_capacity(high.ahead_of(low).min(64) as usize), 0);
         let mut take = |entry: &Entry| {
             let size = entry.encoded_len() as u64;
             let fits = found.is_empty() || bytes + size <= max_bytes;
@@ -153,11 +158,11 @@ impl Log {
     /// Panics if `index` is below the commit index. The caller must handle that case.
     pub fn maybe_append(
         &mut self,
-        index: u64,
-        term: u64,
+        index: LogIndex,
+        term: Term,
         entries: Vec<Entry>,
         logs: &mut LogBuffer,
-    ) -> Option<u64> {
+    ) -> Option<LogIndex> {
         assert!(
             index >= self.committed,
             "appending after index {index} would overwrite committed entries"
@@ -175,7 +180,7 @@ impl Log {
 
     /// Returns the index of the first of `entries` that is missing from the log or has a different
     /// term there.
-    fn find_conflict(&self, entries: &[Entry], logs: &mut LogBuffer) -> Option<u64> {
+    fn find_conflict(&self, entries: &[Entry], logs: &mut LogBuffer) -> Option<LogIndex> {
         let entry = entries.iter().find(|e| !self.matches(e.index, e.term))?;
         if entry.index <= self.last_index() {
             emit!(
@@ -183,7 +188,7 @@ impl Log {
                 Info,
                 "found conflict at index {} [existing term: {}, conflicting term: {}]",
                 entry.index,
-                self.term(entry.index).unwrap_or(0),
+                self.term(entry.index).unwrap_or(Term(0)),
                 entry.term
             );
         }
@@ -195,16 +200,16 @@ impl Log {
     ///
     /// A log that ends at `(index, term)` cannot match this one beyond that point. The returned
     /// term is 0 for an index outside the log.
-    pub fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
+    pub fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
         let mut at = index;
-        while at > 0 {
+        while at > LogIndex(0) {
             match self.term(at) {
-                None => return (at, 0),
+                None => return (at, Term(0)),
                 Some(local_term) if local_term <= term => return (at, local_term),
                 Some(_) => at -= 1,
             }
         }
-        (0, 0)
+        (LogIndex(0), Term(0))
     }
 
     /// Appends entries to the unstable log, truncating any that they overlap.
@@ -226,7 +231,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if `index` is beyond the last entry.
-    pub fn commit_to(&mut self, index: u64) {
+    pub fn commit_to(&mut self, index: LogIndex) {
         if index > self.committed {
             assert!(
                 index <= self.last_index(),
@@ -240,7 +245,7 @@ impl Log {
     /// Commits `index`, which a quorum has stored, if its entry is from `term`. Returns whether the
     /// commit index advanced. Entries from older terms are committed only indirectly (Raft paper,
     /// section 5.4.2).
-    pub fn maybe_commit(&mut self, index: u64, term: u64) -> bool {
+    pub fn maybe_commit(&mut self, index: LogIndex, term: Term) -> bool {
         let is_current_term = self.matches(index, term);
         let is_current_term =
             if failpoint::mutant!("commitOlderTerms") { true } else { is_current_term };
@@ -280,8 +285,8 @@ impl Log {
     /// at index `snapshot`.
     pub fn mark_stable(
         &mut self,
-        entries: Option<(u64, u64)>,
-        snapshot: Option<u64>,
+        entries: Option<(LogIndex, Term)>,
+        snapshot: Option<LogIndex>,
         logs: &mut LogBuffer,
     ) {
         if let Some(index) = snapshot {
@@ -293,7 +298,7 @@ impl Log {
     }
 
     /// Returns the highest index that may be applied. `durable_only` excludes unstable entries.
-    fn max_appliable_index(&self, durable_only: bool) -> u64 {
+    fn max_appliable_index(&self, durable_only: bool) -> LogIndex {
         match durable_only {
             true => self.committed.min(self.unstable.offset - 1),
             false => self.committed,
@@ -317,7 +322,7 @@ impl Log {
         let budget = self.applying_bytes_max - self.applying_bytes;
         let (entries, bytes) =
             self.entries_and_size(self.applying + 1, high + 1, budget).unwrap_or_default();
-        let last_index = entries.last().map_or(0, |e| e.index);
+        let last_index = entries.last().map_or(LogIndex(0), |e| e.index);
         assert!(
             last_index > self.applying,
             "committed entries after index {} are missing from the log",
@@ -334,7 +339,7 @@ impl Log {
     ///
     /// # Panics
     /// Panics if `index` is above the commit index.
-    pub fn applied_to(&mut self, index: u64) -> u64 {
+    pub fn applied_to(&mut self, index: LogIndex) -> u64 {
         assert!(
             index <= self.committed,
             "applied index {index} is above the commit index {}",

@@ -5,6 +5,7 @@ use crate::config::Role;
 use crate::logging::emit;
 use crate::state::Raft;
 use crate::tracker::{MemberConfig, ProgressMap};
+use api::MemberId;
 use api::raft::ConfState;
 
 impl Raft {
@@ -36,7 +37,7 @@ impl Raft {
             // leading until the application stops it, so that followers learn of the change. It no
             // longer counts toward the quorum, and drops proposals if it was removed.
             if self.config.step_down_on_removal {
-                self.become_follower(self.term, 0);
+                self.become_follower(self.term, MemberId::NONE);
             }
             return state;
         }
@@ -52,7 +53,7 @@ impl Raft {
             }
         }
         if !self.tracker.config.voters.contains(self.transferee) {
-            self.transferee = 0;
+            self.transferee = MemberId::NONE;
         }
         state
     }

@@ -16,6 +16,7 @@
 //! lost.
 
 use crate::inflights::Inflights;
+use api::LogIndex;
 use std::fmt;
 
 /// The mode in which a leader replicates to a follower.
@@ -34,15 +35,15 @@ pub enum ProgressState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// Highest index up to which the follower's durable log is known to match the leader's.
-    pub match_index: u64,
+    pub match_index: LogIndex,
     /// Index of the next entry to send.
-    pub next: u64,
+    pub next: LogIndex,
     /// Highest commit index sent to the follower.
-    pub sent_commit: u64,
+    pub sent_commit: LogIndex,
     /// The current replication mode.
     pub state: ProgressState,
     /// Index of the raft snapshot in flight, or 0 unless the state is [`ProgressState::Snapshot`].
-    pub pending_snapshot: u64,
+    pub pending_snapshot: LogIndex,
     /// Whether the follower has responded since the last quorum check.
     pub recent_active: bool,
     /// Whether appends are paused until the next acknowledgment or heartbeat response.
@@ -56,13 +57,13 @@ pub struct Progress {
 
 impl Progress {
     /// Creates the progress of a follower whose log is unknown. Probing starts at `next`.
-    pub fn new(next: u64, inflights: Inflights, is_learner: bool) -> Progress {
+    pub fn new(next: LogIndex, inflights: Inflights, is_learner: bool) -> Progress {
         Progress {
-            match_index: 0,
+            match_index: LogIndex(0),
             next,
-            sent_commit: 0,
+            sent_commit: LogIndex(0),
             state: ProgressState::Probe,
-            pending_snapshot: 0,
+            pending_snapshot: LogIndex(0),
             recent_active: false,
             paused: false,
             inflights,
@@ -72,7 +73,7 @@ impl Progress {
 
     fn reset_state(&mut self, state: ProgressState) {
         self.paused = false;
-        self.pending_snapshot = 0;
+        self.pending_snapshot = LogIndex(0);
         self.state = state;
         self.inflights.reset();
     }
@@ -82,7 +83,7 @@ impl Progress {
     pub fn become_probe(&mut self) {
         let sent_snapshot = match self.state {
             ProgressState::Snapshot => self.pending_snapshot,
-            ProgressState::Probe | ProgressState::Replicate => 0,
+            ProgressState::Probe | ProgressState::Replicate => LogIndex(0),
         };
         self.reset_state(ProgressState::Probe);
         self.rewind_to(sent_snapshot.max(self.match_index) + 1);
@@ -96,14 +97,14 @@ impl Progress {
 
     /// Switches to the `Snapshot` state after sending a raft snapshot at `index`. Appends pause
     /// until it is acknowledged.
-    pub fn become_snapshot(&mut self, index: u64) {
+    pub fn become_snapshot(&mut self, index: LogIndex) {
         self.reset_state(ProgressState::Snapshot);
         self.pending_snapshot = index;
         self.next = index + 1;
         self.sent_commit = index;
     }
 
-    fn rewind_to(&mut self, next: u64) {
+    fn rewind_to(&mut self, next: LogIndex) {
         self.next = next;
         self.sent_commit = self.sent_commit.min(next - 1);
     }
@@ -132,12 +133,12 @@ impl Progress {
     }
 
     /// Returns whether sending the commit index `index` could advance the follower's commit index.
-    pub fn can_bump_commit(&self, index: u64) -> bool {
+    pub fn can_bump_commit(&self, index: LogIndex) -> bool {
         index > self.sent_commit && self.sent_commit < self.next - 1
     }
 
     /// Records an acknowledgment of `index`. Returns false if the acknowledgment is stale.
-    pub fn maybe_update(&mut self, index: u64) -> bool {
+    pub fn maybe_update(&mut self, index: LogIndex) -> bool {
         if index <= self.match_index {
             return false;
         }
@@ -149,7 +150,7 @@ impl Progress {
 
     /// Lowers `next` after the follower rejected an append that follows index `rejected`. `hint` is
     /// the highest index at which the logs may match. Returns false if the rejection is stale.
-    pub fn maybe_decrease_to(&mut self, rejected: u64, hint: u64) -> bool {
+    pub fn maybe_decrease_to(&mut self, rejected: LogIndex, hint: LogIndex) -> bool {
         if self.state == ProgressState::Replicate {
             if rejected <= self.match_index {
                 return false;
@@ -180,7 +181,7 @@ impl fmt::Display for Progress {
         if self.is_paused() {
             f.write_str(" paused")?;
         }
-        if self.pending_snapshot > 0 {
+        if self.pending_snapshot > LogIndex(0) {
             write!(f, " pendingSnap={}", self.pending_snapshot)?;
         }
         if !self.recent_active {

@@ -3,6 +3,7 @@
 //! Voter IDs are unique and sorted. An empty majority accepts everything, so a joint quorum with
 //! one empty half behaves like its other half.
 
+use api::{LogIndex, MemberId};
 use std::fmt;
 
 /// Outcome of a vote so far.
@@ -19,7 +20,7 @@ pub enum VoteResult {
 /// A set of voters that decides by majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MajorityConfig {
-    voters: Vec<u64>,
+    voters: Vec<MemberId>,
 }
 
 /// Maximum number of voters for which the commit index is computed without heap allocation.
@@ -37,50 +38,50 @@ impl MajorityConfig {
     }
 
     /// Returns whether `id` is a voter.
-    pub fn contains(&self, id: u64) -> bool {
+    pub fn contains(&self, id: MemberId) -> bool {
         self.voters.binary_search(&id).is_ok()
     }
 
     /// Iterates over the voter IDs in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = MemberId> + '_ {
         self.voters.iter().copied()
     }
 
     /// Adds `id` to the voters.
-    pub fn insert(&mut self, id: u64) {
+    pub fn insert(&mut self, id: MemberId) {
         if let Err(at) = self.voters.binary_search(&id) {
             self.voters.insert(at, id);
         }
     }
 
     /// Removes `id` from the voters.
-    pub fn remove(&mut self, id: u64) {
+    pub fn remove(&mut self, id: MemberId) {
         self.voters.retain(|v| *v != id);
     }
 
     /// Returns the voter IDs in ascending order.
-    pub fn to_vec(&self) -> Vec<u64> {
+    pub fn to_vec(&self) -> Vec<MemberId> {
         self.voters.clone()
     }
 
-    /// Returns the highest index that a majority has acknowledged, or `u64::MAX` if there are no
+    /// Returns the highest index that a majority has acknowledged, or `LogIndex::MAX` if there are no
     /// voters. A missing acknowledgment counts as index 0.
-    pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
+    pub fn committed_index(&self, acked: impl Fn(MemberId) -> Option<LogIndex>) -> LogIndex {
         let n = self.voters.len();
         let (mut small, mut large);
-        let acks: &mut [u64] = match n {
-            0 => return u64::MAX,
+        let acks: &mut [LogIndex] = match n {
+            0 => return LogIndex::MAX,
             1..=INLINE_VOTERS => {
-                small = [0; INLINE_VOTERS];
+                small = [LogIndex(0); INLINE_VOTERS];
                 &mut small[..n]
             }
             _ => {
-                large = vec![0; n];
+                large = vec![LogIndex(0); n];
                 &mut large
             }
         };
         for (slot, id) in acks.iter_mut().zip(&self.voters) {
-            *slot = acked(*id).unwrap_or(0);
+            *slot = acked(*id).unwrap_or(LogIndex(0));
         }
         acks.sort_unstable();
         // Take the median (the lower one for an even count): a majority has acknowledged at least
@@ -92,7 +93,7 @@ impl MajorityConfig {
     }
 
     /// Returns the election result for the votes received so far.
-    pub fn vote_result(&self, votes: impl Fn(u64) -> Option<bool>) -> VoteResult {
+    pub fn vote_result(&self, votes: impl Fn(MemberId) -> Option<bool>) -> VoteResult {
         let quorum = self.voters.len() / 2 + 1;
         let (mut yes, mut missing) = (0, 0);
         for id in &self.voters {
@@ -112,9 +113,9 @@ impl MajorityConfig {
     }
 }
 
-impl FromIterator<u64> for MajorityConfig {
-    fn from_iter<I: IntoIterator<Item = u64>>(ids: I) -> MajorityConfig {
-        let mut voters: Vec<u64> = ids.into_iter().collect();
+impl FromIterator<MemberId> for MajorityConfig {
+    fn from_iter<I: IntoIterator<Item = MemberId>>(ids: I) -> MajorityConfig {
+        let mut voters: Vec<MemberId> = ids.into_iter().collect();
         voters.sort_unstable();
         voters.dedup();
         MajorityConfig { voters }
@@ -130,7 +131,7 @@ impl fmt::Display for MajorityConfig {
 /// Writes the IDs in the format `(1 2 3)`.
 pub(crate) fn write_ids<'a>(
     f: &mut fmt::Formatter<'_>,
-    ids: impl IntoIterator<Item = &'a u64>,
+    ids: impl IntoIterator<Item = &'a MemberId>,
 ) -> fmt::Result {
     f.write_str("(")?;
     for (at, id) in ids.into_iter().enumerate() {
@@ -151,12 +152,12 @@ pub struct JointConfig {
 
 impl JointConfig {
     /// Returns whether `id` is an incoming or outgoing voter.
-    pub fn contains(&self, id: u64) -> bool {
+    pub fn contains(&self, id: MemberId) -> bool {
         self.incoming.contains(id) || self.outgoing.contains(id)
     }
 
     /// Returns the IDs of all incoming and outgoing voters in ascending order.
-    pub fn ids(&self) -> Vec<u64> {
+    pub fn ids(&self) -> Vec<MemberId> {
         match self.outgoing.is_empty() {
             true => self.incoming.to_vec(),
             false => {
@@ -167,13 +168,13 @@ impl JointConfig {
 
     /// Returns the highest index committed by both voter sets. See
     /// [`MajorityConfig::committed_index`].
-    pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
+    pub fn committed_index(&self, acked: impl Fn(MemberId) -> Option<LogIndex>) -> LogIndex {
         self.incoming.committed_index(&acked).min(self.outgoing.committed_index(&acked))
     }
 
     /// Returns `Won` if the vote is won in both voter sets, `Lost` if it is lost in either, and
     /// `Pending` otherwise.
-    pub fn vote_result(&self, votes: impl Fn(u64) -> Option<bool>) -> VoteResult {
+    pub fn vote_result(&self, votes: impl Fn(MemberId) -> Option<bool>) -> VoteResult {
         match (self.incoming.vote_result(&votes), self.outgoing.vote_result(&votes)) {
             (a, b) if a == b => a,
             (VoteResult::Lost, _) | (_, VoteResult::Lost) => VoteResult::Lost,

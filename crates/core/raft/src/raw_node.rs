@@ -25,6 +25,7 @@ use crate::state::Raft;
 use crate::tracker::MemberConfig;
 use crate::{MemoryStorage, ReadOnlyOption};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 
 /// A raft node, driven entirely by calls from the application.
@@ -156,7 +157,7 @@ impl RawNode {
     }
 
     /// Starts a leadership transfer to `to`. A follower forwards the request to the leader.
-    pub fn transfer_leader(&mut self, to: u64) {
+    pub fn transfer_leader(&mut self, to: MemberId) {
         let message =
             Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
         let _infallible = self.raft.step(message);
@@ -170,13 +171,13 @@ impl RawNode {
 
     /// Reports that the transport could not reach peer `id`, so messages in flight to it were
     /// probably lost.
-    pub fn report_unreachable(&mut self, id: u64) {
+    pub fn report_unreachable(&mut self, id: MemberId) {
         let message = Message { kind: MessageType::MsgUnreachable, from: id, ..Message::default() };
         let _infallible = self.raft.step(message);
     }
 
     /// Reports whether the raft snapshot sent to peer `id` was delivered.
-    pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
+    pub fn report_snapshot(&mut self, id: MemberId, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;
         let _infallible =
             self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
@@ -334,12 +335,12 @@ impl RawNode {
     }
 
     /// Returns the ID of this node.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         self.raft.id
     }
 
     /// Returns the ID of the current leader, or 0 if it is unknown.
-    pub fn leader(&self) -> u64 {
+    pub fn leader(&self) -> MemberId {
         self.raft.leader
     }
 
@@ -361,7 +362,7 @@ impl RawNode {
     }
 
     /// Returns each member's replication progress, ordered by ID. Meaningful only on the leader.
-    pub fn progress(&self) -> impl Iterator<Item = (u64, &Progress)> {
+    pub fn progress(&self) -> impl Iterator<Item = (MemberId, &Progress)> {
         self.raft.tracker.progress.iter().map(|(id, progress)| (*id, progress))
     }
 
@@ -387,12 +388,12 @@ impl RawNode {
     }
 
     /// Returns the index of the last entry, including unstable entries.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.raft.log.last_index()
     }
 
     /// Returns all uncompacted entries after `index`, including unstable ones.
-    pub fn entries_after(&self, index: u64) -> Vec<Entry> {
+    pub fn entries_after(&self, index: LogIndex) -> Vec<Entry> {
         let log = &self.raft.log;
         log.entries(log.first_index().max(index.saturating_add(1)), log.last_index() + 1, u64::MAX)
             .expect("the range is not compacted")
@@ -400,12 +401,12 @@ impl RawNode {
 
     /// Returns the term of the stable or unstable entry at `index`, or `None` if it is outside the
     /// log.
-    pub fn term(&self, index: u64) -> Option<u64> {
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
         self.raft.log.term(index)
     }
 
     /// Returns the term of the last entry. Intended for assertions.
-    pub fn last_term(&self) -> u64 {
+    pub fn last_term(&self) -> Term {
         self.raft.log.last_term()
     }
 

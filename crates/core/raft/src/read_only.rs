@@ -11,6 +11,7 @@
 
 use crate::quorum::JointConfig;
 use api::raft::Message;
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,10 +25,10 @@ pub(crate) struct ReadOnly {
     /// `waiting`.
     released: u64,
     /// Pending requests, each with the commit index at its arrival.
-    waiting: VecDeque<(u64, Message)>,
+    waiting: VecDeque<(LogIndex, Message)>,
     /// For each member, the sequence number of the latest read that its heartbeat responses have
     /// confirmed.
-    confirmed: BTreeMap<u64, u64>,
+    confirmed: BTreeMap<MemberId, u64>,
 }
 
 impl ReadOnly {
@@ -38,7 +39,7 @@ impl ReadOnly {
 
     /// Queues a read at commit index `commit`, and counts this leader, `id`, toward the quorum that
     /// must confirm it. Returns false if the queue is full.
-    pub fn add(&mut self, id: u64, commit: u64, request: Message) -> bool {
+    pub fn add(&mut self, id: MemberId, commit: LogIndex, request: Message) -> bool {
         let has_capacity = self.waiting.len() < READS_WAITING_MAX;
         if has_capacity {
             self.waiting.push_back((commit, request));
@@ -61,10 +62,10 @@ impl ReadOnly {
     /// that was never issued.
     pub fn confirm(
         &mut self,
-        from: u64,
+        from: MemberId,
         context: &[u8],
         voters: &JointConfig,
-    ) -> Vec<(u64, Message)> {
+    ) -> Vec<(LogIndex, Message)> {
         let Ok(number) = context.try_into().map(u64::from_le_bytes) else { return Vec::new() };
         let number = if failpoint::mutant!("readContextReused") { self.newest() } else { number };
         if number > self.newest() {
@@ -72,8 +73,10 @@ impl ReadOnly {
         }
         let acked = self.confirmed.entry(from).or_default();
         *acked = (*acked).max(number);
-        let quorum =
-            voters.committed_index(|id| self.confirmed.get(&id).copied()).min(self.newest());
+        let quorum = voters
+            .committed_index(|id| self.confirmed.get(&id).copied().map(LogIndex))
+            .0
+            .min(self.newest());
         let count = quorum.saturating_sub(self.released);
         self.released += count;
         self.waiting.drain(..count as usize).collect()

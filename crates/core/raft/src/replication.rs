@@ -6,6 +6,7 @@ use crate::logging::emit;
 use crate::progress::ProgressState;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 
 impl Raft {
     /// Sends each follower its missing entries, or just the commit index if it has them all.
@@ -16,13 +17,13 @@ impl Raft {
     }
 
     /// Sends a `MsgApp`, possibly empty, to follower `to` unless replication to it is paused.
-    pub fn send_append(&mut self, to: u64) {
+    pub fn send_append(&mut self, to: MemberId) {
         self.maybe_send_append(to, true);
     }
 
     /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns
     /// whether a message was sent.
-    pub fn maybe_send_append(&mut self, to: u64, send_if_empty: bool) -> bool {
+    pub fn maybe_send_append(&mut self, to: MemberId, send_if_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
             return false;
@@ -64,7 +65,7 @@ impl Raft {
 
     /// Sends a raft snapshot if the follower was recently active and the snapshot covers all
     /// compacted entries. Returns whether it was sent.
-    fn maybe_send_snapshot(&mut self, to: u64) -> bool {
+    fn maybe_send_snapshot(&mut self, to: MemberId) -> bool {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if !progress.recent_active {
@@ -151,7 +152,7 @@ impl Raft {
         // below the leader's entries with higher terms, because they cannot match the follower's
         // log.
         let hint = match m.log_term {
-            0 => m.reject_hint,
+            Term(0) => m.reject_hint,
             term => self.log.find_conflict_by_term(m.reject_hint, term).0,
         };
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
@@ -165,7 +166,7 @@ impl Raft {
         self.send_append(from);
     }
 
-    fn handle_acknowledgement(&mut self, from: u64, index: u64) {
+    fn handle_acknowledgement(&mut self, from: MemberId, index: LogIndex) {
         let (id, first) = (self.id, self.log.first_index());
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         // A successful probe ends probing even if it does not advance the match index.
@@ -228,7 +229,7 @@ impl Raft {
         if m.reject {
             // The raft snapshot did not arrive, so probe from the match index instead of the
             // snapshot index.
-            progress.pending_snapshot = 0;
+            progress.pending_snapshot = LogIndex(0);
         }
         progress.become_probe();
         emit!(
@@ -245,7 +246,7 @@ impl Raft {
 
     /// Falls back to probing an unreachable follower, because the messages in flight were probably
     /// lost.
-    pub fn handle_unreachable(&mut self, from: u64) {
+    pub fn handle_unreachable(&mut self, from: MemberId) {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         if progress.state == ProgressState::Replicate {

@@ -12,18 +12,19 @@ use crate::read_only::ReadOnly;
 use crate::tracker::Tracker;
 use crate::{MemoryStorage, confchange};
 use api::raft::{Entry, HardState, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 
 /// The raft state machine of one node. [`crate::RawNode`] is its public wrapper.
 #[derive(Debug)]
 pub(crate) struct Raft {
-    pub id: u64,
+    pub id: MemberId,
     pub config: Config,
-    pub term: u64,
+    pub term: Term,
     /// The candidate that this node voted for in `term`, or 0 if it has not voted.
-    pub vote: u64,
+    pub vote: MemberId,
     pub role: Role,
     /// ID of the current leader, or 0 if unknown.
-    pub leader: u64,
+    pub leader: MemberId,
     pub log: Log,
     pub tracker: Tracker,
 
@@ -36,10 +37,10 @@ pub(crate) struct Raft {
     rng_state: u64,
 
     /// Target of the leadership transfer in progress, or 0 if there is none.
-    pub transferee: u64,
+    pub transferee: MemberId,
     /// Highest index that may hold an unapplied conf change. No other conf change is appended until
     /// this index is applied.
-    pub pending_conf_index: u64,
+    pub pending_conf_index: LogIndex,
     /// Payload size of this leader's proposals that are not yet applied, in bytes.
     pub uncommitted_bytes: u64,
     pub read_only: ReadOnly,
@@ -79,15 +80,15 @@ impl Raft {
             term: hard_state.term,
             vote: hard_state.vote,
             role: Role::Follower,
-            leader: 0,
+            leader: MemberId::NONE,
             log,
             tracker,
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
             rng_state: config.seed,
-            transferee: 0,
-            pending_conf_index: 0,
+            transferee: MemberId::NONE,
+            pending_conf_index: LogIndex(0),
             uncommitted_bytes: 0,
             read_only: ReadOnly::default(),
             early_reads: Vec::new(),
@@ -98,7 +99,7 @@ impl Raft {
             config,
         };
         raft.switch_to_config(restored);
-        raft.become_follower(raft.term, 0);
+        raft.become_follower(raft.term, MemberId::NONE);
         raft.log_startup();
         Ok(raft)
     }
@@ -142,12 +143,12 @@ impl Raft {
     /// caller set. Forwarded proposals and reads have none, because they are valid for any leader.
     pub fn send(&mut self, mut message: Message) {
         use MessageType as T;
-        if message.from == 0 {
+        if message.from == MemberId::NONE {
             message.from = self.id;
         }
         match message.kind {
             T::MsgVote | T::MsgPreVote => {
-                assert!(message.term != 0, "{} without a term", message.kind.as_str_name());
+                assert!(message.term != Term(0), "{} without a term", message.kind.as_str_name());
             }
             T::MsgVoteResp | T::MsgPreVoteResp | T::MsgProp | T::MsgReadIndex => {}
             _ => message.term = self.term,
@@ -170,16 +171,16 @@ impl Raft {
 
     /// Moves to `term` and resets the leader, timers, progress and pending reads. The vote is kept
     /// if the term is unchanged.
-    pub fn reset(&mut self, term: u64) {
+    pub fn reset(&mut self, term: Term) {
         if self.term != term {
             self.term = term;
-            self.vote = 0;
+            self.vote = MemberId::NONE;
         }
-        self.leader = 0;
+        self.leader = MemberId::NONE;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.randomize_election_timeout();
-        self.transferee = 0;
+        self.transferee = MemberId::NONE;
         self.tracker.reset_votes();
         let (last, inflights) = (self.log.last_index(), self.tracker.inflights());
         for (id, progress) in &mut self.tracker.progress {
@@ -191,7 +192,7 @@ impl Raft {
                 progress.match_index = last;
             }
         }
-        self.pending_conf_index = 0;
+        self.pending_conf_index = LogIndex(0);
         self.uncommitted_bytes = 0;
         self.read_only = ReadOnly::default();
         self.early_reads.clear();
@@ -208,7 +209,7 @@ impl Raft {
             self.config.election_tick + (z % self.config.election_tick as u64) as usize;
     }
 
-    pub fn become_follower(&mut self, term: u64, leader: u64) {
+    pub fn become_follower(&mut self, term: Term, leader: MemberId) {
         self.reset(term);
         self.leader = leader;
         self.role = Role::Follower;
@@ -239,7 +240,7 @@ impl Raft {
             }
             // Abort a leadership transfer that has taken a full election timeout, so that proposals
             // are accepted again.
-            self.transferee = 0;
+            self.transferee = MemberId::NONE;
         }
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_tick {
             self.heartbeat_elapsed = 0;
@@ -261,7 +262,7 @@ impl Raft {
             );
             return false;
         }
-        for (entry, index) in entries.iter_mut().zip(next..) {
+        for (entry, index) in entries.iter_mut().zip(next.onward()) {
             entry.term = self.term;
             entry.index = index;
         }
@@ -272,7 +273,7 @@ impl Raft {
 
     /// Queues the leader's own acknowledgment of `index`, merging it with the previous one if both
     /// wait for the same append.
-    fn acknowledge_locally(&mut self, index: u64) {
+    fn acknowledge_locally(&mut self, index: LogIndex) {
         match self.messages_after_append.last_mut() {
             Some(m) if (m.kind, m.to, m.term) == (MessageType::MsgAppResp, self.id, self.term) => {
                 m.index = index
@@ -309,8 +310,8 @@ impl Raft {
     /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if
     /// `entries_valid` is set, its entries.
     pub fn handle_storage_append_resp(&mut self, message: &Message, entries_valid: bool) {
-        let entries =
-            (entries_valid && message.index != 0).then_some((message.index, message.log_term));
+        let entries = (entries_valid && message.index != LogIndex(0))
+            .then_some((message.index, message.log_term));
         let snapshot = message.snapshot.as_ref().map(|s| s.metadata.index);
         self.log.mark_stable(entries, snapshot, &mut self.logs);
         if let Some(index) = snapshot.filter(|index| *index <= self.log.committed) {
@@ -319,7 +320,7 @@ impl Raft {
     }
 
     /// Records that the application has applied entries up to `index`.
-    pub fn applied_to(&mut self, index: u64) {
+    pub fn applied_to(&mut self, index: LogIndex) {
         let data = self.log.applied_to(index);
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(data);
         self.maybe_leave_joint();
@@ -334,8 +335,8 @@ impl Raft {
             to: self.id,
             from: LOCAL_APPEND_THREAD,
             term: self.term,
-            index: if unstable { self.log.last_index() } else { 0 },
-            log_term: if unstable { self.log.last_term() } else { 0 },
+            index: if unstable { self.log.last_index() } else { LogIndex(0) },
+            log_term: if unstable { self.log.last_term() } else { Term(0) },
             snapshot: snapshot.cloned(),
             ..Message::default()
         })

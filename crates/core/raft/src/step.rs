@@ -9,6 +9,7 @@ use crate::config::{Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 use crate::logging::emit;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 
 /// Context that marks vote requests as part of a leadership transfer.
 pub(crate) const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
@@ -54,7 +55,7 @@ impl Raft {
             _ => {}
         }
         let valid_sender = local_sender.is_some() || self.has_valid_sender(m);
-        match valid_sender && (m.to == 0 || m.to == self.id) && well_formed(m) {
+        match valid_sender && (m.to == MemberId::NONE || m.to == self.id) && well_formed(m) {
             true => Ok(()),
             false => Err(Error::Malformed),
         }
@@ -73,7 +74,9 @@ impl Raft {
             | T::MsgTransferLeader => true,
             _ => false,
         };
-        m.from != 0 && m.from < LOCAL_APPLY_THREAD && (may_be_from_self || m.from != self.id)
+        m.from != MemberId::NONE
+            && m.from < LOCAL_APPLY_THREAD
+            && (may_be_from_self || m.from != self.id)
     }
 
     /// Processes a message that has been validated or was created locally.
@@ -81,7 +84,7 @@ impl Raft {
         use MessageType as T;
         let proceed = match m.term {
             // Term 0 marks a local message or a request forwarded to the leader.
-            0 => true,
+            Term(0) => true,
             term if term > self.term => self.handle_higher_term(&m),
             term if term < self.term => {
                 self.handle_lower_term(&m);
@@ -95,7 +98,7 @@ impl Raft {
         match m.kind {
             T::MsgStorageAppendResp => self.handle_storage_append_resp(&m, true),
             T::MsgStorageApplyResp => {
-                let last = m.entries.last().map_or(0, |e| e.index);
+                let last = m.entries.last().map_or(LogIndex(0), |e| e.index);
                 if last > self.log.applying {
                     return Err(Error::Malformed);
                 }
@@ -156,7 +159,7 @@ impl Raft {
         );
         let leader = match m.kind {
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => m.from,
-            _ => 0,
+            _ => MemberId::NONE,
         };
         self.become_follower(m.term, leader);
         true
@@ -164,7 +167,7 @@ impl Raft {
 
     fn in_lease(&self) -> bool {
         self.config.check_quorum
-            && self.leader != 0
+            && self.leader != MemberId::NONE
             && self.election_elapsed < self.config.election_tick
     }
 
@@ -196,7 +199,7 @@ impl Raft {
                 self.send(Message { kind, to: m.from, term, reject: true, ..Message::default() });
             }
             T::MsgStorageAppendResp => {
-                if m.index != 0 {
+                if m.index != LogIndex(0) {
                     // Do not mark entries as durable on a storage response from an older term,
                     // because they may have been replaced since. A stored raft snapshot still
                     // counts, because it is committed.
@@ -242,8 +245,10 @@ const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 2;
 /// handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
     use MessageType as T;
-    let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index, s.metadata.term));
-    if [m.term, m.index, m.log_term, snapshot.0, snapshot.1].iter().any(|n| *n > TERM_OR_INDEX_MAX)
+    let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index.0, s.metadata.term.0));
+    if [m.term.0, m.index.0, m.log_term.0, snapshot.0, snapshot.1]
+        .iter()
+        .any(|n| *n > TERM_OR_INDEX_MAX)
     {
         return false;
     }
@@ -253,18 +258,20 @@ fn well_formed(m: &Message) -> bool {
                 .entries
                 .iter()
                 .enumerate()
-                .all(|(at, e)| m.index.checked_add(1 + at as u64) == Some(e.index));
+                .all(|(at, e)| e.index.offset_from(m.index) == Some(1 + at as u64));
             let terms =
                 m.entries.iter().try_fold(m.log_term, |last, e| (e.term >= last).then_some(e.term));
-            m.term != 0 && indexes && terms.is_some_and(|last| last <= m.term)
+            m.term != Term(0) && indexes && terms.is_some_and(|last| last <= m.term)
         }
-        T::MsgSnap => m.term != 0 && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term),
+        T::MsgSnap => {
+            m.term != Term(0) && m.snapshot.as_ref().is_some_and(|s| s.metadata.term <= m.term)
+        }
         T::MsgProp => !m.entries.is_empty(),
         T::MsgReadIndex | T::MsgReadIndexResp => m.entries.len() == 1,
         T::MsgTransferLeader => true,
         T::MsgStorageAppendResp | T::MsgStorageApplyResp => true,
         // All other message types must have a term, because `step` treats term 0 as a local message
         // and skips the term checks.
-        _ => m.term != 0,
+        _ => m.term != Term(0),
     }
 }

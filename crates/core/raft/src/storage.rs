@@ -1,6 +1,7 @@
 //! An in-memory copy of the durable part of the raft log.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot};
+use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// Holds the durable log entries, the latest raft snapshot, and the hard state loaded at startup.
@@ -12,7 +13,7 @@ pub struct MemoryStorage {
     hard_state: HardState,
     snapshot: Snapshot,
     /// Term and index of the entry that precedes the first stored entry.
-    base: (u64, u64),
+    base: (Term, LogIndex),
     entries: VecDeque<Entry>,
     /// Memory used by the entries, in bytes.
     bytes: usize,
@@ -75,21 +76,21 @@ impl MemoryStorage {
     }
 
     /// Returns the index of the first entry, or of the next entry if the log is empty.
-    pub fn first_index(&self) -> u64 {
+    pub fn first_index(&self) -> LogIndex {
         self.base.1 + 1
     }
 
     /// Returns the index of the last entry, or `first_index() - 1` if the log is empty.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.base.1 + self.entries.len() as u64
     }
 
     /// Returns the term at `index`, or `None` if it is outside the log.
-    pub fn term(&self, index: u64) -> Option<u64> {
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.1 {
             return Some(self.base.0);
         }
-        let at = index.checked_sub(self.first_index())?;
+        let at = index.offset_from(self.first_index())?;
         self.entries.get(at as usize).map(|e| e.term)
     }
 
@@ -118,16 +119,15 @@ impl MemoryStorage {
     }
 
     /// Iterates over the stored entries within `[low, high)`.
-    pub(crate) fn range(&self, low: u64, high: u64) -> impl Iterator<Item = &Entry> {
-        let at = |index: u64| {
-            (index.saturating_sub(self.first_index()) as usize).min(self.entries.len())
-        };
+    pub(crate) fn range(&self, low: LogIndex, high: LogIndex) -> impl Iterator<Item = &Entry> {
+        let at =
+            |index: LogIndex| (index.ahead_of(self.first_index()) as usize).min(self.entries.len());
         self.entries.range(at(low)..at(high).max(at(low)))
     }
 
     /// Returns the entries in `[low, high)` that fit in `max_bytes`, always including the first
     /// entry.
-    pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Vec<Entry> {
+    pub fn entries(&self, low: LogIndex, high: LogIndex, max_bytes: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let mut found = Vec::new();
         for entry in self.range(low, high) {
@@ -142,7 +142,7 @@ impl MemoryStorage {
 
     /// Discards entries up to `index - keep`, and then further entries up to `index` while the log
     /// uses more than `keep_bytes`. `index` must have been applied.
-    pub fn compact(&mut self, index: u64, keep: u64, keep_bytes: usize) {
+    pub fn compact(&mut self, index: LogIndex, keep: u64, keep_bytes: usize) {
         let (to, last) = (index.saturating_sub(keep), index.min(self.last_index()));
         while self.base.1 < last
             && (self.base.1 < to || self.bytes > keep_bytes)

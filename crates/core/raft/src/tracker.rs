@@ -7,6 +7,7 @@ use crate::inflights::Inflights;
 use crate::progress::Progress;
 use crate::quorum::{JointConfig, VoteResult, write_ids};
 use api::raft::ConfState;
+use api::{LogIndex, MemberId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -18,9 +19,9 @@ pub struct MemberConfig {
     /// Whether the leader leaves the joint configuration automatically once it is applied.
     pub auto_leave: bool,
     /// Members that receive entries but do not count toward the quorum.
-    pub learners: BTreeSet<u64>,
+    pub learners: BTreeSet<MemberId>,
     /// Outgoing voters that become learners when the joint configuration is left.
-    pub learners_next: BTreeSet<u64>,
+    pub learners_next: BTreeSet<MemberId>,
 }
 
 impl MemberConfig {
@@ -57,7 +58,7 @@ impl fmt::Display for MemberConfig {
 }
 
 /// Replication progress by member ID.
-pub type ProgressMap = BTreeMap<u64, Progress>;
+pub type ProgressMap = BTreeMap<MemberId, Progress>;
 
 /// The configuration, each member's progress, and the votes of the current election.
 #[derive(Clone, Debug)]
@@ -66,7 +67,7 @@ pub struct Tracker {
     pub config: MemberConfig,
     /// Replication progress of every voter and learner.
     pub progress: ProgressMap,
-    votes: BTreeMap<u64, bool>,
+    votes: BTreeMap<MemberId, bool>,
     inflight_messages_max: usize,
     inflight_bytes_max: u64,
 }
@@ -89,18 +90,18 @@ impl Tracker {
     }
 
     /// Returns whether `id` is the only voter.
-    pub(crate) fn is_sole_voter(&self, id: u64) -> bool {
+    pub(crate) fn is_sole_voter(&self, id: MemberId) -> bool {
         let voters = &self.config.voters;
         voters.outgoing.is_empty() && voters.incoming.len() == 1 && voters.incoming.contains(id)
     }
 
     /// Returns the IDs of all members except `id`, in ascending order.
-    pub(crate) fn peers(&self, id: u64) -> Vec<u64> {
+    pub(crate) fn peers(&self, id: MemberId) -> Vec<MemberId> {
         self.progress.keys().copied().filter(|other| *other != id).collect()
     }
 
     /// Returns the highest index that is durable on a quorum.
-    pub(crate) fn committed(&self) -> u64 {
+    pub(crate) fn committed(&self) -> LogIndex {
         let acked = |p: &Progress| {
             if failpoint::mutant!("countedWhenSent") {
                 return p.next - 1;
@@ -121,11 +122,11 @@ impl Tracker {
     }
 
     /// Records a member's vote, unless it has already voted.
-    pub(crate) fn record_vote(&mut self, id: u64, granted: bool) {
+    pub(crate) fn record_vote(&mut self, id: MemberId, granted: bool) {
         self.votes.entry(id).or_insert(granted);
     }
 
-    pub(crate) fn has_voted(&self, id: u64) -> bool {
+    pub(crate) fn has_voted(&self, id: MemberId) -> bool {
         self.votes.contains_key(&id)
     }
 

@@ -11,6 +11,7 @@
 use crate::MemoryStorage;
 use crate::logging::{LogBuffer, emit};
 use api::raft::{Entry, Snapshot};
+use api::{LogIndex, Term};
 use std::collections::VecDeque;
 
 /// Log entries and a raft snapshot that are not yet known to be durable.
@@ -19,13 +20,13 @@ pub(crate) struct Unstable {
     snapshot: Option<Snapshot>,
     snapshot_in_progress: bool,
     entries: VecDeque<Entry>,
-    pub offset: u64,
-    pub offset_in_progress: u64,
+    pub offset: LogIndex,
+    pub offset_in_progress: LogIndex,
 }
 
 impl Unstable {
     /// Creates an empty unstable log whose next entry has index `offset`.
-    pub fn new(offset: u64) -> Unstable {
+    pub fn new(offset: LogIndex) -> Unstable {
         Unstable {
             snapshot: None,
             snapshot_in_progress: false,
@@ -43,13 +44,13 @@ impl Unstable {
         self.entries.len()
     }
 
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.offset + self.entries.len() as u64 - 1
     }
 
     /// Returns the term of the unstable entry or raft snapshot at `index`, if there is one.
-    pub fn term(&self, index: u64) -> Option<u64> {
-        match index.checked_sub(self.offset) {
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
+        match index.offset_from(self.offset) {
             Some(at) => self.entries.get(at as usize).map(|e| e.term),
             None => self
                 .snapshot
@@ -60,7 +61,7 @@ impl Unstable {
     }
 
     /// Iterates over the entries from index `low`, which must be at least `offset`.
-    pub fn iter_from(&self, low: u64) -> impl Iterator<Item = &Entry> {
+    pub fn iter_from(&self, low: LogIndex) -> impl Iterator<Item = &Entry> {
         self.entries.range((low - self.offset) as usize..)
     }
 
@@ -112,8 +113,8 @@ impl Unstable {
     /// nothing if that entry has been replaced since the write began.
     pub fn stable_to(
         &mut self,
-        index: u64,
-        term: u64,
+        index: LogIndex,
+        term: Term,
         storage: &mut MemoryStorage,
         logs: &mut LogBuffer,
     ) {
@@ -146,7 +147,7 @@ impl Unstable {
 
     /// Moves the raft snapshot at `index` to `storage`, because it is now durable. Does nothing if
     /// a newer snapshot has replaced it.
-    pub fn stable_snapshot_to(&mut self, index: u64, storage: &mut MemoryStorage) {
+    pub fn stable_snapshot_to(&mut self, index: LogIndex, storage: &mut MemoryStorage) {
         if let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) {
             self.snapshot_in_progress = false;
             storage.apply_snapshot(snapshot);

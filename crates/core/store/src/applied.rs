@@ -12,6 +12,7 @@ use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::raft::ConfState;
+use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
 use bolt::YieldHook;
 use bytes::Bytes;
 use pb::range_request::SortTarget;
@@ -79,44 +80,44 @@ fn inline_result<T>(result: Result<T, InlineError>) -> Option<Result<T, Error>> 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
     pub hash: u32,
-    pub revision: i64,
-    pub compact_revision: i64,
+    pub revision: Revision,
+    pub compact_revision: Revision,
 }
 
 /// An immutable state of the store as of one applied raft index.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    pub(crate) index: u64,
-    pub(crate) term: u64,
-    pub(crate) revision: i64,
-    pub(crate) compact_revision: i64,
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) revision: Revision,
+    pub(crate) compact_revision: Revision,
     pub(crate) keys: KeyIndex,
     pub(crate) backend: Backend,
-    pub(crate) leases: Tree<Vec<i64>, Lease>,
+    pub(crate) leases: Tree<Vec<LeaseId>, Lease>,
     pub(crate) auth: crate::auth::Auth,
-    pub(crate) alarms: Arc<BTreeSet<(u64, i32)>>,
-    pub(crate) members: Arc<BTreeMap<u64, Member>>,
-    pub(crate) removed: Arc<BTreeSet<u64>>,
+    pub(crate) alarms: Arc<BTreeSet<(MemberId, i32)>>,
+    pub(crate) members: Arc<BTreeMap<MemberId, Member>>,
+    pub(crate) removed: Arc<BTreeSet<MemberId>>,
     pub(crate) cluster_version: Option<Arc<str>>,
     pub(crate) storage_version: Option<Arc<str>>,
     pub(crate) downgrade: Arc<Downgrade>,
     pub(crate) conf_state: Arc<ConfState>,
     pub(crate) hashes: Arc<Vec<KvHash>>,
-    pub(crate) identity: (u64, u64),
+    pub(crate) identity: Identity,
 }
 
 impl Applied {
-    pub fn index(&self) -> u64 {
+    pub fn index(&self) -> LogIndex {
         self.index
     }
-    pub fn term(&self) -> u64 {
+    pub fn term(&self) -> Term {
         self.term
     }
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
     /// Returns the revision of the last compaction, or -1 if there was none.
-    pub fn compact_revision(&self) -> i64 {
+    pub fn compact_revision(&self) -> Revision {
         self.compact_revision
     }
     pub fn conf_state(&self) -> &ConfState {
@@ -132,26 +133,34 @@ impl Applied {
         &self.downgrade
     }
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
-        self.alarms.iter().map(|&(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect()
+        self.alarms
+            .iter()
+            .map(|&(member_id, alarm)| pb::AlarmMember { member_id: member_id.0, alarm })
+            .collect()
     }
     /// Returns the cluster members in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {
         self.members.values().map(Member::to_pb).collect()
     }
     /// Returns whether the member has been permanently removed from the cluster.
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
-    pub fn lease(&self, id: i64) -> Option<&Lease> {
+    pub fn lease(&self, id: LeaseId) -> Option<&Lease> {
         self.leases.get(&id)
     }
-    pub fn leases(&self) -> impl Iterator<Item = (i64, &Lease)> {
+    pub fn leases(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
     /// Returns a response header with this state's revision and term.
     pub fn header(&self) -> pb::ResponseHeader {
-        let (cluster_id, member_id) = self.identity;
-        pb::ResponseHeader { cluster_id, member_id, revision: self.revision, raft_term: self.term }
+        let Identity { cluster_id, member_id } = self.identity;
+        pb::ResponseHeader {
+            cluster_id: cluster_id.0,
+            member_id: member_id.0,
+            revision: self.revision.0,
+            raft_term: self.term.0,
+        }
     }
     /// Returns a snapshot of the backend. It excludes unflushed changes, so it matches this state
     /// only right after a flush.
@@ -247,7 +256,7 @@ impl Applied {
         if span.is_point() {
             return true;
         }
-        let newest = r.revision <= 0 || r.revision == self.revision;
+        let newest = r.revision <= 0 || Revision(r.revision) == self.revision;
         let plain = is_default_order(r)
             && [
                 r.min_mod_revision,
@@ -288,11 +297,11 @@ impl Applied {
 
     /// Resolves the requested revision, where 0 or less means the current one. Fails if it is
     /// compacted or in the future.
-    fn read_revision(&self, requested: i64) -> Result<i64, Error> {
-        if requested > self.revision {
+    fn read_revision(&self, requested: i64) -> Result<Revision, Error> {
+        if requested > self.revision.0 {
             return Err(api::Error::FutureRev.into());
         }
-        let at = if requested <= 0 { self.revision } else { requested };
+        let at = if requested <= 0 { self.revision } else { Revision(requested) };
         let is_compacted = at < self.compact_revision;
         let is_compacted = if failpoint::mutant!("compactedServed") { false } else { is_compacted };
         if is_compacted {
@@ -355,7 +364,7 @@ impl Applied {
             };
             let mut range = self.range_from(records, r)?;
             range.header =
-                Some(pb::ResponseHeader { revision: self.revision, ..Default::default() });
+                Some(pb::ResponseHeader { revision: self.revision.0, ..Default::default() });
             responses.push(pb::ResponseOp {
                 response: Some(pb::response_op::Response::ResponseRange(range)),
             });
@@ -386,7 +395,7 @@ impl Applied {
         }
         let mut request = r.clone();
         if request.revision <= 0 {
-            request.revision = self.revision;
+            request.revision = self.revision.0;
         }
         // Start with 10 keys per response. If the sort target is not the key, return all keys in
         // one response: the result is then sorted by that target, so resuming after the last key
@@ -408,14 +417,14 @@ impl Applied {
     }
 
     /// Computes HashKV at `revision`. The result is identical to Go etcd's.
-    pub fn hash_kv(&self, revision: i64, yield_hook: YieldHook<'_>) -> Result<KvHash, Error> {
+    pub fn hash_kv(&self, revision: Revision, yield_hook: YieldHook<'_>) -> Result<KvHash, Error> {
         // Like Go etcd, prefer a stored compaction hash, even for revision 0. A negative revision
         // hashes no records.
         if let Some(stored) = self.hashes.iter().find(|h| h.revision == revision) {
             return Ok(*stored);
         }
-        let at = if revision == 0 { self.revision } else { revision };
-        if revision > 0 && at < self.compact_revision {
+        let at = if revision == Revision(0) { self.revision } else { revision };
+        if revision > Revision(0) && at < self.compact_revision {
             return Err(api::Error::Compacted.into());
         }
         if at > self.revision {
@@ -539,12 +548,12 @@ fn missing_revision(rev: Rev) -> Error {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KvHasher {
     crc: u32,
-    revision: i64,
-    compact_revision: i64,
+    revision: Revision,
+    compact_revision: Revision,
 }
 
 impl KvHasher {
-    pub fn new(revision: i64, compact_revision: i64) -> KvHasher {
+    pub fn new(revision: Revision, compact_revision: Revision) -> KvHasher {
         KvHasher { crc: crc32c::crc32c(b"key"), revision, compact_revision }
     }
 
@@ -578,7 +587,7 @@ pub(crate) fn range<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
     r: &pb::RangeRequest,
-    at: i64,
+    at: Revision,
     newest: bool,
 ) -> Result<pb::RangeResponse, R::Error> {
     let mut part = partial_range(keys, records, r, at)?;
@@ -609,7 +618,7 @@ struct PartialRange {
 impl PartialRange {
     /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision,
     /// this visits every key.
-    fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) {
+    fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: Revision, newest: bool) {
         let span = Span { key: &r.key, end: &r.range_end };
         if !self.counted {
             self.response.count =
@@ -623,7 +632,7 @@ fn partial_range<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
     r: &pb::RangeRequest,
-    at: i64,
+    at: Revision,
 ) -> Result<PartialRange, R::Error> {
     let (mut part, found) = find(keys, records, r, at);
     fill(&mut part.response, records, r, found)?;
@@ -636,7 +645,7 @@ fn find<'a, R: RecordReader>(
     keys: &'a KeyIndex,
     records: &R,
     r: &'a pb::RangeRequest,
-    at: i64,
+    at: Revision,
 ) -> (PartialRange, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
@@ -655,8 +664,8 @@ fn find<'a, R: RecordReader>(
     };
     let passes = |item: &Item| {
         let inside = |v: i64, min: i64, max: i64| (min == 0 || v >= min) && (max == 0 || v <= max);
-        inside(item.rev.main, r.min_mod_revision, r.max_mod_revision)
-            && inside(item.created, r.min_create_revision, r.max_create_revision)
+        inside(item.rev.main.0, r.min_mod_revision, r.max_mod_revision)
+            && inside(item.created.0, r.min_create_revision, r.max_create_revision)
     };
     let mut step = step_counter(records);
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
@@ -677,8 +686,8 @@ fn find<'a, R: RecordReader>(
     let (target, descending) = (r.sort_target(), r.sort_order == 2);
     let number = |item: &Item| match target {
         SortTarget::Version => item.version,
-        SortTarget::Create => item.created,
-        SortTarget::Mod => item.rev.main,
+        SortTarget::Create => item.created.0,
+        SortTarget::Mod => item.rev.main.0,
         SortTarget::Key | SortTarget::Value => 0,
     };
     match (target, descending) {
@@ -716,8 +725,8 @@ fn fill<R: RecordReader>(
     }
     let without_value = |(key, item): (&[u8], Item)| KeyValue {
         key: Bytes::copy_from_slice(key),
-        create_revision: item.created,
-        mod_revision: item.rev.main,
+        create_revision: item.created.0,
+        mod_revision: item.rev.main.0,
         version: item.version,
         ..KeyValue::default()
     };
@@ -729,13 +738,13 @@ fn fill<R: RecordReader>(
 /// below the compaction revision counts as compacted.
 pub(crate) fn check_txn_range(
     r: &pb::RangeRequest,
-    revision: i64,
-    compacted: i64,
+    revision: Revision,
+    compacted: Revision,
 ) -> Result<(), Error> {
-    if r.revision > revision {
+    if Revision(r.revision) > revision {
         return Err(api::Error::FutureRev.into());
     }
-    match r.revision != 0 && r.revision < compacted {
+    match r.revision != 0 && Revision(r.revision) < compacted {
         true => Err(api::Error::Compacted.into()),
         false => Ok(()),
     }
@@ -746,7 +755,7 @@ pub(crate) fn compare_all<R: RecordReader>(
     keys: &KeyIndex,
     records: &R,
     compares: &[pb::Compare],
-    at: i64,
+    at: Revision,
 ) -> Result<bool, R::Error> {
     for c in compares {
         let span = Span { key: &c.key, end: &c.range_end };
@@ -920,23 +929,23 @@ impl RangeStream {
 }
 
 impl History for Applied {
-    fn revision(&self) -> i64 {
+    fn revision(&self) -> Revision {
         self.revision
     }
 
-    fn compact_revision(&self) -> i64 {
+    fn compact_revision(&self) -> Revision {
         self.compact_revision
     }
 
     fn scan(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         max_revisions: usize,
         max_bytes: usize,
         visit: EventVisitor<'_>,
-    ) -> Result<i64, Error> {
-        let (mut main, mut count, mut bytes) = (0, 0, 0);
+    ) -> Result<Revision, Error> {
+        let (mut main, mut count, mut bytes) = (Revision(0), 0, 0);
         let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             if rev.main > to {
@@ -949,7 +958,7 @@ impl History for Applied {
                 (main, count) = (rev.main, count + 1);
             }
             bytes += value.len();
-            let kv = Arc::new(KeyValue { mod_revision: rev.main, ..decode_kv(&value)? });
+            let kv = Arc::new(KeyValue { mod_revision: rev.main.0, ..decode_kv(&value)? });
             visit(match tombstone {
                 true => Event::Delete { kv, prev: Prev::Unknown },
                 false => Event::Put { kv, prev: Prev::Unknown },
@@ -958,7 +967,7 @@ impl History for Applied {
         Ok(to)
     }
 
-    fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error> {
+    fn value_at(&self, key: &[u8], revision: Revision) -> Result<Option<Arc<KeyValue>>, Error> {
         if revision < self.compact_revision {
             return Ok(None);
         }

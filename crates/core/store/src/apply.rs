@@ -14,6 +14,7 @@ use crate::{Error, Event, History as _, Prev, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::{ConfChange, ConfChangeKind, Entry};
+use api::{LeaseId, LogIndex, MemberId, Revision, Term};
 use bytes::Bytes;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
@@ -76,14 +77,14 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     LeaseGranted {
-        id: i64,
+        id: LeaseId,
         ttl: i64,
     },
     LeaseRevoked {
-        id: i64,
+        id: LeaseId,
     },
     LeaseCheckpointed {
-        id: i64,
+        id: LeaseId,
         remaining: i64,
     },
     AlarmsChanged,
@@ -106,7 +107,7 @@ pub enum Effect {
     /// An empty entry was applied. Raft appends one at the start of a leader's term, and in place
     /// of a rejected conf change.
     EmptyEntry {
-        term: u64,
+        term: Term,
     },
 }
 
@@ -141,7 +142,7 @@ struct Deletion {
     prev_kv: bool,
     response: pb::DeleteRangeResponse,
     /// For a LeaseRevoke, the lease to remove once its keys are deleted.
-    lease: Option<i64>,
+    lease: Option<LeaseId>,
     /// Next sub-revision of the write transaction.
     sub: i64,
     events: Vec<Event>,
@@ -180,8 +181,8 @@ enum Dispatched {
 #[derive(Debug)]
 pub(crate) struct PartialApply {
     deletion: Deletion,
-    index: u64,
-    term: u64,
+    index: LogIndex,
+    term: Term,
     request_id: u64,
     kind: Kind,
 }
@@ -197,7 +198,7 @@ impl PartialApply {
 /// sub-revisions.
 struct WriteTxn<'a> {
     store: &'a mut Store,
-    main: i64,
+    main: Revision,
     sub: i64,
     events: Vec<Event>,
     /// Remaining budget for looking up previous values for watchers, in bytes.
@@ -331,7 +332,7 @@ impl Store {
     }
 
     /// Returns whether the member was removed, as of the last applied entry.
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: MemberId) -> bool {
         self.state.is_removed(id)
     }
 
@@ -345,7 +346,7 @@ impl Store {
     fn dispatch(
         &mut self,
         r: pb::InternalRaftRequest,
-        index: u64,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Dispatched, Error> {
         let claim = Claim::from_header(r.header.as_ref());
@@ -376,7 +377,7 @@ impl Store {
             return Ok(Dispatched::Deletion(self.delete_range(r)));
         }
         if let Some(r) = &r.lease_revoke {
-            return self.lease_revoke(r.id).map(Dispatched::Deletion);
+            return self.lease_revoke(LeaseId(r.id)).map(Dispatched::Deletion);
         }
         let reply = self.dispatch_store(r, &claim, index, effects)?;
         // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client
@@ -408,14 +409,14 @@ impl Store {
             return self.state.check_txn(claim, r);
         }
         let revoked = r.lease_revoke.as_ref();
-        revoked.map_or(Ok(()), |r| self.state.check_lease(claim, r.id, AccessType::Write))
+        revoked.map_or(Ok(()), |r| self.state.check_lease(claim, LeaseId(r.id), AccessType::Write))
     }
 
     fn dispatch_store(
         &mut self,
         r: pb::InternalRaftRequest,
         claim: &Claim,
-        index: u64,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Result<Reply, Error> {
         if let Some(r) = r.put {
@@ -447,7 +448,7 @@ impl Store {
         }
         if let Some(r) = r.cluster_member_attr_set {
             let attributes = r.member_attributes.unwrap_or_default();
-            self.set_attributes(r.member_id, attributes.name, attributes.client_urls);
+            self.set_attributes(MemberId(r.member_id), attributes.name, attributes.client_urls);
             return Ok(Reply::MemberAttr);
         }
         if let Some(r) = r.downgrade_info_set {
@@ -508,7 +509,7 @@ impl Store {
             return Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response });
         };
         self.state.leases.remove(&id);
-        self.set(schema::LEASE, &id.to_be_bytes(), None);
+        self.set(schema::LEASE, &id.0.to_be_bytes(), None);
         self.counts.leases_revoked += 1;
         effects.push(Effect::LeaseRevoked { id });
         Reply::LeaseRevoke(pb::LeaseRevokeResponse { header })
@@ -524,7 +525,7 @@ impl Store {
     }
 
     fn check_put(&self, r: &pb::PutRequest) -> Result<(), Error> {
-        if r.lease != 0 && self.state.leases.get(&r.lease).is_none() {
+        if r.lease != 0 && self.state.leases.get(&LeaseId(r.lease)).is_none() {
             return Err(api::Error::LeaseNotFound.into());
         }
         let missing = || self.state.keys.get(&r.key).is_none_or(|h| h.last.version == 0);
@@ -540,7 +541,7 @@ impl Store {
         Deletion { response, ..Deletion::new(keys, r.prev_kv && self.is_awaited) }
     }
 
-    fn live_keys(&self, r: &pb::DeleteRangeRequest, at: i64) -> Vec<Bytes> {
+    fn live_keys(&self, r: &pb::DeleteRangeRequest, at: Revision) -> Vec<Bytes> {
         let span = Span { key: &r.key, end: &r.range_end };
         self.state.keys.live(span, at).map(|(key, _)| Bytes::copy_from_slice(key)).collect()
     }
@@ -603,19 +604,19 @@ impl Store {
     }
 
     fn compact(&mut self, r: &pb::CompactionRequest) -> Result<Reply, Error> {
-        if r.revision <= self.state.compact_revision {
+        if Revision(r.revision) <= self.state.compact_revision {
             return Err(api::Error::Compacted.into());
         }
-        if r.revision > self.state.revision {
+        if Revision(r.revision) > self.state.revision {
             return Err(api::Error::FutureRev.into());
         }
         let previous = self.state.compact_revision;
-        let bytes = schema::revision_key(Rev { main: r.revision, sub: 0 }, false);
+        let bytes = schema::revision_key(Rev { main: Revision(r.revision), sub: 0 }, false);
         failpoint::point!("compactBeforeCommitScheduledCompact");
         self.set(schema::META, schema::SCHEDULED_COMPACTION, Some(bytes.into()));
         failpoint::point!("compactAfterCommitScheduledCompact");
-        self.state.compact_revision = r.revision;
-        self.begin_compaction(r.revision, Some(previous));
+        self.state.compact_revision = Revision(r.revision);
+        self.begin_compaction(Revision(r.revision), Some(previous));
         let response = pb::CompactionResponse { header: Some(self.state.header()) };
         Ok(Reply::Compact { response, physical: r.physical })
     }
@@ -633,14 +634,16 @@ impl Store {
         if r.ttl > LEASE_TTL_MAX {
             return Err(api::Error::LeaseTTLTooLarge.into());
         }
-        if self.state.leases.get(&r.id).is_some() {
+        if self.state.leases.get(&LeaseId(r.id)).is_some() {
             return Err(api::Error::LeaseExist.into());
         }
         let ttl = r.ttl.max(self.options.min_lease_ttl);
-        self.state.leases.insert(&r.id, Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
-        self.save_lease(r.id);
+        self.state
+            .leases
+            .insert(&LeaseId(r.id), Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
+        self.save_lease(LeaseId(r.id));
         self.counts.record_grant(ttl);
-        effects.push(Effect::LeaseGranted { id: r.id, ttl });
+        effects.push(Effect::LeaseGranted { id: LeaseId(r.id), ttl });
         let header = Some(self.state.header());
         Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
             header,
@@ -650,15 +653,16 @@ impl Store {
         }))
     }
 
-    fn save_lease(&mut self, id: i64) {
+    fn save_lease(&mut self, id: LeaseId) {
         if let Some(lease) = self.state.leases.get(&id) {
-            let bytes = leasepb::Lease { id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }
-                .encode_to_vec();
-            self.set(schema::LEASE, &id.to_be_bytes(), Some(bytes.into()));
+            let bytes =
+                leasepb::Lease { id: id.0, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl }
+                    .encode_to_vec();
+            self.set(schema::LEASE, &id.0.to_be_bytes(), Some(bytes.into()));
         }
     }
 
-    fn lease_revoke(&self, id: i64) -> Result<Deletion, Error> {
+    fn lease_revoke(&self, id: LeaseId) -> Result<Deletion, Error> {
         let lease = self.state.leases.get(&id).ok_or(api::Error::LeaseNotFound)?;
         Ok(Deletion { lease: Some(id), ..Deletion::new(lease.keys(), false) })
     }
@@ -668,22 +672,23 @@ impl Store {
         let persist = self.options.lease_checkpoint_persist
             || known.is_some_and(|v| (v.major, v.minor) >= (3, 6));
         for c in &r.checkpoints {
-            if self.state.leases.get(&c.id).is_none() {
+            if self.state.leases.get(&LeaseId(c.id)).is_none() {
                 continue;
             }
-            self.with_lease(c.id, |lease| lease.remaining_ttl = c.remaining_ttl);
+            self.with_lease(LeaseId(c.id), |lease| lease.remaining_ttl = c.remaining_ttl);
             if persist {
-                self.save_lease(c.id);
+                self.save_lease(LeaseId(c.id));
             }
-            effects.push(Effect::LeaseCheckpointed { id: c.id, remaining: c.remaining_ttl });
+            effects
+                .push(Effect::LeaseCheckpointed { id: LeaseId(c.id), remaining: c.remaining_ttl });
         }
     }
 
     fn alarm(&mut self, r: &pb::AlarmRequest, effects: &mut Vec<Effect>) -> pb::AlarmResponse {
         use pb::alarm_request::AlarmAction;
-        let alarm_key = (r.member_id, r.alarm);
+        let alarm_key = (MemberId(r.member_id), r.alarm);
         let none = r.alarm == pb::AlarmType::None as i32;
-        let found: Vec<(u64, i32)> = match AlarmAction::try_from(r.action) {
+        let found: Vec<(MemberId, i32)> = match AlarmAction::try_from(r.action) {
             Ok(AlarmAction::Get) => {
                 self.state.alarms.iter().filter(|a| none || a.1 == r.alarm).copied().collect()
             }
@@ -705,13 +710,13 @@ impl Store {
         };
         let alarms = found
             .into_iter()
-            .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
+            .map(|(member_id, alarm)| pb::AlarmMember { member_id: member_id.0, alarm })
             .collect();
         pb::AlarmResponse { header: Some(self.state.header()), alarms }
     }
 
-    fn save_alarm(&mut self, (member_id, alarm): (u64, i32), on: bool) {
-        let key = pb::AlarmMember { member_id, alarm }.encode_to_vec();
+    fn save_alarm(&mut self, (member_id, alarm): (MemberId, i32), on: bool) {
+        let key = pb::AlarmMember { member_id: member_id.0, alarm }.encode_to_vec();
         self.set(schema::ALARM, &key, on.then(Bytes::new));
         // Log the alarm change in the words of Go etcd 3.5. Later releases log nothing when an
         // alarm changes.
@@ -735,7 +740,7 @@ impl Store {
         effects.push(Effect::ClusterVersionChanged { from, to: version.to_owned() });
     }
 
-    fn set_attributes(&mut self, id: u64, name: String, client_urls: Vec<String>) {
+    fn set_attributes(&mut self, id: MemberId, name: String, client_urls: Vec<String>) {
         let Some(member) = Arc::make_mut(&mut self.state.members).get_mut(&id) else { return };
         member.name = name;
         member.client_urls = Some(client_urls);
@@ -769,7 +774,7 @@ impl Store {
             }
             Err(error) => {
                 tracing::error!("shouldApplyV3" = true, %error, "Validation on configuration change failed");
-                change.node_id = 0;
+                change.node_id = MemberId::NONE;
             }
         }
         self.advance(entry, false);
@@ -919,14 +924,14 @@ impl WriteTxn<'_> {
         let (create_revision, version) = self.store.state.keys.put(&key, rev);
         let kv = KeyValue {
             key: key.clone(),
-            create_revision,
-            mod_revision: self.main,
+            create_revision: create_revision.0,
+            mod_revision: self.main.0,
             version,
             value,
             lease,
         };
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
-        self.store.attach(&key, lease);
+        self.store.attach(&key, LeaseId(lease));
         let prev = match kv.create_revision == kv.mod_revision {
             true => Prev::None,
             false => self.prev(old.as_ref())?,
@@ -944,7 +949,7 @@ impl WriteTxn<'_> {
             return Ok(Prev::None);
         }
         let Some(kv) = old.filter(|_| self.store.capture_prev) else { return Ok(Prev::Unknown) };
-        if kv.mod_revision < self.main {
+        if Revision(kv.mod_revision) < self.main {
             return Ok(Prev::Some(Arc::new(kv.clone())));
         }
         let before = self.store.state.value_at(&kv.key, self.main - 1)?;
@@ -980,7 +985,7 @@ impl WriteTxn<'_> {
         if !failpoint::mutant!("leaseNotDetached") {
             self.store.detach(key);
         }
-        let kv = Arc::new(KeyValue { mod_revision: self.main, ..tombstone });
+        let kv = Arc::new(KeyValue { mod_revision: self.main.0, ..tombstone });
         let prev = self.prev(old.as_ref())?;
         self.events.push(Event::Delete { kv, prev });
         Ok(old.filter(|_| prev_kv))
@@ -1023,10 +1028,10 @@ impl WriteTxn<'_> {
     /// Returns the header for an operation inside a txn, which carries the revision that the txn
     /// has reached so far.
     fn header(&self) -> pb::ResponseHeader {
-        pb::ResponseHeader { revision: self.revision(), ..Default::default() }
+        pb::ResponseHeader { revision: self.revision().0, ..Default::default() }
     }
 
-    fn revision(&self) -> i64 {
+    fn revision(&self) -> Revision {
         if self.sub > 0 { self.main } else { self.main - 1 }
     }
 
@@ -1036,7 +1041,7 @@ impl WriteTxn<'_> {
             return Ok(pb::RangeResponse::default());
         }
         let current = self.revision();
-        let at = if r.revision <= 0 { current } else { r.revision };
+        let at = if r.revision <= 0 { current } else { Revision(r.revision) };
         let mut response =
             range(&self.store.state.keys, &self.store.state.backend, r, at, at >= current)?;
         response.header = Some(self.header());

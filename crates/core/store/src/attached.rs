@@ -8,18 +8,19 @@ use crate::applied::Attached;
 use crate::store::Store;
 use crate::tree::Weighted;
 use crate::verify::violation;
+use api::LeaseId;
 
-impl Weighted for i64 {}
+impl Weighted for LeaseId {}
 
 impl Store {
     /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the
     /// key is only detached.
-    pub(crate) fn attach(&mut self, key: &[u8], lease: i64) {
+    pub(crate) fn attach(&mut self, key: &[u8], lease: LeaseId) {
         if self.attached.get(key).is_some_and(|before| *before == lease) {
             return;
         }
         self.detach(key);
-        if lease != 0 && self.state.leases.get(&lease).is_some() {
+        if lease != LeaseId::NONE && self.state.leases.get(&lease).is_some() {
             self.with_lease(lease, |l| {
                 l.keys.insert(key, Attached);
             });
@@ -40,7 +41,7 @@ impl Store {
     pub(crate) fn verify_attached(&self) -> Result<(), crate::Error> {
         let leases = self.state.leases.iter();
         let held = leases.flat_map(|(id, lease)| lease.keys.iter().map(|(key, _)| (key, *id)));
-        let mut held: Vec<(&[u8], i64)> = held.collect();
+        let mut held: Vec<(&[u8], LeaseId)> = held.collect();
         held.sort_unstable();
         match self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
             true => Ok(()),

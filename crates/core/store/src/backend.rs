@@ -9,6 +9,7 @@ use crate::Error;
 use crate::index::Rev;
 use crate::schema::{self, parse_revision, revision_key};
 use crate::tree::{Tree, Weighted};
+use api::Revision;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::Bound;
@@ -292,7 +293,7 @@ impl Backend {
 pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
     // Reject negative revisions, whose encoded keys would sort after all valid ones. The upper
     // bound on `main` is checked by `Store::open`.
-    let in_range = |rev: &Rev| rev.main >= 0 && (0..i64::MAX).contains(&rev.sub);
+    let in_range = |rev: &Rev| rev.main >= Revision(0) && (0..i64::MAX).contains(&rev.sub);
     parse_revision(key).filter(|(rev, _)| in_range(rev)).ok_or_else(|| {
         Error::Fatal(format!(
             "the key bucket contains b\"{}\", which is not a valid revision",

@@ -1,6 +1,7 @@
 //! The events of a revision, which the apply thread publishes for delivery to watchers.
 
 use crate::Error;
+use api::Revision;
 use api::pb::mvccpb::KeyValue;
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ impl Event {
 /// All changes of one revision, in the order they were made. Shared by every watcher.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    pub revision: i64,
+    pub revision: Revision,
     pub events: Arc<[Event]>,
 }
 
@@ -52,7 +53,10 @@ impl Change {
             .chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision)
             .inspect(|_| yield_hook(0));
         revisions
-            .map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() })
+            .map(|events| Change {
+                revision: Revision(events[0].kv().mod_revision),
+                events: events.into(),
+            })
             .collect()
     }
 }
@@ -64,10 +68,10 @@ pub type EventVisitor<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 /// `Applied` and by test models.
 pub trait History: Send + Sync {
     /// Returns the latest revision.
-    fn revision(&self) -> i64;
+    fn revision(&self) -> Revision;
     /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing
     /// was compacted.
-    fn compact_revision(&self) -> i64;
+    fn compact_revision(&self) -> Revision;
     /// Calls `visit` in order for the events of the revisions in `[from, to]`. Stops at a revision
     /// boundary after `max_revisions` revisions or once `max_bytes` is exceeded. Returns the last
     /// revision covered, which is `to` if the scan is complete.
@@ -76,17 +80,17 @@ pub trait History: Send + Sync {
     /// Returns errors from the backend and from `visit`.
     fn scan(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         max_revisions: usize,
         max_bytes: usize,
         visit: EventVisitor<'_>,
-    ) -> Result<i64, Error>;
+    ) -> Result<Revision, Error>;
     /// Returns all changes from revision `from` onward.
     ///
     /// # Errors
     /// Fails if a backend read fails.
-    fn changes_since(&self, from: i64) -> Result<Vec<Change>, Error> {
+    fn changes_since(&self, from: Revision) -> Result<Vec<Change>, Error> {
         let mut events = Vec::new();
         self.scan(from, self.revision(), usize::MAX, usize::MAX, &mut |event| {
             events.push(event);
@@ -96,5 +100,5 @@ pub trait History: Send + Sync {
     }
     /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision
     /// is compacted.
-    fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error>;
+    fn value_at(&self, key: &[u8], revision: Revision) -> Result<Option<Arc<KeyValue>>, Error>;
 }

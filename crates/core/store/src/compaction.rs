@@ -17,6 +17,7 @@ use crate::applied::{KvHash, KvHasher};
 use crate::backend::revision_of;
 use crate::index::{KeepSet, Rev};
 use crate::{Error, Store, schema};
+use api::Revision;
 use bolt::{Fill, SweepAction, WriteTx, YieldHook};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ pub struct SweepLimit {
 /// A compaction in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Compaction {
-    revision: i64,
+    revision: Revision,
     phase: CompactionPhase,
     /// Key at which the compaction resumes: a user key while it compacts the key index, and a
     /// revision key of the `key` bucket while it deletes records from the backend.
@@ -69,7 +70,7 @@ pub(crate) struct Sweep {
 /// The compaction progress made by one flush.
 #[derive(Debug)]
 pub struct SweepResult {
-    revision: i64,
+    revision: Revision,
     /// Revision key at which the next flush continues deleting records, or `None` if the compaction
     /// is finished.
     next: Option<Bytes>,
@@ -86,7 +87,7 @@ impl SweepResult {
     }
 
     /// Returns the compaction's revision if this flush deleted its last batch of records.
-    pub fn finished(&self) -> Option<i64> {
+    pub fn finished(&self) -> Option<Revision> {
         self.next.is_none().then_some(self.revision)
     }
 }
@@ -101,7 +102,7 @@ impl Store {
     /// Starts a compaction, or queues it after the running one. `previous` is the prior compaction
     /// revision, which is needed to compute the compaction's HashKV. As in Go etcd, no hash is
     /// stored for a queued compaction.
-    pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
+    pub(crate) fn begin_compaction(&mut self, revision: Revision, previous: Option<Revision>) {
         assert!(
             revision <= self.state.compact_revision,
             "cannot compact to {revision} while older revisions are still readable"
@@ -110,7 +111,7 @@ impl Store {
             self.next_compaction = Some(revision);
             return;
         }
-        tracing::info!(revision, "compact tree index");
+        tracing::info!(revision = revision.0, "compact tree index");
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
         self.compaction = Some(Compaction {
             revision,
@@ -156,8 +157,8 @@ impl Store {
             let done = hasher.finish();
             tracing::info!(
                 hash = done.hash,
-                revision = done.revision,
-                compact_revision = done.compact_revision,
+                revision = done.revision.0,
+                compact_revision = done.compact_revision.0,
                 "storing new hash"
             );
             hashes.push(done);

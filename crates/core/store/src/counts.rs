@@ -1,6 +1,7 @@
 //! Counters of store activity since process start. They are used only for metrics and never affect
 //! behavior.
 
+use api::Revision;
 use api::pb::etcdserverpb::InternalRaftRequest;
 
 macro_rules! kinds {
@@ -84,7 +85,7 @@ pub struct Counts {
     /// Number of finished compactions.
     pub compactions: u64,
     /// Revision of the compaction that finished last; 0 if none has.
-    pub last_compaction: i64,
+    pub last_compaction: Revision,
 }
 
 impl Default for Counts {
@@ -102,7 +103,7 @@ impl Default for Counts {
             ttl_sum: 0,
             compacted: 0,
             compactions: 0,
-            last_compaction: 0,
+            last_compaction: Revision(0),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::members::ChangeContext;
 use crate::{Error, auth};
+use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use api::version::Version;
@@ -106,7 +107,9 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
         ));
     }
     match change.kind {
-        ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode if change.node_id == 0 => {
+        ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode
+            if change.node_id == MemberId::NONE =>
+        {
             Err("it adds member 0".into())
         }
         ConfChangeKind::AddLearnerNode if context.is_promote => {

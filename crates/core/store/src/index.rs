@@ -3,6 +3,7 @@
 
 use crate::key_history::KeyHistory;
 use crate::tree::{Strings, Tree, Weighted};
+use api::Revision;
 use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ const SCANS_PER_CHANGE: usize = 32;
 /// An MVCC revision: the main revision and the sub-revision of a change within it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rev {
-    pub main: i64,
+    pub main: Revision,
     pub sub: i64,
 }
 
@@ -22,7 +23,7 @@ pub struct Rev {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Item {
     pub rev: Rev,
-    pub created: i64,
+    pub created: Revision,
     /// The key's version at this revision, or 0 for a tombstone.
     pub version: i64,
 }
@@ -31,7 +32,12 @@ impl Item {
     /// Returns a `KeyValue` with only the revisions and the version set.
     pub fn without_value(&self) -> KeyValue {
         let (create_revision, mod_revision) = (self.created, self.rev.main);
-        KeyValue { create_revision, mod_revision, version: self.version, ..KeyValue::default() }
+        KeyValue {
+            create_revision: create_revision.0,
+            mod_revision: mod_revision.0,
+            version: self.version,
+            ..KeyValue::default()
+        }
     }
 }
 
@@ -97,7 +103,7 @@ impl KeyIndex {
     }
 
     /// Records a put and returns the key's create revision and new version.
-    pub fn put(&mut self, key: &[u8], rev: Rev) -> (i64, i64) {
+    pub fn put(&mut self, key: &[u8], rev: Rev) -> (Revision, i64) {
         self.0.update(key, |slot| {
             let (created, version) = match slot {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
@@ -109,7 +115,7 @@ impl KeyIndex {
     }
 
     pub fn tombstone(&mut self, key: &[u8], rev: Rev) {
-        self.0.update(key, |slot| append(slot, Item { rev, created: 0, version: 0 }));
+        self.0.update(key, |slot| append(slot, Item { rev, created: Revision(0), version: 0 }));
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
@@ -128,7 +134,7 @@ impl KeyIndex {
     pub fn live<'a>(
         &'a self,
         span: Span<'a>,
-        main: i64,
+        main: Revision,
     ) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
         self.all(span)
             .filter_map(move |(key, h)| Some((key, h.at(main)?)))
@@ -170,7 +176,7 @@ impl KeyIndex {
     /// finished.
     pub fn compact(
         &mut self,
-        main: i64,
+        main: Revision,
         from: &Bytes,
         max: usize,
         kept: &mut KeepSet,
@@ -212,8 +218,8 @@ impl KeepSet {
     /// sub-revision, because one DeleteRange can create a million of them.
     fn locate(rev: Rev) -> ((i64, Option<i64>), u64) {
         match rev.sub {
-            0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),
-            sub => ((rev.main, Some(sub.div_euclid(64))), 1 << sub.rem_euclid(64)),
+            0 => ((rev.main.0.div_euclid(64), None), 1 << rev.main.0.rem_euclid(64)),
+            sub => ((rev.main.0, Some(sub.div_euclid(64))), 1 << sub.rem_euclid(64)),
         }
     }
 

@@ -16,6 +16,7 @@
 use crate::index::{Item, Rev};
 use crate::packed::{self, Packed};
 use crate::tree::{Tree, Weighted};
+use api::Revision;
 use std::sync::Arc;
 
 /// Size in bytes (about 30 revisions) at which a key's recent packed revisions, `Older::tail`, are
@@ -60,7 +61,7 @@ impl KeyHistory {
     }
 
     /// Returns the latest revision at or below `main`, which may be a tombstone.
-    pub fn at(&self, main: i64) -> Option<Item> {
+    pub fn at(&self, main: Revision) -> Option<Item> {
         self.floor(Rev { main, sub: i64::MAX })
     }
 
@@ -95,24 +96,24 @@ impl KeyHistory {
 
     /// Returns the revision at or below `main` that survives a compaction at `main`: the latest
     /// one, unless it is a tombstone older than `main`.
-    pub fn kept(&self, main: i64) -> Option<Rev> {
+    pub fn kept(&self, main: Revision) -> Option<Rev> {
         self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
     }
 
     /// Returns whether a compaction at `main` would remove any revision.
-    pub fn needs_compaction(&self, main: i64) -> bool {
+    pub fn needs_compaction(&self, main: Revision) -> bool {
         self.first().rev < self.first_kept(main)
     }
 
     /// Returns whether a compaction at `main` would remove all revisions of the key.
-    pub fn is_fully_compacted(&self, main: i64) -> bool {
+    pub fn is_fully_compacted(&self, main: Revision) -> bool {
         self.last.rev < self.first_kept(main)
     }
 
     /// Removes the revisions that a compaction at `main` discards, oldest first. Each group of
     /// about 30 revisions uses up one unit of `budget`. Returns whether it finished within the
     /// budget. `last` is never removed; check `is_fully_compacted` to drop the whole key.
-    pub fn compact(&mut self, main: i64, budget: &mut usize) -> bool {
+    pub fn compact(&mut self, main: Revision, budget: &mut usize) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
         let older = Arc::make_mut(older);
@@ -124,7 +125,7 @@ impl KeyHistory {
     }
 
     /// Returns the revision below which a compaction at `main` removes everything.
-    fn first_kept(&self, main: i64) -> Rev {
+    fn first_kept(&self, main: Revision) -> Rev {
         match self.at(main) {
             None => Rev::default(),
             Some(item) if survives(&item, main) => item.rev,
@@ -138,7 +139,7 @@ impl KeyHistory {
 }
 
 /// Returns whether a key's latest revision at or below `main` survives a compaction at `main`.
-fn survives(newest: &Item, main: i64) -> bool {
+fn survives(newest: &Item, main: Revision) -> bool {
     if failpoint::mutant!("tombstoneDropped") {
         return newest.version > 0;
     }
@@ -225,7 +226,7 @@ mod tests {
     use crate::tree::floor_steps;
 
     fn item(main: i64, sub: i64, version: i64) -> Item {
-        Item { rev: Rev { main, sub }, created: 1, version }
+        Item { rev: Rev { main: Revision(main), sub }, created: Revision(1), version }
     }
 
     fn history(revisions: i64) -> KeyHistory {
@@ -236,9 +237,9 @@ mod tests {
 
     /// Reference implementation: returns the items that survive a compaction at `main`.
     fn naive(items: &[Item], main: i64) -> Vec<Item> {
-        let newest = items.iter().rfind(|i| i.rev.main <= main);
-        let stays = newest.filter(|i| i.version > 0 || i.rev.main == main);
-        items.iter().filter(|i| i.rev.main > main || Some(*i) == stays).copied().collect()
+        let newest = items.iter().rfind(|i| i.rev.main <= Revision(main));
+        let stays = newest.filter(|i| i.version > 0 || i.rev.main == Revision(main));
+        items.iter().filter(|i| i.rev.main > Revision(main) || Some(*i) == stays).copied().collect()
     }
 
     fn items(history: &KeyHistory) -> Vec<Item> {
@@ -262,8 +263,8 @@ mod tests {
         let history = history(300_000);
         for main in [1, 33, 150_000, 299_999] {
             let before = floor_steps();
-            assert_eq!(history.at(main).unwrap().rev.main, main);
-            assert_eq!(history.kept(main), Some(Rev { main, sub: 0 }));
+            assert_eq!(history.at(Revision(main)).unwrap().rev.main, Revision(main));
+            assert_eq!(history.kept(Revision(main)), Some(Rev { main: Revision(main), sub: 0 }));
             let steps = floor_steps() - before;
             assert!(steps <= 5 * 2, "two lookups visited {steps} tree nodes");
         }
@@ -273,18 +274,18 @@ mod tests {
     fn compaction_step_respects_budget() {
         let mut history = history(100_000);
         let chunks = history.older.as_ref().and_then(|older| older.chunks.as_ref()).unwrap();
-        let old = chunks.iter().filter(|(first, _)| first.main < 99_000).count();
+        let old = chunks.iter().filter(|(first, _)| first.main < Revision(99_000)).count();
         let mut rounds = 0;
         loop {
             let before = items(&history).len();
             let mut budget = 10;
-            let done = history.compact(99_000, &mut budget);
+            let done = history.compact(Revision(99_000), &mut budget);
             // The budget allows removing 10 chunks of about `CHUNK` bytes each, and a packed
             // revision takes at least two bytes.
             assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
             assert_eq!(
-                history.at(99_000).unwrap().rev.main,
-                99_000,
+                history.at(Revision(99_000)).unwrap().rev.main,
+                Revision(99_000),
                 "the kept revision must stay readable between steps"
             );
             rounds += 1;
@@ -293,8 +294,11 @@ mod tests {
             }
         }
         assert_eq!(rounds, old.div_ceil(10));
-        assert!(!history.needs_compaction(99_000) && !history.is_fully_compacted(99_000));
-        assert_eq!(items(&history).first().unwrap().rev.main, 99_000);
+        assert!(
+            !history.needs_compaction(Revision(99_000))
+                && !history.is_fully_compacted(Revision(99_000))
+        );
+        assert_eq!(items(&history).first().unwrap().rev.main, Revision(99_000));
     }
 
     #[test]
@@ -309,7 +313,7 @@ mod tests {
         for _ in 0..300 {
             let mut list = vec![item(1, 0, 1)];
             let mut history = KeyHistory::new(list[0]);
-            let mut rev = Rev { main: 1, sub: 0 };
+            let mut rev = Rev { main: Revision(1), sub: 0 };
             for _ in 0..draw(400) {
                 rev = match draw(4) {
                     0 => Rev { sub: rev.sub + 1, ..rev },
@@ -317,22 +321,28 @@ mod tests {
                 };
                 let last = history.last;
                 let next = match draw(5) {
-                    0 => Item { rev, created: 0, version: 0 },
+                    0 => Item { rev, created: Revision(0), version: 0 },
                     _ if last.version == 0 => Item { rev, created: rev.main, version: 1 },
                     _ => Item { rev, created: last.created, version: last.version + 1 },
                 };
                 list.push(next);
                 history.push(next);
-                let main = draw(rev.main as u64 + 2);
-                assert_eq!(history.at(main), list.iter().rfind(|i| i.rev.main <= main).copied());
+                let main = draw(rev.main.0 as u64 + 2);
+                assert_eq!(
+                    history.at(Revision(main)),
+                    list.iter().rfind(|i| i.rev.main <= Revision(main)).copied()
+                );
             }
-            let main = draw(rev.main as u64 + 2);
+            let main = draw(rev.main.0 as u64 + 2);
             let kept = naive(&list, main);
-            assert_eq!(history.needs_compaction(main), kept.len() < list.len());
-            assert_eq!(history.kept(main), kept.iter().map(|i| i.rev).find(|rev| rev.main <= main));
+            assert_eq!(history.needs_compaction(Revision(main)), kept.len() < list.len());
+            assert_eq!(
+                history.kept(Revision(main)),
+                kept.iter().map(|i| i.rev).find(|rev| rev.main <= Revision(main))
+            );
             let published = history.clone();
-            while !history.compact(main, &mut 1) {}
-            assert_eq!(history.is_fully_compacted(main), kept.is_empty());
+            while !history.compact(Revision(main), &mut 1) {}
+            assert_eq!(history.is_fully_compacted(Revision(main)), kept.is_empty());
             if !kept.is_empty() {
                 assert_eq!(items(&history), kept);
             }

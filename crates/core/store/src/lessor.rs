@@ -9,6 +9,7 @@
 //! has a timer in `checkpoints` while a lease checkpoint is scheduled.
 
 use crate::wheel::{Timer, Wheel};
+use api::LeaseId;
 use std::collections::BTreeMap;
 
 /// Delay before an expired lease is reported again if it has not been revoked. Based on Go etcd's
@@ -55,9 +56,9 @@ struct LeaseState {
 #[derive(Debug)]
 pub struct Lessor {
     checkpoint_ms: Option<u64>,
-    leases: BTreeMap<i64, LeaseState>,
-    due: Wheel<i64>,
-    checkpoints: Wheel<i64>,
+    leases: BTreeMap<LeaseId, LeaseState>,
+    due: Wheel<LeaseId>,
+    checkpoints: Wheel<LeaseId>,
     primary: bool,
 }
 
@@ -85,7 +86,7 @@ impl Lessor {
     }
 
     /// Adds a lease that was loaded from the backend.
-    pub fn restore(&mut self, id: i64, ttl: i64, remaining: i64) {
+    pub fn restore(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         self.revoke(id);
         let lease = LeaseState {
             ttl,
@@ -99,14 +100,14 @@ impl Lessor {
     }
 
     /// Adds a newly granted lease with a TTL of `ttl` seconds.
-    pub fn grant(&mut self, id: i64, ttl: i64, now_ms: u64) {
+    pub fn grant(&mut self, id: LeaseId, ttl: i64, now_ms: u64) {
         self.restore(id, ttl, 0);
         if self.primary {
             self.set_deadline(id, now_ms, now_ms.saturating_add(millis(ttl)));
         }
     }
 
-    fn set_deadline(&mut self, id: i64, now_ms: u64, expires_ms: u64) {
+    fn set_deadline(&mut self, id: LeaseId, now_ms: u64, expires_ms: u64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.expires_ms = Some(expires_ms);
         set_timer(&mut self.due, &mut lease.due, id, Some(expires_ms));
@@ -118,7 +119,7 @@ impl Lessor {
     }
 
     /// Removes a lease. Does nothing if the lease is unknown.
-    pub fn revoke(&mut self, id: i64) {
+    pub fn revoke(&mut self, id: LeaseId) {
         if let Some(mut lease) = self.leases.remove(&id) {
             set_timer(&mut self.due, &mut lease.due, id, None);
             set_timer(&mut self.checkpoints, &mut lease.checkpoint, id, None);
@@ -126,7 +127,7 @@ impl Lessor {
     }
 
     /// Resets the lease's deadline to a full TTL from now.
-    pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
+    pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         if !self.primary {
             return Renewal::NotPrimary;
         }
@@ -143,7 +144,7 @@ impl Lessor {
     }
 
     /// Records an applied lease checkpoint with `remaining` seconds.
-    pub fn checkpointed(&mut self, id: i64, remaining: i64) {
+    pub fn checkpointed(&mut self, id: LeaseId, remaining: i64) {
         if let Some(lease) = self.leases.get_mut(&id) {
             (lease.remaining, lease.checkpointing) = (remaining, false);
         }
@@ -153,7 +154,7 @@ impl Lessor {
     /// plus `extend_ms`. With many leases, the expirations are spread out.
     pub fn promote(&mut self, now_ms: u64, extend_ms: u64) {
         self.primary = true;
-        let mut deadlines: Vec<(u64, i64)> = self
+        let mut deadlines: Vec<(u64, LeaseId)> = self
             .leases
             .iter()
             .map(|(id, c)| (if c.remaining > 0 { c.remaining } else { c.ttl }, *id))
@@ -190,7 +191,7 @@ impl Lessor {
 
     /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease. It can be zero
     /// or negative just before revocation.
-    pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
+    pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let lease = self.leases.get(&id)?;
         Some(match lease.expires_ms {
             Some(at) => ((i128::from(at) - i128::from(now_ms)) / 1000) as i64,
@@ -199,8 +200,8 @@ impl Lessor {
     }
 
     /// Returns all lease IDs, ordered by expiration time.
-    pub fn leases(&self) -> Vec<i64> {
-        let mut all: Vec<(Option<u64>, i64)> =
+    pub fn leases(&self) -> Vec<LeaseId> {
+        let mut all: Vec<(Option<u64>, LeaseId)> =
             self.leases.iter().map(|(id, c)| (c.expires_ms, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
@@ -208,7 +209,7 @@ impl Lessor {
 
     /// Returns up to `limit` expired leases. A lease that is not revoked is returned again after
     /// `RETRY_MS`.
-    pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<i64> {
+    pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<LeaseId> {
         let found = self.due.pop(now_ms, limit);
         for (_, id) in &found {
             if let Some(lease) = self.leases.get_mut(id) {
@@ -220,12 +221,12 @@ impl Lessor {
 
     /// Returns whether the lease has expired. [`Lessor::time_to_live`] cannot show this, because it
     /// already returns 0 during the last second.
-    pub fn is_expired(&self, id: i64, now_ms: u64) -> bool {
+    pub fn is_expired(&self, id: LeaseId, now_ms: u64) -> bool {
         self.leases.get(&id).and_then(|lease| lease.expires_ms).is_some_and(|at| at <= now_ms)
     }
 
     /// Returns the leases that are due for a checkpoint, each with its remaining TTL in seconds.
-    pub fn checkpoints_due(&mut self, now_ms: u64) -> Vec<(i64, i64)> {
+    pub fn checkpoints_due(&mut self, now_ms: u64) -> Vec<(LeaseId, i64)> {
         let Some(every_ms) = self.checkpoint_ms else { return Vec::new() };
         let mut due = Vec::new();
         for (_, id) in self.checkpoints.pop(now_ms, usize::MAX) {
@@ -247,7 +248,12 @@ impl Lessor {
 }
 
 /// Starts, reschedules or cancels one timer of a lease.
-fn set_timer(wheel: &mut Wheel<i64>, timer: &mut Option<Timer>, id: i64, at_ms: Option<u64>) {
+fn set_timer(
+    wheel: &mut Wheel<LeaseId>,
+    timer: &mut Option<Timer>,
+    id: LeaseId,
+    at_ms: Option<u64>,
+) {
     match (*timer, at_ms) {
         (None, None) => {}
         (Some(t), Some(at)) if wheel.rearm(t, at) => {}
@@ -267,28 +273,31 @@ mod tests {
     #[test]
     fn lease_expires_only_on_primary_and_is_reported_until_revoked() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
-        l.grant(1, 2, 0);
+        l.grant(LeaseId(1), 2, 0);
         assert!(l.expired(10_000, 9).is_empty());
         l.promote(10_000, 1_000);
-        assert_eq!(l.time_to_live(1, 10_000), Some(3));
+        assert_eq!(l.time_to_live(LeaseId(1), 10_000), Some(3));
         assert!(l.expired(12_999, 9).is_empty());
-        assert_eq!(l.expired(13_000, 9), [1]);
-        assert_eq!(l.renew(1, 13_000), Renewal::Expired);
+        assert_eq!(l.expired(13_000, 9), [LeaseId(1)]);
+        assert_eq!(l.renew(LeaseId(1), 13_000), Renewal::Expired);
         assert!(l.expired(19_999, 9).is_empty());
-        assert_eq!(l.expired(20_000, 9), [1]);
-        l.revoke(1);
-        assert!(l.expired(99_000, 9).is_empty() && l.renew(1, 99_000) == Renewal::Unknown);
+        assert_eq!(l.expired(20_000, 9), [LeaseId(1)]);
+        l.revoke(LeaseId(1));
+        assert!(l.expired(99_000, 9).is_empty() && l.renew(LeaseId(1), 99_000) == Renewal::Unknown);
     }
 
     #[test]
     fn renew_resets_ttl_and_demote_stops_expiration() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.promote(0, 0);
-        l.grant(7, 10, 0);
-        assert_eq!(l.renew(7, 9_000), Renewal::Renewed { ttl: 10, clear_checkpoint: false });
+        l.grant(LeaseId(7), 10, 0);
+        assert_eq!(
+            l.renew(LeaseId(7), 9_000),
+            Renewal::Renewed { ttl: 10, clear_checkpoint: false }
+        );
         assert!(l.expired(18_999, 9).is_empty());
         l.demote();
-        assert_eq!(l.renew(7, 20_000), Renewal::NotPrimary);
+        assert_eq!(l.renew(LeaseId(7), 20_000), Renewal::NotPrimary);
         assert!(l.expired(1_000_000, 9).is_empty());
     }
 
@@ -298,19 +307,28 @@ mod tests {
     fn renew_clears_in_flight_checkpoint() {
         let mut l = Lessor::new(Some(1_000));
         l.promote(0, 0);
-        l.grant(7, 10, 0);
-        assert_eq!(l.checkpoints_due(1_000), [(7, 9)]);
-        assert_eq!(l.renew(7, 1_500), Renewal::Renewed { ttl: 10, clear_checkpoint: true });
-        l.checkpointed(7, 9);
-        assert_eq!(l.renew(7, 1_600), Renewal::Renewed { ttl: 10, clear_checkpoint: true });
-        l.checkpointed(7, 0);
-        assert_eq!(l.renew(7, 1_700), Renewal::Renewed { ttl: 10, clear_checkpoint: false });
+        l.grant(LeaseId(7), 10, 0);
+        assert_eq!(l.checkpoints_due(1_000), [(LeaseId(7), 9)]);
+        assert_eq!(
+            l.renew(LeaseId(7), 1_500),
+            Renewal::Renewed { ttl: 10, clear_checkpoint: true }
+        );
+        l.checkpointed(LeaseId(7), 9);
+        assert_eq!(
+            l.renew(LeaseId(7), 1_600),
+            Renewal::Renewed { ttl: 10, clear_checkpoint: true }
+        );
+        l.checkpointed(LeaseId(7), 0);
+        assert_eq!(
+            l.renew(LeaseId(7), 1_700),
+            Renewal::Renewed { ttl: 10, clear_checkpoint: false }
+        );
     }
 
     #[test]
     fn promote_spreads_out_expirations() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
-        (0..2_000).for_each(|id| l.grant(id, 5, 0));
+        (0..2_000).for_each(|id| l.grant(LeaseId(id), 5, 0));
         l.promote(0, 1_000);
         let first = l.expired(6_999, 9_999).len();
         assert!((700..=750).contains(&first), "{first} leases expired in the first second");
@@ -321,13 +339,16 @@ mod tests {
     fn long_leases_are_checkpointed_every_five_minutes() {
         let mut l = Lessor::new(Some(CHECKPOINT_MS));
         l.promote(0, 0);
-        l.grant(1, 1_000, 0);
-        l.grant(2, 100, 0);
+        l.grant(LeaseId(1), 1_000, 0);
+        l.grant(LeaseId(2), 100, 0);
         assert!(l.checkpoints_due(299_999).is_empty());
-        assert_eq!(l.checkpoints_due(300_000), [(1, 700)]);
-        assert_eq!(l.checkpoints_due(600_000), [(1, 400)]);
-        l.checkpointed(1, 400);
-        assert_eq!(l.renew(1, 600_001), Renewal::Renewed { ttl: 1_000, clear_checkpoint: true });
+        assert_eq!(l.checkpoints_due(300_000), [(LeaseId(1), 700)]);
+        assert_eq!(l.checkpoints_due(600_000), [(LeaseId(1), 400)]);
+        l.checkpointed(LeaseId(1), 400);
+        assert_eq!(
+            l.renew(LeaseId(1), 600_001),
+            Renewal::Renewed { ttl: 1_000, clear_checkpoint: true }
+        );
     }
 
     /// Reference model of a lease, with plain deadlines instead of timers.
@@ -374,27 +395,27 @@ mod tests {
                 match step {
                     0 if !model.contains_key(&id) => {
                         let ttl = n as i64 % 900 + 1;
-                        lessor.grant(id, ttl, now);
+                        lessor.grant(LeaseId(id), ttl, now);
                         model.entry(id).or_insert(ModelLease { ttl, ..ModelLease::default() }).set(now);
                     }
                     1 => {
-                        let renewed = matches!(lessor.renew(id, now), Renewal::Renewed { .. });
+                        let renewed = matches!(lessor.renew(LeaseId(id), now), Renewal::Renewed { .. });
                         let alive = model.get_mut(&id).filter(|p| p.expires > now);
                         prop_assert_eq!(renewed, alive.is_some());
                         alive.into_iter().for_each(|p| p.set(now));
                     }
                     2 => {
-                        lessor.revoke(id);
+                        lessor.revoke(LeaseId(id));
                         model.remove(&id);
                     }
                     3 | 4 => {
                         let expired = due(&model, now, n as usize % 4, |p| Some(p.due));
-                        prop_assert_eq!(lessor.expired(now, n as usize % 4), &expired[..]);
+                        prop_assert_eq!(lessor.expired(now, n as usize % 4), Vec::from_iter(expired.iter().copied().map(LeaseId)));
                         expired.iter().for_each(|id| model.get_mut(id).unwrap().due = now + RETRY_MS);
                     }
                     5 => {
                         let found = due(&model, now, usize::MAX, |p| p.checkpoint);
-                        let reported: Vec<i64> = lessor.checkpoints_due(now).into_iter().map(|(id, _)| id).collect();
+                        let reported: Vec<i64> = lessor.checkpoints_due(now).into_iter().map(|(id, _)| id.0).collect();
                         prop_assert_eq!(&reported, &found);
                         for id in found {
                             let p = model.get_mut(&id).unwrap();
@@ -416,9 +437,9 @@ mod tests {
         for ttl in [i64::MAX / 1000, i64::MAX / 1000 + 1, i64::MAX] {
             for checkpoint_ms in [CHECKPOINT_MS, u64::MAX] {
                 let mut l = Lessor::new(Some(checkpoint_ms));
-                l.restore(1, ttl, ttl);
+                l.restore(LeaseId(1), ttl, ttl);
                 l.promote(10_000, 0);
-                assert!(l.time_to_live(1, 20_000) >= Some(i64::MAX / 1000 - 10), "{ttl}");
+                assert!(l.time_to_live(LeaseId(1), 20_000) >= Some(i64::MAX / 1000 - 10), "{ttl}");
                 assert!(l.expired(20_000, 9).is_empty());
             }
         }

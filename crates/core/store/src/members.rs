@@ -1,6 +1,7 @@
 //! Cluster membership and downgrade state, and their JSON encoding in the backend.
 
 use crate::Store;
+use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// etcd's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    pub id: u64,
+    pub id: MemberId,
     #[serde(rename = "peerURLs", default)]
     pub peer_urls: Option<Vec<String>>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
@@ -32,7 +33,7 @@ pub struct ChangeContext {
 impl Member {
     pub fn to_pb(&self) -> pb::Member {
         pb::Member {
-            id: self.id,
+            id: self.id.0,
             name: self.name.clone(),
             peer_ur_ls: self.peer_urls.clone().unwrap_or_default(),
             client_ur_ls: self.client_urls.clone().unwrap_or_default(),
@@ -52,7 +53,7 @@ impl Store {
     /// applied.
     pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
         let [cluster_id, local_member_id, id] =
-            [self.state.identity.0, self.state.identity.1, change.node_id]
+            [self.state.identity.cluster_id.0, self.state.identity.member_id.0, change.node_id.0]
                 .map(|id| format!("{id:x}"));
         let urls = |member: &Member| member.peer_urls.clone().unwrap_or_default();
         let before = self.state.members.get(&change.node_id).cloned().unwrap_or_default();
@@ -109,14 +110,14 @@ pub fn go_json(value: &impl Serialize) -> String {
 }
 
 /// Returns the JSON context of a conf change that adds a member.
-pub fn member_json(id: u64, peer_urls: &[String], name: &str) -> String {
+pub fn member_json(id: MemberId, peer_urls: &[String], name: &str) -> String {
     let mut peer_urls = peer_urls.to_vec();
     peer_urls.sort();
     Member { id, peer_urls: Some(peer_urls), name: name.into(), ..Member::default() }.json()
 }
 
 /// Returns the JSON context of a conf change that promotes a learner to a voter.
-pub fn promotion_json(id: u64) -> String {
+pub fn promotion_json(id: MemberId) -> String {
     format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#)
 }
 
@@ -133,9 +134,9 @@ pub struct Downgrade {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConfStateJson {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub voters: Vec<u64>,
+    pub voters: Vec<MemberId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub learners: Vec<u64>,
+    pub learners: Vec<MemberId>,
     #[serde(default)]
     pub auto_leave: bool,
 }
@@ -146,8 +147,11 @@ mod tests {
 
     #[test]
     fn member_json_matches_go() {
-        let m =
-            Member { id: 1 << 60, peer_urls: Some(vec!["http://a:1".into()]), ..Member::default() };
+        let m = Member {
+            id: MemberId(1 << 60),
+            peer_urls: Some(vec!["http://a:1".into()]),
+            ..Member::default()
+        };
         assert_eq!(m.json(), r#"{"id":1152921504606846976,"peerURLs":["http://a:1"]}"#);
         let full = Member {
             name: "a<b".into(),

@@ -9,6 +9,7 @@
 //! ```
 
 use crate::index::{Item, Rev};
+use api::Revision;
 use prost::encoding::{decode_varint, encode_varint};
 use smallvec::SmallVec;
 
@@ -37,7 +38,7 @@ pub type Packed = SmallVec<[u8; 16]>;
 impl Tag {
     fn of(last: &Item, item: &Item) -> Tag {
         match (item.created, item.version) {
-            (0, 0) => Tag::Tombstone,
+            (Revision(0), 0) => Tag::Tombstone,
             (created, 1) if created == item.rev.main => Tag::Created,
             fields if fields == (last.created, last.version.wrapping_add(1)) => Tag::Next,
             _ => Tag::Other,
@@ -53,12 +54,12 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     let sub = if (0..SUB_ESCAPE).contains(&item.rev.sub) { item.rev.sub } else { SUB_ESCAPE };
     buf[0] = tag as u8 | (sub as u8) << 2;
     let mut rest = &mut buf[1..];
-    encode_varint(item.rev.main.wrapping_sub(last.rev.main) as u64, &mut rest);
+    encode_varint(item.rev.main.0.wrapping_sub(last.rev.main.0) as u64, &mut rest);
     if sub == SUB_ESCAPE {
         encode_varint(item.rev.sub as u64, &mut rest);
     }
     if let Tag::Other = tag {
-        encode_varint(item.created as u64, &mut rest);
+        encode_varint(item.created.0 as u64, &mut rest);
         encode_varint(item.version as u64, &mut rest);
     }
     let len = ENCODED_LEN_MAX - rest.len();
@@ -90,16 +91,16 @@ impl Iterator for Items<'_> {
     fn next(&mut self) -> Option<Item> {
         let (first, rest) = self.bytes.split_first()?;
         self.bytes = rest;
-        let main = self.last.rev.main.wrapping_add(self.read_varint());
+        let main = self.last.rev.main.0.wrapping_add(self.read_varint());
         let sub = i64::from(first >> 2);
         let sub = if sub == SUB_ESCAPE { self.read_varint() } else { sub };
         let (created, version) = match first & 3 {
             0 => (self.last.created, self.last.version.wrapping_add(1)),
-            1 => (main, 1),
-            2 => (0, 0),
-            _ => (self.read_varint(), self.read_varint()),
+            1 => (Revision(main), 1),
+            2 => (Revision(0), 0),
+            _ => (Revision(self.read_varint()), self.read_varint()),
         };
-        self.last = Item { rev: Rev { main, sub }, created, version };
+        self.last = Item { rev: Rev { main: Revision(main), sub }, created, version };
         Some(self.last)
     }
 }
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
 
     fn item(main: i64, sub: i64, created: i64, version: i64) -> Item {
-        Item { rev: Rev { main, sub }, created, version }
+        Item { rev: Rev { main: Revision(main), sub }, created: Revision(created), version }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! revision keys.
 
 use crate::index::Rev;
+use api::Revision;
 
 pub const ALARM: &str = "alarm";
 pub const AUTH: &str = "auth";
@@ -29,7 +30,7 @@ pub const DOWNGRADE: &[u8] = b"downgrade";
 /// Encodes a revision as `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
 pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
-    key.extend_from_slice(&rev.main.to_be_bytes());
+    key.extend_from_slice(&rev.main.0.to_be_bytes());
     key.push(b'_');
     key.extend_from_slice(&rev.sub.to_be_bytes());
     if tombstone {
@@ -47,5 +48,5 @@ pub fn parse_revision(key: &[u8]) -> Option<(Rev, bool)> {
     };
     let number = |at: usize| key[at..at + 8].try_into().ok().map(i64::from_be_bytes);
     (key[8] == b'_').then_some(())?;
-    Some((Rev { main: number(0)?, sub: number(9)? }, tombstone))
+    Some((Rev { main: Revision(number(0)?), sub: number(9)? }, tombstone))
 }

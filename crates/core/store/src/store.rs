@@ -16,6 +16,7 @@ use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
+use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision, Term};
 use bolt::{Db, Fill, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 
 /// Highest revision accepted when opening a database. It leaves about a trillion revisions before
 /// `i64` overflows.
-pub const REVISION_MAX: i64 = i64::MAX - (1 << 40);
+pub const REVISION_MAX: Revision = Revision(i64::MAX - (1 << 40));
 
 /// Store configuration.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +51,7 @@ pub struct Options {
 pub struct Store {
     pub(crate) state: Applied,
     /// Maps each key that has a lease to the lease ID. See `attached.rs`.
-    pub(crate) attached: Tree<Strings, i64>,
+    pub(crate) attached: Tree<Strings, LeaseId>,
     pub(crate) options: Options,
     pub(crate) db: Db,
     pub(crate) disk: SharedDisk,
@@ -64,15 +65,15 @@ pub struct Store {
     pub(crate) compaction: Option<Compaction>,
     /// Revision of the queued compaction. Only the latest request is kept, because it covers the
     /// earlier ones.
-    pub(crate) next_compaction: Option<i64>,
+    pub(crate) next_compaction: Option<Revision>,
     pub(crate) dirty_bytes: usize,
     /// Estimated memory use of the changes that the running flush is writing to the backend, in
     /// bytes.
     frozen_bytes: usize,
     /// The consistent index in the backend, or the one that the running flush will write.
-    frozen_index: u64,
+    frozen_index: LogIndex,
     /// The revision as of the last durable flush.
-    flushed_revision: i64,
+    flushed_revision: Revision,
     /// Size of the backend file, excluding the running flush.
     file: FileSize,
 }
@@ -96,12 +97,13 @@ impl FileSize {
 ///
 /// # Errors
 /// Fails if the database cannot be opened or read.
-pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
+pub fn read_consistent_index(disk: SharedDisk, path: &Path) -> Result<LogIndex, Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
     let stored = bolt::Db::open(disk, path, options)?
         .view()
         .get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
-    Ok(stored.and_then(|bytes| bytes.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes))
+    let bytes = stored.and_then(|bytes| bytes.as_ref().try_into().ok());
+    Ok(LogIndex(bytes.map_or(0, u64::from_be_bytes)))
 }
 
 impl Store {
@@ -132,10 +134,10 @@ impl Store {
         let backend =
             Backend { active: Layer::default(), frozen: Layer::default(), view: db.view() };
         let state = Applied {
-            index: 0,
-            term: 0,
-            revision: 1,
-            compact_revision: -1,
+            index: LogIndex(0),
+            term: Term(0),
+            revision: Revision(1),
+            compact_revision: Revision(-1),
             keys: KeyIndex::default(),
             backend,
             leases: Tree::default(),
@@ -148,7 +150,7 @@ impl Store {
             downgrade: Arc::default(),
             conf_state: Arc::default(),
             hashes: Arc::default(),
-            identity: (0, 0),
+            identity: Identity::default(),
         };
         let file = FileSize::of(&db);
         let mut store = Store {
@@ -167,8 +169,8 @@ impl Store {
             next_compaction: None,
             dirty_bytes: 0,
             frozen_bytes: 0,
-            frozen_index: 0,
-            flushed_revision: 0,
+            frozen_index: LogIndex(0),
+            flushed_revision: Revision(0),
             file,
         };
         store.restore_metadata()?;
@@ -184,9 +186,9 @@ impl Store {
         };
         let text =
             |v: Option<Bytes>| v.and_then(|v| Some(Arc::from(std::str::from_utf8(&v).ok()?)));
-        self.state.index = number(b.get(schema::META, schema::CONSISTENT_INDEX)?);
+        self.state.index = LogIndex(number(b.get(schema::META, schema::CONSISTENT_INDEX)?));
         self.frozen_index = self.state.index;
-        self.state.term = number(b.get(schema::META, schema::TERM)?);
+        self.state.term = Term(number(b.get(schema::META, schema::TERM)?));
         self.state.storage_version = text(b.get(schema::META, schema::STORAGE_VERSION)?);
         self.state.cluster_version = text(b.get(schema::CLUSTER, schema::CLUSTER_VERSION)?);
         self.check_versions()?;
@@ -196,7 +198,7 @@ impl Store {
         }
         for (key, _) in b.pairs(schema::ALARM)? {
             let alarm = pb::AlarmMember::decode(key).map_err(|e| decode_error("alarm", &e))?;
-            Arc::make_mut(&mut self.state.alarms).insert((alarm.member_id, alarm.alarm));
+            Arc::make_mut(&mut self.state.alarms).insert((MemberId(alarm.member_id), alarm.alarm));
         }
         for (_, value) in b.pairs(schema::MEMBERS)? {
             let member: Member = json_value("members", &value)?;
@@ -204,7 +206,7 @@ impl Store {
         }
         for (key, _) in b.pairs(schema::MEMBERS_REMOVED)? {
             let id = std::str::from_utf8(&key).ok().and_then(|k| u64::from_str_radix(k, 16).ok());
-            Arc::make_mut(&mut self.state.removed).extend(id);
+            Arc::make_mut(&mut self.state.removed).extend(id.map(MemberId));
         }
         self.derive_conf_state();
         for (_, value) in b.pairs(schema::LEASE)? {
@@ -217,7 +219,7 @@ impl Store {
                 remaining_ttl: lease.remaining_ttl,
                 keys: Tree::default(),
             };
-            self.state.leases.insert(&lease.id, kept);
+            self.state.leases.insert(&LeaseId(lease.id), kept);
         }
         Ok(())
     }
@@ -268,8 +270,8 @@ impl Store {
                 votes,
                 learns,
                 "repaired a member whose backend record disagrees with the raft configuration \
-                 (etcd #19557, #20967); do not change the membership until all other members have \
-                 been replaced too"
+                 (etcd #19557, #20967); members that run Go etcd keep the wrong record, so do not \
+                 change the membership until every member runs oxetcd"
             );
             if votes || learns {
                 let member = Member { is_learner: learns, ..member };
@@ -290,7 +292,7 @@ impl Store {
     }
 
     /// Returns whether a member with this ID exists.
-    pub fn is_member(&self, id: u64) -> bool {
+    pub fn is_member(&self, id: MemberId) -> bool {
         self.state.members.contains_key(&id)
     }
 
@@ -315,13 +317,13 @@ impl Store {
         let scheduled = compacted(b.get(schema::META, schema::SCHEDULED_COMPACTION)?);
         let mut attached = std::collections::BTreeMap::new();
         let mut revisions = b.revisions(Rev::default())?;
-        let mut last = 1;
+        let mut last = Revision(1);
         let mut batch = Batch::default();
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             let kv = crate::applied::decode_kv(&value)?;
             let item = match tombstone {
-                true => Item { rev, created: 0, version: 0 },
-                false => Item { rev, created: kv.create_revision, version: kv.version },
+                true => Item { rev, created: Revision(0), version: 0 },
+                false => Item { rev, created: Revision(kv.create_revision), version: kv.version },
             };
             match tombstone || kv.lease == 0 {
                 true => drop(attached.remove(&kv.key)),
@@ -337,9 +339,10 @@ impl Store {
         }
         self.state.keys.restore(&mut batch);
         for (key, id) in attached {
-            self.attach(&key, id);
+            self.attach(&key, LeaseId(id));
         }
-        self.state.revision = last.max(finished.unwrap_or(1)).max(scheduled.unwrap_or(1));
+        self.state.revision =
+            [finished, scheduled].into_iter().flatten().fold(last.max(Revision(1)), Revision::max);
         if self.state.revision > REVISION_MAX {
             return Err(Error::Fatal(format!(
                 "the database revision {} is too close to the maximum: the database is corrupted, \
@@ -348,9 +351,9 @@ impl Store {
             )));
         }
         self.state.compact_revision =
-            finished.or(scheduled).map_or(-1, |f| f.max(scheduled.unwrap_or(f)));
+            finished.or(scheduled).map_or(Revision(-1), |f| f.max(scheduled.unwrap_or(f)));
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
-            self.begin_compaction(scheduled.unwrap_or(0), None);
+            self.begin_compaction(scheduled.unwrap_or(Revision(0)), None);
         } else if let Some(finished) = finished {
             // The last compaction finished before the restart, so there is none to resume.
             self.state.compact_revision = finished;
@@ -358,16 +361,16 @@ impl Store {
         Ok(())
     }
 
-    pub fn consistent_index(&self) -> u64 {
+    pub fn consistent_index(&self) -> LogIndex {
         self.state.index
     }
 
-    pub fn compact_revision(&self) -> i64 {
+    pub fn compact_revision(&self) -> Revision {
         self.state.compact_revision
     }
 
-    pub fn set_identity(&mut self, cluster_id: u64, member_id: u64) {
-        self.state.identity = (cluster_id, member_id);
+    pub fn set_identity(&mut self, identity: Identity) {
+        self.state.identity = identity;
     }
 
     /// Returns whether previous values are captured for watch events at apply time.
@@ -443,7 +446,11 @@ impl Store {
         self.state.backend.active.set_record(rev, record);
     }
 
-    pub(crate) fn with_lease(&mut self, id: i64, change: impl FnOnce(&mut crate::applied::Lease)) {
+    pub(crate) fn with_lease(
+        &mut self,
+        id: LeaseId,
+        change: impl FnOnce(&mut crate::applied::Lease),
+    ) {
         if self.state.leases.get(&id).is_some() {
             self.state.leases.update(&id, |slot| {
                 if let Some(lease) = slot {
@@ -453,7 +460,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn record_change(&mut self, revision: i64, events: Vec<Event>) {
+    pub(crate) fn record_change(&mut self, revision: Revision, events: Vec<Event>) {
         if !events.is_empty() {
             self.changes.push(Change { revision, events: events.into() });
         }
@@ -530,13 +537,13 @@ impl Store {
         self.set(
             schema::META,
             schema::CONSISTENT_INDEX,
-            Some(self.state.index.to_be_bytes().to_vec().into()),
+            Some(self.state.index.0.to_be_bytes().to_vec().into()),
         );
-        if self.state.term > 0 {
+        if self.state.term > Term(0) {
             self.set(
                 schema::META,
                 schema::TERM,
-                Some(self.state.term.to_be_bytes().to_vec().into()),
+                Some(self.state.term.0.to_be_bytes().to_vec().into()),
             );
         }
         failpoint::point!("commitAfterPreCommitHook");
@@ -664,9 +671,9 @@ pub struct Flush {
     db: Db,
     /// The consistent index written by the previous flush. `Store::abort_flush` resets
     /// `frozen_index` to it.
-    index_before: u64,
+    index_before: LogIndex,
     /// The store's revision when this flush was created, which is durable once the flush completes.
-    revision: i64,
+    revision: Revision,
     sweep: Option<Sweep>,
     swept: Option<SweepResult>,
 }
@@ -810,13 +817,16 @@ mod tests {
     #[test]
     fn flush_that_breaks_an_invariant_panics() {
         fn add_record(store: &mut Store, main: i64) {
-            store.set_record(Rev { main, sub: 0 }, Record { tombstone: true, value: Bytes::new() });
+            store.set_record(
+                Rev { main: Revision(main), sub: 0 },
+                Record { tombstone: true, value: Bytes::new() },
+            );
         }
         type Case = (fn(&mut Store), &'static str);
         let cases: [Case; 5] = [
-            (|s| s.state.index = 4, "consistent index regresses"),
-            (|s| s.state.revision = 4, "revision regresses"),
-            (|s| s.state.compact_revision = 6, "is compacted"),
+            (|s| s.state.index = LogIndex(4), "consistent index regresses"),
+            (|s| s.state.revision = Revision(4), "revision regresses"),
+            (|s| s.state.compact_revision = Revision(6), "is compacted"),
             (|s| add_record(s, 5), "rewrites history"),
             (|s| add_record(s, 6), "newer than the current revision"),
         ];
@@ -824,10 +834,10 @@ mod tests {
             let disk = disk::SimDisk::new(disk::SimOptions { seed: 1, capacity: u64::MAX });
             let mut store =
                 Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
-            (store.state.index, store.state.revision) = (5, 5);
+            (store.state.index, store.state.revision) = (LogIndex(5), Revision(5));
             let flush = store.freeze().unwrap();
             store.finish_flush(flush).unwrap();
-            store.state.index = 6;
+            store.state.index = LogIndex(6);
             corrupt(&mut store);
             let freeze = std::panic::AssertUnwindSafe(|| drop(store.freeze()));
             let message =

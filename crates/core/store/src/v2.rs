@@ -3,6 +3,7 @@
 
 use crate::Applied;
 use crate::members::{Member, go_json};
+use api::LogIndex;
 use api::pb::{etcdserverpb as pb, membershippb};
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -67,7 +68,7 @@ pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
 
 /// Builds the nodes of a v2 store tree, assigning each the next store index.
 struct TreeBuilder {
-    index: u64,
+    index: LogIndex,
 }
 
 impl TreeBuilder {
@@ -107,7 +108,7 @@ impl TreeBuilder {
 /// Encodes the cluster membership as v2 store JSON for a `.snap` file.
 pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     const EVENTS: usize = 1000;
-    let mut tree = TreeBuilder { index: 0 };
+    let mut tree = TreeBuilder { index: LogIndex(0) };
     let members: Map<_, _> =
         applied.members.values().map(|m| (format!("{:x}", m.id), tree.member(m))).collect();
     let removed: Map<_, _> = applied

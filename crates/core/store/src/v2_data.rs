@@ -175,6 +175,7 @@ impl fmt::Display for V2Data {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::LogIndex;
 
     fn request(method: &str, path: &'static str) -> Request {
         Request {
@@ -189,7 +190,7 @@ mod tests {
         let mut data = V2Data::default();
         for (index, request) in (1..).zip(requests) {
             data.apply(&Entry {
-                index,
+                index: LogIndex(index),
                 data: [vec![0x08, 1], request.encode_to_vec()].concat().into(),
                 ..Entry::default()
             });

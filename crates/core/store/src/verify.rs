@@ -6,6 +6,7 @@ use crate::auth::Auth;
 use crate::index::{Item, Rev, Span};
 use crate::{Error, Store};
 use api::pb::mvccpb::KeyValue;
+use api::{LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeSet;
@@ -61,10 +62,10 @@ impl Applied {
     }
 
     fn verify_conf_state(&self) -> Result<(), Error> {
-        let members = |learner: bool| -> BTreeSet<u64> {
+        let members = |learner: bool| -> BTreeSet<MemberId> {
             self.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect()
         };
-        let counted = |ids: &[u64]| -> BTreeSet<u64> { ids.iter().copied().collect() };
+        let counted = |ids: &[MemberId]| -> BTreeSet<MemberId> { ids.iter().copied().collect() };
         let (voters, learners) =
             (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
         if (&voters, &learners) != (&members(false), &members(true)) {
@@ -90,8 +91,8 @@ impl Applied {
             let key = decode_kv(&value)?;
             let known = self.keys.get(&key.key).and_then(|history| history.find(rev));
             let item = match tombstone {
-                true => Item { rev, created: 0, version: 0 },
-                false => Item { rev, created: key.create_revision, version: key.version },
+                true => Item { rev, created: Revision(0), version: 0 },
+                false => Item { rev, created: Revision(key.create_revision), version: key.version },
             };
             match known {
                 // Compaction removes revisions from the index before it deletes their records.
@@ -139,10 +140,12 @@ impl Applied {
             Some(Item { created, version, .. }) if version > 0 => {
                 (created, version.wrapping_add(1))
             }
-            None if rev.main <= self.compact_revision => (kv.create_revision, kv.version),
+            None if rev.main <= self.compact_revision => (Revision(kv.create_revision), kv.version),
             _ => (rev.main, 1),
         };
-        if (kv.create_revision, kv.version) != expected || kv.mod_revision != rev.main {
+        if (Revision(kv.create_revision), kv.version) != expected
+            || Revision(kv.mod_revision) != rev.main
+        {
             return violation(format!(
                 "key {:?} at revision {} has create revision {} and mod revision {}, and has \
                  version {}; its history implies {}, {} and {}",
@@ -167,7 +170,7 @@ impl Applied {
             self.keys.live(Span { key: &everything, end: &everything }, self.revision)
         {
             let id = crate::applied::load_at(&self.backend, item.rev)?.lease;
-            let Some(lease) = self.leases.get(&id).filter(|_| id != 0) else { continue };
+            let Some(lease) = self.leases.get(&LeaseId(id)).filter(|_| id != 0) else { continue };
             if lease.keys.get(key).is_none() {
                 return violation(format!(
                     "key {:?} references lease {id:016x}, but is not attached to it",
@@ -219,7 +222,7 @@ impl Applied {
         same!("the user and role checksums", |s: &Applied| checksums(&s.auth));
         same!("the downgrade state", |s: &Applied| s.downgrade.clone());
         same!("the leases", |s: &Applied| {
-            let lease = |(id, lease): (i64, &Lease)| (id, lease.ttl, lease.keys());
+            let lease = |(id, lease): (LeaseId, &Lease)| (id, lease.ttl, lease.keys());
             s.leases().map(lease).collect::<Vec<_>>()
         });
         let (now, after_restart) = (self.fresh_hash()?, reopened.fresh_hash()?);
@@ -232,7 +235,7 @@ impl Applied {
     /// Computes HashKV from the records, ignoring stored compaction hashes.
     fn fresh_hash(&self) -> Result<crate::KvHash, Error> {
         let plain = Applied { hashes: Default::default(), ..self.clone() };
-        plain.hash_kv(0, &|_| ())
+        plain.hash_kv(Revision(0), &|_| ())
     }
 }
 
@@ -254,6 +257,7 @@ mod tests {
     use crate::Options;
     use api::pb::etcdserverpb as pb;
     use api::raft::{Entry, EntryKind};
+    use api::{LogIndex, Term};
     use disk::{SimDisk, SimOptions};
     use pb::InternalRaftRequest;
     use std::path::Path;
@@ -305,8 +309,8 @@ mod tests {
         for (index, mut request) in (1..).zip(requests) {
             request.header = Some(pb::RequestHeader { id: index, ..Default::default() });
             let entry = Entry {
-                term: 1,
-                index,
+                term: Term(1),
+                index: LogIndex(index),
                 kind: EntryKind::Normal,
                 data: request.encode_to_vec().into(),
             };
@@ -341,32 +345,38 @@ mod tests {
         fn ignore<T>(_: T) {}
         type Case<'a> = (&'a dyn Fn(&mut Store), &'a str);
         let cases: [Case<'_>; 9] = [
-            (&|s| s.state.keys.tombstone(b"b", Rev { main: 9, sub: 0 }), "the index has"),
-            (&|s| ignore(s.state.keys.put(b"new", Rev { main: 4, sub: 1 })), "the index has"),
+            (&|s| s.state.keys.tombstone(b"b", Rev { main: Revision(9), sub: 0 }), "the index has"),
             (
-                &|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))),
+                &|s| ignore(s.state.keys.put(b"new", Rev { main: Revision(4), sub: 1 })),
+                "the index has",
+            ),
+            (
+                &|s| s.with_lease(LeaseId(7), |lease| ignore(lease.keys.remove(b"b".as_slice()))),
                 "is not attached to it",
             ),
             (
                 &|s| {
-                    s.with_lease(7, |l| {
+                    s.with_lease(LeaseId(7), |l| {
                         ignore(l.keys.insert(b"a".as_slice(), crate::applied::Attached))
                     })
                 },
                 "leases have 2",
             ),
-            (&|s| ignore(s.attached.insert(b"b".as_slice(), 8)), "key-to-lease map does not match"),
             (
-                &|s| Arc::make_mut(&mut s.state.conf_state).voters.push(5),
+                &|s| ignore(s.attached.insert(b"b".as_slice(), LeaseId(8))),
+                "key-to-lease map does not match",
+            ),
+            (
+                &|s| Arc::make_mut(&mut s.state.conf_state).voters.push(MemberId(5)),
                 "the raft configuration has",
             ),
-            (&|s| s.state.revision = 5, "the current revision is 5"),
+            (&|s| s.state.revision = Revision(5), "the current revision is 5"),
             (
                 &|s| s.state.cluster_version = Some("3.7.0".into()),
                 "the cluster version would be different",
             ),
             (
-                &|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((1, 1))),
+                &|s| ignore(Arc::make_mut(&mut s.state.alarms).insert((MemberId(1), 1))),
                 "the alarms would be different",
             ),
         ];
@@ -389,7 +399,7 @@ mod tests {
             ..KeyValue::default()
         };
         let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
-        store.set_record(Rev { main: 6, sub: 0 }, record);
+        store.set_record(Rev { main: Revision(6), sub: 0 }, record);
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);
         let keys: Vec<Bytes> = store
@@ -407,7 +417,11 @@ mod tests {
             let version = if tombstone { 0 } else { kv.version };
             batch.push(
                 &kv.key,
-                Item { rev, created: if tombstone { 0 } else { kv.create_revision }, version },
+                Item {
+                    rev,
+                    created: if tombstone { Revision(0) } else { Revision(kv.create_revision) },
+                    version,
+                },
             );
         }
         store.state.keys.restore(&mut batch);

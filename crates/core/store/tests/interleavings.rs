@@ -5,6 +5,7 @@
 #[path = "integration/world.rs"]
 mod world;
 
+use api::Revision;
 use api::pb::etcdserverpb as pb;
 use failpoint::mutant::switch_to;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
@@ -48,7 +49,7 @@ fn step(world: &mut World, n: i64) {
 /// Asserts that the state returns the expected data at its current and previous revisions.
 fn check(applied: &Applied, expected: &Expected) {
     let newest = applied.revision();
-    for revision in [0, (newest - 1).max(applied.compact_revision()).max(1)] {
+    for revision in [0, (newest - 1).max(applied.compact_revision()).max(Revision(1)).0] {
         let request = pb::RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -59,9 +60,9 @@ fn check(applied: &Applied, expected: &Expected) {
         let text = |bytes: &bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let found: BTreeMap<_, _> =
             range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect();
-        let at = if revision == 0 { newest } else { revision };
+        let at = if revision == 0 { newest } else { Revision(revision) };
         assert_eq!(
-            &found, &expected[at as usize],
+            &found, &expected[at.0 as usize],
             "wrong data at revision {at} in the state published at revision {newest}"
         );
     }

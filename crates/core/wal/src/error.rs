@@ -1,5 +1,6 @@
 //! WAL errors. Each message gives the location of the problem and a remedy.
 
+use api::{LogIndex, Term};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,9 +15,15 @@ pub enum WalError {
     /// Two segments belong to different members or clusters.
     MetadataConflict { path: PathBuf, offset: u64 },
     /// The WAL has no record of the raft snapshot at which replay should start.
-    SnapshotNotFound { dir: PathBuf, index: u64, term: u64 },
+    SnapshotNotFound { dir: PathBuf, index: LogIndex, term: Term },
     /// The WAL records the starting raft snapshot with a different term than expected.
-    SnapshotMismatch { path: PathBuf, offset: u64, index: u64, term: u64, expected_term: u64 },
+    SnapshotMismatch {
+        path: PathBuf,
+        offset: u64,
+        index: LogIndex,
+        term: Term,
+        expected_term: Term,
+    },
     /// Another process holds the lock on the file.
     Locked { path: PathBuf },
     /// The sequence of entries or segments has a gap.

@@ -33,14 +33,15 @@ pub use writer::{RECORD_OVERHEAD_BYTES, Recovery, TornRecord, Wal};
 
 use api::pb::walpb;
 use api::raft::{ConfState, Malformed};
+use api::{LogIndex, Term};
 use bytes::Bytes;
 use prost::Message as _;
 
 /// A WAL record that marks the position of a raft snapshot in the raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalSnapshot {
-    pub index: u64,
-    pub term: u64,
+    pub index: LogIndex,
+    pub term: Term,
     /// Cluster configuration at the snapshot. `None` only at index 0 and in WALs written before
     /// etcd 3.5.
     pub conf_state: Option<ConfState>,
@@ -49,15 +50,15 @@ pub struct WalSnapshot {
 impl WalSnapshot {
     fn encode(&self) -> Vec<u8> {
         let conf_state = self.conf_state.as_ref().map(ConfState::to_pb);
-        walpb::Snapshot { index: Some(self.index), term: Some(self.term), conf_state }
+        walpb::Snapshot { index: Some(self.index.0), term: Some(self.term.0), conf_state }
             .encode_to_vec()
     }
 
     fn decode(bytes: Bytes) -> Result<WalSnapshot, Malformed> {
         let s = walpb::Snapshot::decode(bytes)?;
         Ok(WalSnapshot {
-            index: s.index(),
-            term: s.term(),
+            index: LogIndex(s.index()),
+            term: Term(s.term()),
             conf_state: s.conf_state.map(ConfState::from_pb),
         })
     }

@@ -79,9 +79,9 @@ impl Encoder {
             encode_varint(entry.kind as u64, &mut head);
         }
         head.push(0x10);
-        encode_varint(entry.term, &mut head);
+        encode_varint(entry.term.0, &mut head);
         head.push(0x18);
-        encode_varint(entry.index, &mut head);
+        encode_varint(entry.index.0, &mut head);
         if !entry.data.is_empty() {
             head.push(0x22);
             encode_varint(entry.data.len() as u64, &mut head);

@@ -5,6 +5,7 @@ use crate::record::{FRAME_HEADER_BYTES, Kind, Reader, Step, UnverifiedRecord};
 use crate::segment::{self, Segment};
 use crate::{TornRecord, WalError, WalSnapshot};
 use api::raft::{Entry, HardState, Malformed};
+use api::{LogIndex, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::path::Path;
@@ -96,11 +97,11 @@ pub(crate) fn torn_record(segments: &[Segment], end: End) -> Result<Option<TornR
 /// Returns the highest commit index in the `HardState` records after the unreadable record at
 /// `offset`. The running CRC is unknown past that point, so a record counts only if its CRC follows
 /// from that of the preceding record.
-fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
+fn max_commit_after(tail: &Segment, offset: u64) -> Result<LogIndex, WalError> {
     let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let mut bytes = vec![0; (len - offset).min(TORN_SCAN_BYTES_MAX) as usize];
     tail.file.read_exact_at(&mut bytes, offset).map_err(io_at(&tail.path, "read"))?;
-    let (mut commit, mut at) = (0, FRAME_HEADER_BYTES as usize);
+    let (mut commit, mut at) = (LogIndex(0), FRAME_HEADER_BYTES as usize);
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let (chained, end) = chain_at(rest);
         // Skip the first record, because its checksum cannot be verified without its predecessor.
@@ -108,7 +109,7 @@ fn max_commit_after(tail: &Segment, offset: u64) -> Result<u64, WalError> {
         let commits = states
             .filter_map(|record| HardState::decode(record.data.clone()).ok())
             .map(|state| state.commit);
-        commit = commits.fold(commit, u64::max);
+        commit = commits.fold(commit, LogIndex::max);
         // Frames are aligned to eight bytes.
         at += end.max(FRAME_HEADER_BYTES as usize);
     }
@@ -137,10 +138,10 @@ pub(crate) struct Collector<'a> {
     entries: Vec<Entry>,
     /// Index of the last entry read, if that entry belongs to a divergent raft log that the
     /// snapshot replaced.
-    replaced: Option<u64>,
+    replaced: Option<LogIndex>,
     matched: bool,
     /// Index of the last entry or snapshot record. Determines the name of the next segment.
-    pub(crate) last_index: u64,
+    pub(crate) last_index: LogIndex,
 }
 
 impl<'a> Collector<'a> {
@@ -197,14 +198,15 @@ impl<'a> Collector<'a> {
     /// the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then
     /// understates its last term and can vote for a candidate that lacks committed entries.
     fn entry(&mut self, location: &Location<'_>, entry: Entry) -> Result<(), WalError> {
-        location.check_counter("entry index", entry.index)?;
+        location.check_counter("entry index", entry.index.0)?;
         self.last_index = entry.index;
         let (start, index) = (self.start, entry.index);
-        let term_conflicts = index == start.index && start.term > 0 && entry.term != start.term;
+        let term_conflicts =
+            index == start.index && start.term > Term(0) && entry.term != start.term;
         let is_older = index > start.index && entry.term < start.term;
         let follows_replaced = self.replaced.is_some_and(|last| last + 1 == index);
         self.replaced = Some(index).filter(|_| term_conflicts || is_older || follows_replaced);
-        let Some(position) = index.checked_sub(start.index.saturating_add(1)) else {
+        let Some(position) = index.offset_from(start.index.saturating_add(1)) else {
             self.entries.clear();
             return Ok(());
         };
@@ -225,7 +227,7 @@ impl<'a> Collector<'a> {
     }
 
     fn snapshot(&mut self, location: &Location<'_>, s: &WalSnapshot) -> Result<(), WalError> {
-        location.check_counter("snapshot index", s.index)?;
+        location.check_counter("snapshot index", s.index.0)?;
         self.last_index = self.last_index.max(s.index);
         if s.index != self.start.index {
             return Ok(());
@@ -267,7 +269,7 @@ fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalEr
     if state.encode() != data {
         return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));
     }
-    location.check_counter("term", state.term)?;
+    location.check_counter("term", state.term.0)?;
     Ok(state)
 }
 
@@ -295,8 +297,8 @@ pub(crate) fn read_only(
 pub fn read_between(
     disk: &SharedDisk,
     dir: &Path,
-    first: u64,
-    end: Option<u64>,
+    first: LogIndex,
+    end: Option<LogIndex>,
 ) -> Result<Replay, WalError> {
     let before = WalSnapshot { index: first.saturating_sub(1), ..WalSnapshot::default() };
     let names = segment::list_from(disk.as_ref(), dir, before.index)?;
@@ -335,7 +337,7 @@ pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>
     segment::check_sequence(dir, &names)?;
     let segments: Result<Vec<_>, _> =
         names.iter().map(|n| segment::open_read(disk.as_ref(), dir, *n)).collect();
-    let (mut snapshots, mut commit) = (Vec::new(), 0);
+    let (mut snapshots, mut commit) = (Vec::new(), LogIndex(0));
     scan(&segments?, &mut |location, kind, data| {
         match kind {
             Kind::Snapshot => {

@@ -2,6 +2,7 @@
 
 use crate::WalError;
 use crate::error::io_at;
+use api::LogIndex;
 use disk::{Disk, File, LockKind, OpenOptions};
 use std::path::{Path, PathBuf};
 
@@ -13,13 +14,13 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) struct SegmentName {
     pub(crate) seq: u64,
     /// First raft index that the segment may hold.
-    pub(crate) index: u64,
+    pub(crate) index: LogIndex,
 }
 
 impl SegmentName {
     pub(crate) fn parse(name: &str) -> Option<SegmentName> {
         let (seq, index) = name.strip_suffix(".wal")?.split_once('-')?;
-        Some(SegmentName { seq: hex16(seq)?, index: hex16(index)? })
+        Some(SegmentName { seq: hex16(seq)?, index: LogIndex(hex16(index)?) })
     }
 
     pub(crate) fn path(self, dir: &Path) -> PathBuf {
@@ -53,7 +54,7 @@ pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalE
 pub(crate) fn list_from(
     disk: &dyn Disk,
     dir: &Path,
-    index: u64,
+    index: LogIndex,
 ) -> Result<Vec<SegmentName>, WalError> {
     let mut names = list(disk, dir)?;
     if names.is_empty() {

@@ -6,6 +6,7 @@
 use crate::error::io_at;
 use crate::segment::hex16;
 use crate::{WalError, WalSnapshot};
+use api::LogIndex;
 use api::pb::snappb;
 use api::raft::Snapshot;
 use bytes::Bytes;
@@ -105,7 +106,7 @@ impl Snapshotter {
     /// `recorded` is the index of the newest raft snapshot in the WAL. Its file is always kept
     /// because Go etcd restarts from it, even if crashes left newer files that the WAL does not
     /// record.
-    pub fn purge(&self, max: usize, applied: u64, recorded: u64) -> Result<(), WalError> {
+    pub fn purge(&self, max: usize, applied: LogIndex, recorded: LogIndex) -> Result<(), WalError> {
         let names = self.names()?;
         let snaps: Vec<&String> = names.iter().filter(|n| is_snap(n)).collect();
         let surplus = if max == 0 { 0 } else { snaps.len().saturating_sub(max) };
@@ -122,7 +123,7 @@ impl Snapshotter {
     /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag.
     /// Also deletes all received database snapshots except the one at `keep_index`; raft triggers a
     /// new transfer if it needs one.
-    pub fn remove_orphans(&self, keep_index: Option<u64>) -> Result<(), WalError> {
+    pub fn remove_orphans(&self, keep_index: Option<LogIndex>) -> Result<(), WalError> {
         let names = self.names()?;
         let is_leftover = |name: &&String| {
             let is_unwanted =
@@ -165,13 +166,13 @@ fn is_snap(name: &str) -> bool {
 }
 
 /// Parses the raft index from a file name of the form `<term>-<index>.snap`.
-fn snap_index(name: &str) -> Option<u64> {
+fn snap_index(name: &str) -> Option<LogIndex> {
     let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
     hex16(term)?;
-    hex16(index)
+    hex16(index).map(LogIndex)
 }
 
 /// Parses the applied index from the file name of a received database snapshot, `<index>.snap.db`.
-fn db_snapshot_index(name: &str) -> Option<u64> {
-    hex16(name.strip_suffix(".snap.db")?)
+fn db_snapshot_index(name: &str) -> Option<LogIndex> {
+    hex16(name.strip_suffix(".snap.db")?).map(LogIndex)
 }

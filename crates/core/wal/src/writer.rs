@@ -12,6 +12,7 @@ use crate::replay::{Collector, End, Replay, read_only, scan, torn_record};
 use crate::segment::{self, FILE_MODE, Segment, SegmentName};
 use crate::{WalError, WalOptions, WalSnapshot};
 use api::raft::{Entry, HardState};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use disk::{Disk, File, OpenOptions, SharedDisk};
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ pub struct Wal {
     hard_state: HardState,
     /// Index of the last appended entry or snapshot record. Determines the name of the next
     /// segment.
-    last_index: u64,
+    last_index: LogIndex,
     /// The segments that this process has locked, oldest first. The last one, the tail, receives
     /// appends.
     segments: Vec<Segment>,
@@ -78,7 +79,7 @@ impl Wal {
         encoder.crc_record();
         encoder.record(Kind::Metadata, &metadata);
         encoder.record(Kind::Snapshot, &WalSnapshot::default().encode());
-        let name = SegmentName { seq: 0, index: 0 };
+        let name = SegmentName { seq: 0, index: LogIndex(0) };
         let file =
             create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
         let offset = encoder.buffer.len() as u64;
@@ -89,7 +90,7 @@ impl Wal {
             options,
             metadata,
             hard_state: HardState::default(),
-            last_index: 0,
+            last_index: LogIndex(0),
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
             zeroed: 0,
@@ -169,7 +170,7 @@ impl Wal {
     fn assert_contiguous(&self, entries: &[Entry]) {
         let Some((first, rest)) = entries.split_first() else { return };
         assert!(
-            (1..=self.last_index + 1).contains(&first.index),
+            (LogIndex(1)..=self.last_index + 1).contains(&first.index),
             "entry {} does not continue the WAL, which ends at {}",
             first.index,
             self.last_index
@@ -185,13 +186,13 @@ impl Wal {
         assert!(new.term >= old.term, "the term regresses from {old:?} to {new:?}");
         assert!(new.commit >= old.commit, "the commit index regresses from {old:?} to {new:?}");
         assert!(
-            new.term > old.term || old.vote == 0 || new.vote == old.vote,
+            new.term > old.term || old.vote == MemberId::NONE || new.vote == old.vote,
             "the vote changes within a term from {old:?} to {new:?}"
         );
     }
 
     /// Returns the index of the last appended entry, or of a later snapshot record beyond it.
-    pub fn last_index(&self) -> u64 {
+    pub fn last_index(&self) -> LogIndex {
         self.last_index
     }
 
@@ -238,7 +239,7 @@ impl Wal {
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         self.check_not_poisoned()?;
         assert!(
-            snapshot.index == 0 || snapshot.conf_state.is_some(),
+            snapshot.index == LogIndex(0) || snapshot.conf_state.is_some(),
             "a WAL snapshot record must have a ConfState"
         );
         let record = snapshot.encode();
@@ -293,7 +294,7 @@ impl Wal {
     }
 
     /// Unlocks the segments that are not needed to replay from the raft snapshot at `index`.
-    pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
+    pub fn release_to(&mut self, index: LogIndex) -> Result<(), WalError> {
         self.check_not_poisoned()?;
         let first_after =
             self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
@@ -447,7 +448,7 @@ pub struct Recovery {
     dir: PathBuf,
     segments: Vec<Segment>,
     end: End,
-    last_index: u64,
+    last_index: LogIndex,
     metadata: Bytes,
     hard_state: HardState,
 }
@@ -538,7 +539,7 @@ pub struct TornRecord {
     pub offset: u64,
     /// Highest commit index in the readable `HardState` records after the torn record, or 0 if
     /// there are none.
-    pub commit: u64,
+    pub commit: LogIndex,
 }
 
 /// Removes unused preallocated segments (`0.tmp` and `1.tmp`, the same names as in Go etcd).

@@ -2,6 +2,7 @@
 //! corruption at every offset.
 
 use api::raft::{ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use disk::{Crash, Fault, SharedDisk, SimDisk, SimOptions};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ fn metadata() -> Bytes {
 fn entry(term: u64, index: u64, size: usize) -> Entry {
     let data: Vec<u8> = (0..size).map(|i| (i as u64 * 7 + index * 13 + term) as u8 | 1).collect();
     let kind = if index % 5 == 1 { EntryKind::ConfChange } else { EntryKind::Normal };
-    Entry { term, index, kind, data: data.into() }
+    Entry { term: Term(term), index: LogIndex(index), kind, data: data.into() }
 }
 
 fn start() -> WalSnapshot {
@@ -36,9 +37,9 @@ fn start() -> WalSnapshot {
 
 fn at(index: u64, term: u64) -> WalSnapshot {
     WalSnapshot {
-        index,
-        term,
-        conf_state: Some(ConfState { voters: vec![1], ..ConfState::default() }),
+        index: LogIndex(index),
+        term: Term(term),
+        conf_state: Some(ConfState { voters: vec![MemberId(1)], ..ConfState::default() }),
     }
 }
 
@@ -54,7 +55,8 @@ fn create(disk: &SharedDisk) -> Result<Wal, WalError> {
 fn new_segment_matches_go_format() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
-    wal.append(&HardState { term: 1, vote: 0, commit: 1 }, &[]).unwrap();
+    wal.append(&HardState { term: Term(1), vote: MemberId::NONE, commit: LogIndex(1) }, &[])
+        .unwrap();
     wal.sync().unwrap();
     let bytes =
         sim.read_whole(&Path::new(DIR).join("0000000000000000-0000000000000000.wal")).unwrap();
@@ -80,7 +82,7 @@ fn reads_segment_written_by_go() {
     let path = Path::new(DIR).join("0000000000000000-0000000000000000.wal");
     disk.open(&path, disk::OpenOptions::create()).unwrap().write_at(fixture, 0).unwrap();
     let replay = Wal::read_only(&disk, Path::new(DIR), &start()).unwrap();
-    assert!(replay.entries.len() >= 4 && replay.hard_state.commit >= 4, "{replay:?}");
+    assert!(replay.entries.len() >= 4 && replay.hard_state.commit >= LogIndex(4), "{replay:?}");
     assert_eq!(replay.entries[0].kind, EntryKind::ConfChange);
     assert!(replay.entries.iter().any(|e| e.data.windows(5).any(|w| w == b"hello")));
     assert_eq!(valid_snapshots(&disk, Path::new(DIR)).unwrap(), [start()]);
@@ -108,8 +110,11 @@ fn records_round_trip_across_segments() {
     let mut wal = create(&disk).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|i| entry(1, i, (i as usize * 37) % 400)).collect();
     for e in &entries {
-        wal.append(&HardState { term: 1, vote: 1, commit: e.index - 1 }, std::slice::from_ref(e))
-            .unwrap();
+        wal.append(
+            &HardState { term: Term(1), vote: MemberId(1), commit: e.index - 1 },
+            std::slice::from_ref(e),
+        )
+        .unwrap();
         wal.prepare_next().unwrap();
         wal.sync().unwrap();
     }
@@ -128,7 +133,10 @@ fn records_round_trip_across_segments() {
     assert_eq!((whole.entries, whole.metadata), (expected.clone(), metadata()));
     let (mut wal, replay) = open(&disk, &at(40, 1)).unwrap();
     assert_eq!(replay.entries, expected[40..]);
-    assert_eq!(replay.hard_state, HardState { term: 1, vote: 1, commit: 59 });
+    assert_eq!(
+        replay.hard_state,
+        HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(59) }
+    );
     assert!(matches!(open(&disk, &at(40, 1)), Err(WalError::Locked { .. })));
     assert!(matches!(
         Wal::read_only(&disk, Path::new(DIR), &at(40, 2)),
@@ -140,7 +148,7 @@ fn records_round_trip_across_segments() {
     ));
 
     let before = sim.list().len();
-    wal.release_to(40).unwrap();
+    wal.release_to(LogIndex(40)).unwrap();
     wal.purge(before - 2).unwrap();
     assert_eq!(sim.list().len(), before - 2);
     wal.purge(1).unwrap();
@@ -157,7 +165,11 @@ fn replay_from_snapshot_drops_overwritten_entries() {
     let mut wal = create(&disk).unwrap();
     let append = |wal: &mut Wal, term, range: std::ops::RangeInclusive<u64>| {
         let entries: Vec<Entry> = range.map(|index| entry(term, index, 9)).collect();
-        wal.append(&HardState { term, vote: 1, commit: 1 }, &entries).unwrap();
+        wal.append(
+            &HardState { term: Term(term), vote: MemberId(1), commit: LogIndex(1) },
+            &entries,
+        )
+        .unwrap();
         wal.sync().unwrap();
     };
     append(&mut wal, 1, 1..=13);
@@ -198,12 +210,16 @@ fn replay_drops_entries_appended_after_overwritten_entries() {
         let mut wal = create(&disk).unwrap();
         for (term, range) in history {
             let entries: Vec<Entry> = range.clone().map(|index| entry(*term, index, 9)).collect();
-            wal.append(&HardState { term: 8, vote: 1, commit: 5 }, &entries).unwrap();
+            wal.append(
+                &HardState { term: Term(8), vote: MemberId(1), commit: LogIndex(5) },
+                &entries,
+            )
+            .unwrap();
         }
         wal.save_snapshot(&at(5, 5)).unwrap();
         let found = |disk: &SharedDisk| -> Vec<(u64, u64)> {
             let replay = Wal::read_only(disk, Path::new(DIR), &at(5, 5)).unwrap();
-            replay.entries.iter().map(|entry| (entry.term, entry.index)).collect()
+            replay.entries.iter().map(|entry| (entry.term.0, entry.index.0)).collect()
         };
         assert_eq!(found(&disk), expected, "{history:?}");
         // Entries appended after the snapshot are replayed.
@@ -219,7 +235,11 @@ fn failed_sync_poisons_wal_and_reopen_persists_tail() {
     let mut wal = create(&disk).unwrap();
     // The entry must span several pages, because truncating the file would rewrite the last page
     // anyway.
-    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &[entry(1, 1, 9000)]).unwrap();
+    wal.append(
+        &HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(0) },
+        &[entry(1, 1, 9000)],
+    )
+    .unwrap();
     sim.inject(Fault::Sync { after: 0 });
     assert!(matches!(wal.sync(), Err(WalError::Io { .. })));
     assert!(matches!(wal.sync(), Err(WalError::Poisoned { .. })));
@@ -280,7 +300,7 @@ fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
     let mut wal = create(disk)?;
     model.created = true;
     for round in 0..14u64 {
-        let state = HardState { term: 1, vote: 1, commit: round * 2 };
+        let state = HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(round * 2) };
         let entries =
             [entry(1, round * 2 + 1, (round as usize * 97) % 900), entry(1, round * 2 + 2, 600)];
         model.appended.push(entries.to_vec());
@@ -293,7 +313,7 @@ fn run_workload(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
         model.synced = model.appended.len();
         if round == 6 {
             wal.save_snapshot(&at(8, 1))?;
-            wal.release_to(8)?;
+            wal.release_to(LogIndex(8))?;
         }
         if round == 8 {
             wal.prepare_next()?;
@@ -341,7 +361,8 @@ fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash,
     assert_eq!(replay.entries, all[..replay.entries.len()], "{crash:?} after {n}");
     assert_eq!(replay.metadata, metadata());
     let next = entry(2, replay.entries.len() as u64 + 1, 300);
-    wal.append(&HardState { term: 2, ..replay.hard_state }, std::slice::from_ref(&next)).unwrap();
+    wal.append(&HardState { term: Term(2), ..replay.hard_state }, std::slice::from_ref(&next))
+        .unwrap();
     wal.sync().unwrap();
     sim.reboot(Crash::Lose);
     let after = Wal::read_only(disk, Path::new(DIR), &start()).unwrap();
@@ -401,24 +422,28 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     let snaps = Snapshotter::new(disk.clone(), dir);
     let make = |index| Snapshot {
         data: Bytes::from(vec![7; 100]),
-        metadata: SnapshotMetadata { conf_state: at(1, 1).conf_state.unwrap(), index, term: 2 },
+        metadata: SnapshotMetadata {
+            conf_state: at(1, 1).conf_state.unwrap(),
+            index,
+            term: Term(2),
+        },
     };
     for index in [5, 6, 7] {
-        snaps.save(&make(index)).unwrap();
+        snaps.save(&make(LogIndex(index))).unwrap();
     }
     sim.reboot(Crash::Lose);
     assert_eq!(snaps.list().unwrap()[0], "0000000000000002-0000000000000007.snap");
     let recorded = [at(5, 2), at(6, 2)];
-    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(6)));
+    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(6))));
     sim.corrupt(&dir.join("0000000000000002-0000000000000006.snap"), 20, 1);
-    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(5)));
+    assert_eq!(snaps.newest_available(&recorded).unwrap(), Some(make(LogIndex(5))));
     assert!(
         sim.list().iter().any(|p| p.ends_with("0000000000000002-0000000000000006.snap.broken"))
     );
     disk.open(&dir.join("tmp123"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
-    snaps.remove_orphans(Some(6)).unwrap();
+    snaps.remove_orphans(Some(LogIndex(6))).unwrap();
     assert!(
         sim.list().iter().any(|p| p.ends_with("0000000000000006.snap.db")),
         "the database snapshot to be installed must be kept"
@@ -430,13 +455,13 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
     for name in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
         disk.open(&dir.join(name), disk::OpenOptions::create()).unwrap();
     }
-    snaps.purge(1, 8, 5).unwrap();
+    snaps.purge(1, LogIndex(8), LogIndex(5)).unwrap();
     assert_eq!(
         snaps.list().unwrap().len(),
         2,
         "snapshot 5 must be kept because it is the newest in the WAL"
     );
-    snaps.purge(1, 8, 7).unwrap();
+    snaps.purge(1, LogIndex(8), LogIndex(7)).unwrap();
     assert_eq!(snaps.list().unwrap(), ["0000000000000002-0000000000000007.snap"]);
     assert!(
         sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")),
@@ -449,8 +474,11 @@ fn snap_files_round_trip_and_corrupted_ones_are_renamed() {
 /// as a single-voter cluster does.
 fn append_one_by_one(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
     for index in entries {
-        wal.append(&HardState { term: 1, vote: 1, commit: index - 1 }, &[entry(1, index, 40)])
-            .unwrap();
+        wal.append(
+            &HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(index - 1) },
+            &[entry(1, index, 40)],
+        )
+        .unwrap();
         wal.sync().unwrap();
     }
 }
@@ -480,10 +508,10 @@ fn later_commits_distinguish_corrupted_length_from_torn_write() {
                 .unwrap()
                 .expect("a length past the end of the file must be reported as a torn record");
             assert_eq!(torn.offset, at as u64);
-            let last = replay.entries.last().map_or(0, |e| e.index);
+            let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
             // Corruption in the last two entries is undetectable, because no verifiable record with
             // a higher commit index follows them.
-            assert!(torn.commit > last || last >= 10, "at {at}: {torn:?}, last {last}");
+            assert!(torn.commit > last || last >= LogIndex(10), "at {at}: {torn:?}, last {last}");
             detected += usize::from(torn.commit > last);
             // The read-only `Wal::inspect` must report the same replay and torn record as
             // `Recovery`.
@@ -507,14 +535,15 @@ fn torn_write_is_not_followed_by_a_higher_commit_index() {
         // Write one large batch without a final sync, so that the crash below keeps only some of
         // its sectors.
         let batch: Vec<_> = (6..=40).map(|index| entry(1, index, 700)).collect();
-        wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &batch).unwrap();
+        wal.append(&HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(5) }, &batch)
+            .unwrap();
         wal.flush().unwrap();
         drop(wal);
         sim.reboot(Crash::Random);
         let Ok((recovery, replay)) = Recovery::open(disk.clone(), Path::new(DIR), &start()) else {
             continue;
         };
-        let last = replay.entries.last().map_or(0, |e| e.index);
+        let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
         if let Some(torn) = recovery.torn_record().unwrap() {
             assert!(torn.commit <= last, "seed {seed}: {torn:?}, last {last}");
         }
@@ -602,7 +631,7 @@ fn appends_within_capacity_succeed_on_full_disk() {
         let mut index = 0;
         while wal.append_capacity(0) >= (size + wal::RECORD_OVERHEAD_BYTES) as u64 {
             index += 1;
-            let state = HardState { term: 1, vote: 1, commit: index - 1 };
+            let state = HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(index - 1) };
             wal.append(&state, &[entry(1, index, size)]).unwrap();
             wal.sync().unwrap();
         }
@@ -674,7 +703,13 @@ fn zeroing_ahead_ignores_disk_full_but_not_io_errors() {
 #[test]
 fn counters_that_would_overflow_are_reported_as_corruption() {
     let cases: [fn(&mut Wal, &SharedDisk); 3] = [
-        |wal, _| wal.append(&HardState { term: u64::MAX, vote: 0, commit: 1 }, &[]).unwrap(),
+        |wal, _| {
+            wal.append(
+                &HardState { term: Term::MAX, vote: MemberId::NONE, commit: LogIndex(1) },
+                &[],
+            )
+            .unwrap()
+        },
         |wal, _| wal.save_snapshot(&at(u64::MAX, 1)).unwrap(),
         |_, disk| {
             let path = |seq: u64| Path::new(DIR).join(format!("{seq:016x}-{:016x}.wal", 0));
@@ -695,15 +730,15 @@ fn counters_that_would_overflow_are_reported_as_corruption() {
 
 #[test]
 fn append_that_breaks_an_invariant_panics_before_writing() {
-    let state = HardState { term: 2, vote: 1, commit: 1 };
+    let state = HardState { term: Term(2), vote: MemberId(1), commit: LogIndex(1) };
     for (next, entries, expected) in [
         (state, vec![entry(2, 0, 1)], "does not continue"),
         (state, vec![entry(2, 3, 1)], "does not continue"),
         (state, vec![entry(2, 2, 1), entry(2, 4, 1)], "not contiguous"),
         (state, vec![entry(2, 2, 1), entry(1, 3, 1)], "term decreases"),
-        (HardState { term: 1, ..state }, vec![entry(1, 2, 1)], "term regresses"),
-        (HardState { commit: 0, ..state }, vec![], "commit index regresses"),
-        (HardState { vote: 2, ..state }, vec![], "vote changes"),
+        (HardState { term: Term(1), ..state }, vec![entry(1, 2, 1)], "term regresses"),
+        (HardState { commit: LogIndex(0), ..state }, vec![], "commit index regresses"),
+        (HardState { vote: MemberId(2), ..state }, vec![], "vote changes"),
     ] {
         let (_sim, disk) = sim(1);
         let mut wal = create(&disk).unwrap();

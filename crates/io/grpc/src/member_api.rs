@@ -2,6 +2,7 @@
 //! implements it, and tests use fakes.
 
 use crate::spans::Span;
+use api::Identity;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -116,5 +117,5 @@ pub trait MemberApi: Send + Sync + 'static {
     /// Returns the current values of the member's gauges for the metrics endpoint.
     fn stats(&self) -> MemberStats;
     /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
-    fn identity(&self) -> (u64, u64);
+    fn identity(&self) -> Identity;
 }

@@ -287,6 +287,7 @@ pub(crate) fn malformed(e: &DecodeError) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::{ClusterId, MemberId, Revision, Term};
     use tokio_stream::StreamExt as _;
     use tonic::Code;
 
@@ -317,10 +318,10 @@ mod tests {
         use api::pb::mvccpb::KeyValue;
         use store::watch::{Config, Effect, Hub, Input, StreamId};
         let config = Config {
-            member_id: u64::MAX,
-            cluster_id: u64::MAX,
-            revision: 1,
-            term: 3,
+            member_id: MemberId(u64::MAX),
+            cluster_id: ClusterId(u64::MAX),
+            revision: Revision(1),
+            term: Term(3),
             max_request_bytes: 1 << 20,
             progress_interval_ms: 1000,
             outbox_max: 128,
@@ -347,11 +348,11 @@ mod tests {
             ..Default::default()
         });
         let change = store::Change {
-            revision: 2,
+            revision: Revision(2),
             events: [store::Event::Put { kv, prev: store::Prev::None }].into(),
         };
         hub.handle(
-            Input::Published { revision: 2, term: u64::MAX, changes: vec![change] },
+            Input::Published { revision: Revision(2), term: Term::MAX, changes: vec![change] },
             &mut out,
         );
         match out.pop() {

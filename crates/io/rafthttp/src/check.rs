@@ -4,6 +4,7 @@
 //! The order of the checks and the error messages match Go etcd, because Go members compare the
 //! messages.
 
+use api::MemberId;
 use api::version::{MIN_CLUSTER, SERVER, Version};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -75,7 +76,7 @@ fn builtin_version(text: &str) -> Version {
 }
 
 /// Formats a member or cluster ID in hex, as used in URLs and headers.
-pub(crate) fn hex(id: u64) -> String {
+pub(crate) fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 

@@ -12,6 +12,7 @@ use crate::local::{HashKv, LeaseInfo, MemberInfo};
 use crate::url::Url;
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
+use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
@@ -175,7 +176,10 @@ fn with_header(
 ///
 /// # Errors
 /// Fails if the request fails, or if the response is invalid or lists no members.
-pub async fn members(client: &PeerClient, url: &Url) -> Result<(u64, Vec<MemberInfo>), PeerError> {
+pub async fn members(
+    client: &PeerClient,
+    url: &Url,
+) -> Result<(ClusterId, Vec<MemberInfo>), PeerError> {
     let response = client
         .send(url, request(Method::GET, "/members", OutgoingBody::empty())?, MEMBERS_MAX)
         .await?;
@@ -184,7 +188,7 @@ pub async fn members(client: &PeerClient, url: &Url) -> Result<(u64, Vec<MemberI
     let cluster =
         response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
     match (cluster, members.is_empty()) {
-        (Some(cluster), false) => Ok((cluster, members)),
+        (Some(cluster), false) => Ok((ClusterId(cluster), members)),
         (None, _) => Err(response.unexpected("missing or invalid cluster ID in response")),
         (_, true) => {
             Err("failed to get raft cluster member(s) from the given URLs".to_owned().into())
@@ -235,7 +239,7 @@ pub async fn downgrade_enabled(client: &PeerClient, url: &Url) -> Result<bool, P
 pub async fn promote(
     client: &PeerClient,
     url: &Url,
-    id: u64,
+    id: MemberId,
     token: Option<&str>,
 ) -> Result<Vec<MemberInfo>, PeerError> {
     use api::Error as E;
@@ -271,8 +275,8 @@ pub async fn promote(
 pub async fn hash_kv(
     client: &PeerClient,
     url: &Url,
-    cluster: u64,
-    revision: i64,
+    cluster: ClusterId,
+    revision: Revision,
 ) -> Result<HashKv, PeerError> {
     use api::Error as E;
     let body = endpoints::hash_kv_request(revision);
@@ -301,12 +305,12 @@ pub async fn hash_kv(
 /// # Errors
 /// Returns `Rejected` if the lease does not exist. Returns `Failed` for any other error, including
 /// a leader that is behind on applying entries.
-pub async fn renew_lease(client: &PeerClient, url: &Url, id: i64) -> Result<i64, PeerError> {
-    let body = pb::LeaseKeepAliveRequest { id }.encode_to_vec();
+pub async fn renew_lease(client: &PeerClient, url: &Url, id: LeaseId) -> Result<i64, PeerError> {
+    let body = pb::LeaseKeepAliveRequest { id: id.0 }.encode_to_vec();
     let response = lease(client, url, "/leases", body).await?;
     let response =
         pb::LeaseKeepAliveResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
-    match response.id == id {
+    match LeaseId(response.id) == id {
         true => Ok(response.ttl),
         false => Err("lease: renew id mismatch".to_owned().into()),
     }
@@ -319,17 +323,17 @@ pub async fn renew_lease(client: &PeerClient, url: &Url, id: i64) -> Result<i64,
 pub async fn lease_time_to_live(
     client: &PeerClient,
     url: &Url,
-    id: i64,
+    id: LeaseId,
     keys: bool,
 ) -> Result<LeaseInfo, PeerError> {
-    let ttl_request = pb::LeaseTimeToLiveRequest { id, keys };
+    let ttl_request = pb::LeaseTimeToLiveRequest { id: id.0, keys };
     let body = leasepb::LeaseInternalRequest { lease_time_to_live_request: Some(ttl_request) }
         .encode_to_vec();
     let response = lease(client, url, "/leases/internal", body).await?;
     let response =
         leasepb::LeaseInternalResponse::decode(response).map_err(|e| format!("lease: {e}"))?;
     match response.lease_time_to_live_response {
-        Some(lease) if lease.id == id => {
+        Some(lease) if LeaseId(lease.id) == id => {
             Ok(LeaseInfo { ttl: lease.ttl, granted_ttl: lease.granted_ttl, keys: lease.keys })
         }
         _ => Err("lease: TTL id mismatch".to_owned().into()),

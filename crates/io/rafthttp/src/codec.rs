@@ -22,6 +22,7 @@
 //! * A 0x01 frame is neither written nor accepted before a 0x02 frame has set the term.
 
 use api::raft::{Entry, Malformed, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use std::fmt;
@@ -215,7 +216,7 @@ impl MessageDecoder {
 }
 
 fn frame(message: Message) -> Frame {
-    let is_unaddressed = message.from == 0 && message.to == 0;
+    let is_unaddressed = message.from == MemberId::NONE && message.to == MemberId::NONE;
     match is_unaddressed && message.kind == MessageType::MsgHeartbeat {
         true => Frame::LinkHeartbeat,
         false => Frame::Message(message),
@@ -238,10 +239,10 @@ enum Next {
 #[derive(Debug)]
 pub struct AppDecoder {
     input: Input,
-    local: u64,
-    remote: u64,
-    term: u64,
-    index: u64,
+    local: MemberId,
+    remote: MemberId,
+    term: Term,
+    index: LogIndex,
     next: Next,
     /// Number of raft entries still to be read in the current msgappv2 entries frame.
     left: u64,
@@ -254,13 +255,13 @@ pub struct AppDecoder {
 impl AppDecoder {
     /// Creates a decoder for messages from `remote` to `local`. The member IDs are needed because
     /// msgappv2 entries frames omit them.
-    pub fn new(local: u64, remote: u64) -> AppDecoder {
+    pub fn new(local: MemberId, remote: MemberId) -> AppDecoder {
         AppDecoder {
             input: Input::default(),
             local,
             remote,
-            term: 0,
-            index: 0,
+            term: Term(0),
+            index: LogIndex(0),
             next: Next::Type,
             left: 0,
             entries: Vec::new(),
@@ -305,9 +306,10 @@ impl AppDecoder {
             Next::Entry(len) => {
                 self.input.read_exact(len).map(|bytes| self.entry(bytes)).transpose()?
             }
-            Next::Commit => {
-                self.input.read_u64().map(|commit| Step::Done(Frame::Message(self.app(commit))))
-            }
+            Next::Commit => self
+                .input
+                .read_u64()
+                .map(|commit| Step::Done(Frame::Message(self.app(LogIndex(commit))))),
             Next::MessageLength => {
                 self.input.read_len(MESSAGE_MAX)?.map(|len| Step::Continue(Next::Message(len)))
             }
@@ -323,7 +325,7 @@ impl AppDecoder {
             LINK_HEARTBEAT => Ok(Step::Done(Frame::LinkHeartbeat)),
             // An entries frame inherits the term of the last full message. Without one its term
             // would be 0, which raft treats as a local message.
-            ENTRIES if self.term == 0 => Err(CodecError::MissingBase),
+            ENTRIES if self.term == Term(0) => Err(CodecError::MissingBase),
             ENTRIES => Ok(Step::Continue(Next::Count)),
             MESSAGE => Ok(Step::Continue(Next::MessageLength)),
             other => Err(CodecError::UnknownType(other)),
@@ -351,7 +353,7 @@ impl AppDecoder {
 
     /// Builds the MsgApp of a msgappv2 entries frame. The term and index, which the frame omits,
     /// continue from the previous message.
-    fn app(&mut self, commit: u64) -> Message {
+    fn app(&mut self, commit: LogIndex) -> Message {
         let entries = std::mem::take(&mut self.entries);
         let index = self.index;
         self.index = index.saturating_add(entries.len() as u64);
@@ -384,7 +386,7 @@ enum Step {
 }
 
 /// Returns the term and index from which a msgappv2 entries frame after `message` continues.
-fn base(message: &Message) -> (u64, u64) {
+fn base(message: &Message) -> (Term, LogIndex) {
     (message.term, message.entries.last().map_or(message.index, |e| e.index))
 }
 
@@ -407,8 +409,8 @@ pub fn put_message_heartbeat(buffer: &mut BytesMut) {
 /// Encodes the msgappv2 stream of one connection.
 #[derive(Debug, Default)]
 pub struct AppEncoder {
-    term: u64,
-    index: u64,
+    term: Term,
+    index: LogIndex,
 }
 
 impl AppEncoder {
@@ -434,13 +436,13 @@ impl AppEncoder {
     /// because the decoder derives it from that count.
     fn is_continuation(&self, m: &Message) -> bool {
         let count = m.entries.len() as u64;
-        self.term != 0
+        self.term != Term(0)
             && m.kind == MessageType::MsgApp
             && m.index == self.index
             && m.log_term == self.term
             && m.term == self.term
             && count <= ENTRIES_MAX
-            && m.entries.last().is_none_or(|e| e.index.checked_sub(m.index) == Some(count))
+            && m.entries.last().is_none_or(|e| e.index.offset_from(m.index) == Some(count))
     }
 
     fn put_entries(&mut self, buffer: &mut BytesMut, message: &Message) {
@@ -453,7 +455,7 @@ impl AppEncoder {
             buffer.put_u64(len as u64);
             entry.encode(buffer).expect("encoding into a BytesMut cannot run out of space");
         }
-        buffer.put_u64(message.commit);
+        buffer.put_u64(message.commit.0);
         self.index += message.entries.len() as u64;
     }
 }

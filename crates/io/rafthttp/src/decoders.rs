@@ -2,6 +2,7 @@
 
 use crate::endpoints;
 use crate::{HashKv, MemberInfo, probe};
+use api::Revision;
 
 /// Parses a `GET /members` response, and returns the result with its re-encoded form.
 pub fn members(body: &[u8]) -> Option<(Vec<MemberInfo>, String)> {
@@ -15,7 +16,7 @@ pub fn hash_kv(body: &[u8]) -> Option<(HashKv, String)> {
 }
 
 /// Parses a `GET /members/hashkv` request, and returns the revision with the re-encoded request.
-pub fn hash_kv_request(body: &[u8]) -> Option<(i64, String)> {
+pub fn hash_kv_request(body: &[u8]) -> Option<(Revision, String)> {
     endpoints::parse_hash_kv_request(body)
         .map(|revision| (revision, endpoints::hash_kv_request(revision)))
 }

@@ -9,6 +9,7 @@ use crate::serve::{
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
 use api::wire;
+use api::{LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method, Request, StatusCode};
@@ -80,7 +81,7 @@ impl RequestHandler {
         };
         let token =
             request.headers().get(AUTHORIZATION).and_then(|v| v.to_str().ok()).map(str::to_owned);
-        let result = self.shared.local.promote(id, token).await;
+        let result = self.shared.local.promote(MemberId(id), token).await;
         self.with_cluster_id(promote_response(result))
     }
 
@@ -132,7 +133,7 @@ impl RequestHandler {
             Ok(id) => id,
             Err(rejection) => return Ok(rejection),
         };
-        let renewed = with_apply_timeout(self.shared.local.renew_lease(id)).await;
+        let renewed = with_apply_timeout(self.shared.local.renew_lease(LeaseId(id))).await;
         Ok(lease_response(
             renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec()),
         ))
@@ -149,9 +150,11 @@ impl RequestHandler {
             Ok(lookup) => lookup.unwrap_or_default(),
             Err(rejection) => return Ok(rejection),
         };
-        let found =
-            with_apply_timeout(self.shared.local.lease_time_to_live(lookup.id, lookup.keys)).await;
-        Ok(lease_response(found.map(|lease| lease_info(lookup.id, lease))))
+        let found = with_apply_timeout(
+            self.shared.local.lease_time_to_live(LeaseId(lookup.id), lookup.keys),
+        )
+        .await;
+        Ok(lease_response(found.map(|lease| lease_info(LeaseId(lookup.id), lease))))
     }
 
     async fn lease_request<T>(
@@ -203,10 +206,10 @@ async fn with_apply_timeout<T>(
     }
 }
 
-fn lease_info(id: i64, lease: LeaseInfo) -> Vec<u8> {
+fn lease_info(id: LeaseId, lease: LeaseInfo) -> Vec<u8> {
     let response = pb::LeaseTimeToLiveResponse {
         header: Some(pb::ResponseHeader::default()),
-        id,
+        id: id.0,
         ttl: lease.ttl,
         granted_ttl: lease.granted_ttl,
         keys: lease.keys,
@@ -271,7 +274,7 @@ pub(crate) fn parse_members(body: &[u8]) -> Option<Vec<MemberInfo>> {
 fn parse_member(json: &Value) -> Option<MemberInfo> {
     let member = json.as_object()?;
     Some(MemberInfo {
-        id: member.get("id").map_or(Some(0), Value::as_u64)?,
+        id: MemberId(member.get("id").map_or(Some(0), Value::as_u64)?),
         peer_urls: parse_strings(member.get("peerURLs"))?,
         is_learner: member.get("isLearner").map_or(Some(false), Value::as_bool)?,
         name: member.get("name").map_or(Some(""), Value::as_str)?.to_owned(),
@@ -289,13 +292,13 @@ fn parse_strings(json: Option<&Value>) -> Option<Vec<String>> {
 }
 
 /// Encodes a HashKV request as JSON. As in Go, a zero revision is omitted.
-pub(crate) fn hash_kv_request(revision: i64) -> String {
-    if revision == 0 { "{}".to_owned() } else { format!(r#"{{"revision":{revision}}}"#) }
+pub(crate) fn hash_kv_request(revision: Revision) -> String {
+    if revision == Revision(0) { "{}".to_owned() } else { format!(r#"{{"revision":{revision}}}"#) }
 }
 
-pub(crate) fn parse_hash_kv_request(body: &[u8]) -> Option<i64> {
+pub(crate) fn parse_hash_kv_request(body: &[u8]) -> Option<Revision> {
     let json: Value = serde_json::from_slice(body).ok()?;
-    integer(json.as_object()?.get("revision"))
+    integer(json.as_object()?.get("revision")).map(Revision)
 }
 
 fn integer(json: Option<&Value>) -> Option<i64> {
@@ -305,8 +308,8 @@ fn integer(json: Option<&Value>) -> Option<i64> {
 pub(crate) fn hash_kv_json(hash: &HashKv) -> String {
     let fields = [
         ("hash", i64::from(hash.hash)),
-        ("compact_revision", hash.compact_revision),
-        ("hash_revision", hash.hash_revision),
+        ("compact_revision", hash.compact_revision.0),
+        ("hash_revision", hash.hash_revision.0),
     ];
     let rest: String = fields
         .iter()
@@ -320,10 +323,12 @@ pub(crate) fn parse_hash_kv(body: &[u8]) -> Option<HashKv> {
     let json: Value = serde_json::from_slice(body).ok()?;
     let fields = json.as_object()?;
     Some(HashKv {
-        revision: integer(fields.get("header").and_then(|header| header.get("revision")))?,
+        revision: Revision(integer(
+            fields.get("header").and_then(|header| header.get("revision")),
+        )?),
         hash: u32::try_from(integer(fields.get("hash"))?).ok()?,
-        compact_revision: integer(fields.get("compact_revision"))?,
-        hash_revision: integer(fields.get("hash_revision"))?,
+        compact_revision: Revision(integer(fields.get("compact_revision"))?),
+        hash_revision: Revision(integer(fields.get("hash_revision"))?),
     })
 }
 
@@ -335,14 +340,14 @@ mod tests {
     fn member_list_json_matches_go() {
         let members = [
             MemberInfo {
-                id: u64::MAX,
+                id: MemberId(u64::MAX),
                 peer_urls: vec!["http://a:1".into(), "http://b:1".into()],
                 name: "m<1>".into(),
                 client_urls: vec!["http://c:1".into()],
                 is_learner: false,
             },
             MemberInfo {
-                id: 2,
+                id: MemberId(2),
                 peer_urls: vec!["http://d:1".into()],
                 is_learner: true,
                 ..MemberInfo::default()
@@ -360,7 +365,10 @@ mod tests {
         assert_eq!(parse_members(text.as_bytes()), Some(members.to_vec()));
         assert_eq!(parse_members(b"null"), Some(vec![]));
         let nulls = br#"[{"id":1,"peerURLs":null}]"#;
-        assert_eq!(parse_members(nulls), Some(vec![MemberInfo { id: 1, ..MemberInfo::default() }]));
+        assert_eq!(
+            parse_members(nulls),
+            Some(vec![MemberInfo { id: MemberId(1), ..MemberInfo::default() }])
+        );
         for bad in
             ["", "{}", "[1]", r#"[{"id":"1"}]"#, r#"[{"id":-1}]"#, r#"[{"id":1,"peerURLs":"x"}]"#]
         {
@@ -370,16 +378,20 @@ mod tests {
 
     #[test]
     fn hash_kv_json_matches_go() {
-        let hash =
-            HashKv { revision: 9, hash: 3_868_138_104, compact_revision: -1, hash_revision: 9 };
+        let hash = HashKv {
+            revision: Revision(9),
+            hash: 3_868_138_104,
+            compact_revision: Revision(-1),
+            hash_revision: Revision(9),
+        };
         let text = r#"{"header":{"revision":9},"hash":3868138104,"compact_revision":-1,"hash_revision":9}"#;
         assert_eq!(hash_kv_json(&hash), text);
         assert_eq!(parse_hash_kv(text.as_bytes()), Some(hash));
         assert_eq!(hash_kv_json(&HashKv::default()), r#"{"header":{}}"#);
         assert_eq!(parse_hash_kv(br#"{"header":{}}"#), Some(HashKv::default()));
         assert_eq!(parse_hash_kv(b"{\"hash\":4294967296}"), None);
-        assert_eq!(parse_hash_kv_request(b"{\"revision\":9}"), Some(9));
-        assert_eq!(parse_hash_kv_request(b"{}"), Some(0));
+        assert_eq!(parse_hash_kv_request(b"{\"revision\":9}"), Some(Revision(9)));
+        assert_eq!(parse_hash_kv_request(b"{}"), Some(Revision(0)));
         assert_eq!(parse_hash_kv_request(b""), None);
         assert_eq!(parse_hash_kv_request(b"{\"revision\":\"9\"}"), None);
     }

@@ -76,8 +76,8 @@ pub use client::{
 };
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
 pub use local::{
-    DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, Identity, LeaseInfo,
-    LocalMember, MemberInfo, ReplyReceiver,
+    DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
+    MemberInfo, PeerIdentity, ReplyReceiver,
 };
 pub use secure::{PeerConnector, TlsAcceptor};
 pub use transport::{Config, Timeouts, Transport};

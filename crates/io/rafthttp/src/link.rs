@@ -4,6 +4,7 @@ use crate::check::{CLUSTER_ID_MISMATCH, hex};
 use crate::meters::Meter;
 use crate::transport::Shared;
 use crate::url::{Url, UrlPicker};
+use api::MemberId;
 use api::raft::MessageType;
 use parking_lot::Mutex;
 use std::fmt;
@@ -14,7 +15,7 @@ use std::time::Instant;
 /// The state of a peer, or of a remote, which is a sender that the local member list does not
 /// contain yet.
 pub(crate) struct Link {
-    pub id: u64,
+    pub id: MemberId,
     pub shared: Arc<Shared>,
     pub picker: UrlPicker,
     pub meter: Arc<Meter>,
@@ -28,7 +29,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub fn new(shared: Arc<Shared>, id: u64, urls: Vec<Url>) -> Arc<Link> {
+    pub fn new(shared: Arc<Shared>, id: MemberId, urls: Vec<Url>) -> Arc<Link> {
         let meter = shared.meters.for_peer(id);
         let picker = UrlPicker::new(urls);
         let (since, dropping, mismatched) =

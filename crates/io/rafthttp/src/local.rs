@@ -1,6 +1,7 @@
 //! The interface through which the peer transport accesses the local member, and its data types.
 
 use api::raft::Message;
+use api::{ClusterId, LeaseId, MemberId, Revision};
 use bytes::Bytes;
 use std::io;
 use tokio::sync::oneshot;
@@ -11,9 +12,9 @@ pub type ReplyReceiver<T> = oneshot::Receiver<T>;
 /// The IDs and URLs that identify the local member to its peers. They are fixed for the lifetime of
 /// the transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
-    pub member: u64,
-    pub cluster: u64,
+pub struct PeerIdentity {
+    pub member: MemberId,
+    pub cluster: ClusterId,
     /// The advertised peer URLs. Peers that do not know this member yet send their replies there.
     pub urls: Vec<String>,
 }
@@ -21,7 +22,7 @@ pub struct Identity {
 /// An entry of the `/members` response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberInfo {
-    pub id: u64,
+    pub id: MemberId,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
     /// The member's name, which is empty until the member has started.
@@ -33,11 +34,11 @@ pub struct MemberInfo {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HashKv {
     /// The member's current revision.
-    pub revision: i64,
+    pub revision: Revision,
     pub hash: u32,
     /// Revision of the last compaction, or -1 if there has been none.
-    pub compact_revision: i64,
-    pub hash_revision: i64,
+    pub compact_revision: Revision,
+    pub hash_revision: Revision,
 }
 
 /// The state of a lease according to the primary lessor, which runs on the leader.
@@ -71,7 +72,7 @@ pub enum ForwardedLeaseError {
 /// [`DbSnapshotSink`], which is used on a blocking thread.
 pub trait LocalMember: Send + Sync + 'static {
     /// Returns the member's identity. Called once at startup.
-    fn identity(&self) -> Identity;
+    fn identity(&self) -> PeerIdentity;
 
     /// Delivers a message received on a stream. Returns `false` if it was dropped because the queue
     /// is full, in which case raft retransmits.
@@ -82,17 +83,17 @@ pub trait LocalMember: Send + Sync + 'static {
     fn process(&self, message: Message) -> ReplyReceiver<Result<(), String>>;
 
     /// Reports that a message to member `id` could not be delivered.
-    fn report_unreachable(&self, id: u64);
+    fn report_unreachable(&self, id: MemberId);
 
     /// Reports whether a raft snapshot was delivered to member `id`.
-    fn report_snapshot(&self, id: u64, arrived: bool);
+    fn report_snapshot(&self, id: MemberId, arrived: bool);
 
     /// Returns whether member `id` has been removed from the cluster. This is called for every
     /// message, so it must be fast.
     ///
     /// It must never return `true` for an ID that is merely unknown, because the resulting response
     /// makes that member shut down.
-    fn is_removed(&self, id: u64) -> bool;
+    fn is_removed(&self, id: MemberId) -> bool;
 
     /// Called once when a peer reports that this member was permanently removed from the cluster.
     /// The member must stop.
@@ -108,22 +109,22 @@ pub trait LocalMember: Send + Sync + 'static {
     /// token for the permission check.
     fn promote(
         &self,
-        id: u64,
+        id: MemberId,
         token: Option<String>,
     ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
 
     /// Computes the KV hash at `revision`, where 0 means the current revision.
-    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>>;
+    fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>>;
 
     /// Waits until the committed entries are applied, then renews a lease and returns its TTL in
     /// seconds.
-    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
+    fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
 
     /// Waits until the committed entries are applied, then returns a lease's TTL and optionally its
     /// keys.
     fn lease_time_to_live(
         &self,
-        id: i64,
+        id: LeaseId,
         keys: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
 

@@ -1,6 +1,7 @@
 //! Per-peer counters of the transport, which the `metrics` crate exports under Go etcd's names.
 //! Counters are kept after their peer is removed, as Prometheus expects.
 
+use api::MemberId;
 use metrics::{Histogram, PeerMetrics};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -77,9 +78,9 @@ impl Default for Meter {
 }
 
 impl Meter {
-    fn read(&self, id: u64) -> PeerMetrics {
+    fn read(&self, id: MemberId) -> PeerMetrics {
         PeerMetrics {
-            id,
+            id: id.0,
             known: false,
             active: self.active.read(),
             disconnected: self.disconnected.read(),
@@ -102,12 +103,13 @@ impl Meter {
 
 /// The transport counters of all peers, by member ID.
 #[derive(Debug, Default)]
-pub(crate) struct Meters(Mutex<BTreeMap<u64, Arc<Meter>>>);
+pub(crate) struct Meters(Mutex<BTreeMap<MemberId, Arc<Meter>>>);
 
 impl Meters {
-    pub fn for_peer(&self, id: u64) -> Arc<Meter> {
+    pub fn for_peer(&self, id: MemberId) -> Arc<Meter> {
         let mut meters = self.0.lock();
-        let id = if meters.len() < METERS_MAX || meters.contains_key(&id) { id } else { 0 };
+        let id =
+            if meters.len() < METERS_MAX || meters.contains_key(&id) { id } else { MemberId::NONE };
         meters.entry(id).or_default().clone()
     }
 
@@ -124,7 +126,7 @@ mod tests {
     fn number_of_tracked_peer_ids_is_bounded() {
         let meters = Meters::default();
         for id in 1..3000 {
-            meters.for_peer(id).received_bytes.inc();
+            meters.for_peer(MemberId(id)).received_bytes.inc();
         }
         let read = meters.read();
         assert_eq!(read.len(), METERS_MAX + 1);

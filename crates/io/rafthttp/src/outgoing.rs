@@ -2,6 +2,7 @@
 //! etcdserver).
 
 use api::raft::{EntryKind, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 
 /// Returns the messages of a batch that should be sent, in order. Drops local messages, messages
 /// without a recipient, and acknowledgments that a later one to the same member in the same term
@@ -10,7 +11,7 @@ use api::raft::{EntryKind, Message, MessageType};
 /// Go etcd keeps only the last MsgAppResp of a batch. This function also keeps rejections, because
 /// an acknowledgment does not supersede them.
 pub(crate) fn select(messages: Vec<Message>) -> Vec<Message> {
-    let mut later: Vec<(u64, u64, u64)> = Vec::new();
+    let mut later: Vec<(MemberId, Term, LogIndex)> = Vec::new();
     let mut kept: Vec<Message> = messages
         .into_iter()
         .rev()
@@ -30,13 +31,13 @@ fn is_acknowledgement(m: &Message) -> bool {
     m.kind == MessageType::MsgAppResp && !m.reject
 }
 
-fn covers(later: &[(u64, u64, u64)], m: &Message) -> bool {
+fn covers(later: &[(MemberId, Term, LogIndex)], m: &Message) -> bool {
     later.iter().any(|(to, term, index)| *to == m.to && *term == m.term && *index >= m.index)
 }
 
 /// Returns whether `m` may be sent to a peer.
 fn is_sendable(m: &Message) -> bool {
-    if m.to == 0 || is_local(m.kind) {
+    if m.to == MemberId::NONE || is_local(m.kind) {
         return false;
     }
     // A Go etcd member panics when it applies a ConfChangeV2 entry.
@@ -72,7 +73,13 @@ mod tests {
     use api::raft::Entry;
 
     fn message(kind: T, to: u64, term: u64, index: u64) -> Message {
-        Message { kind, to, term, index, ..Message::default() }
+        Message {
+            kind,
+            to: MemberId(to),
+            term: Term(term),
+            index: LogIndex(index),
+            ..Message::default()
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use crate::serve::{
     plain,
 };
 use crate::stream::{Kind, Outgoing};
+use api::MemberId;
 use api::raft::{Message, MessageType};
 use bytes::Bytes;
 use http::header::CONNECTION;
@@ -48,7 +49,7 @@ impl RequestHandler {
         let message = match self.read_message(request.into_body()).await {
             Ok(message) => message,
             Err(err) => {
-                self.shared.meters.for_peer(UNKNOWN).received_failures.inc();
+                self.shared.meters.for_peer(MemberId(UNKNOWN)).received_failures.inc();
                 return Ok(self.with_cluster_id(error(StatusCode::BAD_REQUEST, err)));
             }
         };
@@ -108,11 +109,11 @@ impl RequestHandler {
         request: Request<Incoming>,
     ) -> Result<PeerResponse, AbortConnection> {
         if request.method() != Method::POST {
-            self.shared.meters.for_peer(UNKNOWN).snapshot_receive_failures.inc();
+            self.shared.meters.for_peer(MemberId(UNKNOWN)).snapshot_receive_failures.inc();
             return Ok(not_allowed(Some("POST")));
         }
         if let Some(rejection) = self.check(request.headers())? {
-            self.shared.meters.for_peer(UNKNOWN).snapshot_receive_failures.inc();
+            self.shared.meters.for_peer(MemberId(UNKNOWN)).snapshot_receive_failures.inc();
             return Ok(self.with_cluster_id(rejection));
         }
         self.add_remote_from_request(request.headers())?;
@@ -130,7 +131,7 @@ impl RequestHandler {
                     error = err,
                     "failed to decode Raft message"
                 );
-                let unknown = self.shared.meters.for_peer(UNKNOWN);
+                let unknown = self.shared.meters.for_peer(MemberId(UNKNOWN));
                 unknown.received_failures.inc();
                 unknown.snapshot_receive_failures.inc();
                 return error(
@@ -179,7 +180,7 @@ impl RequestHandler {
         tracing::info!(
             local_member_id,
             remote_snapshot_sender_id = from,
-            incoming_snapshot_index = index,
+            incoming_snapshot_index = index.0,
             incoming_snapshot_message_size_bytes = message_bytes,
             incoming_snapshot_message_size = gocompat::format_bytes(message_bytes),
             "receiving database snapshot"
@@ -188,7 +189,7 @@ impl RequestHandler {
             tracing::warn!(
                 local_member_id,
                 remote_snapshot_sender_id = from,
-                incoming_snapshot_index = index,
+                incoming_snapshot_index = index.0,
                 error = err,
                 "failed to save incoming database snapshot"
             );
@@ -197,7 +198,7 @@ impl RequestHandler {
         tracing::info!(
             local_member_id,
             remote_snapshot_sender_id = from,
-            incoming_snapshot_index = index,
+            incoming_snapshot_index = index.0,
             incoming_snapshot_size_bytes = bytes,
             incoming_snapshot_size = gocompat::format_bytes(bytes),
             download_took = gocompat::format_duration(started.elapsed()),
@@ -291,12 +292,12 @@ impl RequestHandler {
                 "{message}"
             );
         };
-        if self.shared.local.is_removed(from) {
+        if self.shared.local.is_removed(MemberId(from)) {
             rejected("rejected stream from remote peer because it was removed");
             return Ok(error(StatusCode::GONE, "removed member"));
         }
-        let Some(peer) = self.shared.peer(from) else {
-            self.add_stream_remote(from, headers)?;
+        let Some(peer) = self.shared.peer(MemberId(from)) else {
+            self.add_stream_remote(MemberId(from), headers)?;
             rejected("failed to find remote peer in cluster");
             return Ok(error(StatusCode::NOT_FOUND, "error sender not found"));
         };
@@ -311,7 +312,11 @@ impl RequestHandler {
 
     /// Registers the sender of a stream request as a remote, so that it gets replies although it is
     /// not in the member list yet. Its ID `from` comes from the request path.
-    fn add_stream_remote(&self, from: u64, headers: &HeaderMap) -> Result<(), AbortConnection> {
+    fn add_stream_remote(
+        &self,
+        from: MemberId,
+        headers: &HeaderMap,
+    ) -> Result<(), AbortConnection> {
         let mut headers = headers.clone();
         let from = HeaderValue::from_str(&hex(from)).map_err(|_| AbortConnection)?;
         headers.insert(super::check::SERVER_FROM, from);

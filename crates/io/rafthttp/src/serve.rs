@@ -17,6 +17,7 @@ use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, c
 use crate::stream::Outgoing;
 use crate::transport::{Shared, Timeouts};
 use crate::url::Url;
+use api::MemberId;
 use bytes::{Bytes, BytesMut};
 use http::header::{ALLOW, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -287,7 +288,7 @@ impl RequestHandler {
         if let (Some(from), Some(urls)) = (from, urls) {
             let urls = urls.to_str().map_err(|_| AbortConnection)?;
             let urls = Url::parse_list(urls.split(',')).map_err(|_| AbortConnection)?;
-            self.shared.add_remote(from, urls);
+            self.shared.add_remote(MemberId(from), urls);
         }
         Ok(())
     }

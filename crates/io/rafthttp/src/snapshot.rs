@@ -19,6 +19,7 @@ use crate::local::DbSnapshotSource;
 use crate::pipeline::{PostError, check_post_response, request};
 use crate::url::Url;
 use api::raft::Message;
+use api::{LogIndex, Term};
 use bytes::{Bytes, BytesMut};
 use std::io;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to an outgoing database snapshot transfer. Dropping it aborts the transfer.
 pub(crate) struct Transfer {
-    term: u64,
+    term: Term,
     ended: Arc<AtomicBool>,
     task: AbortHandle,
 }
@@ -56,7 +57,7 @@ pub(crate) struct Transfer {
 impl Transfer {
     /// Returns whether this transfer is still running and prevents a new one in `term`. A later
     /// term is never blocked, because the peer would ignore the older transfer.
-    pub fn blocks(&self, term: u64) -> bool {
+    pub fn blocks(&self, term: Term) -> bool {
         self.term >= term && !self.ended.load(Ordering::Relaxed)
     }
 
@@ -117,8 +118,14 @@ async fn exchange(
     let begin = Instant::now();
     let url = link.picker.pick();
     let (id, bytes, size) = (hex(link.id), db.len(), gocompat::format_bytes(db.len()));
-    let snapshot_index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
-    tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sending database snapshot");
+    let snapshot_index = message.snapshot.as_ref().map_or(LogIndex(0), |s| s.metadata.index);
+    tracing::info!(
+        snapshot_index = snapshot_index.0,
+        remote_peer_id = id,
+        bytes,
+        size,
+        "sending database snapshot"
+    );
     match post(link, &url, message, db).await {
         Ok(sent) => {
             link.activate();
@@ -126,7 +133,7 @@ async fn exchange(
             link.meter.snapshot_sent.inc();
             link.meter.snapshot_send_time.observe_seconds(begin.elapsed());
             tracing::info!(
-                snapshot_index,
+                snapshot_index = snapshot_index.0,
                 remote_peer_id = id,
                 bytes,
                 size,
@@ -135,7 +142,7 @@ async fn exchange(
             Ok(())
         }
         Err(err) => {
-            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, size, error = %err, "failed to send database snapshot");
+            tracing::warn!(snapshot_index = snapshot_index.0, remote_peer_id = id, bytes, size, error = %err, "failed to send database snapshot");
             on_failure(link, &url, &err);
             Err(())
         }

@@ -15,13 +15,14 @@ use crate::check::{
 use crate::http::Dialer;
 use crate::io::{Acceptor, BoxedIo, Connector, IO_TIMEOUT};
 use crate::link::Link;
-use crate::local::{DbSnapshotSource, Identity, LocalMember};
+use crate::local::{DbSnapshotSource, LocalMember, PeerIdentity};
 use crate::meters::Meters;
 use crate::receive::DB_SNAPSHOTS_MAX;
 use crate::serve::{self, BodyBudget, Listener};
 use crate::stream::{EnqueueResult, Kind, Writer};
 use crate::url::Url;
 use crate::{outgoing, pipeline, probe, reader, snapshot};
+use api::MemberId;
 use api::raft::{Message, MessageType};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use metrics::PeerMetrics;
@@ -89,7 +90,7 @@ struct Thread {
 /// State shared by all tasks of the transport.
 pub(crate) struct Shared {
     pub local: Arc<dyn LocalMember>,
-    pub identity: Identity,
+    pub identity: PeerIdentity,
     /// The local cluster ID as a header value.
     pub cluster: HeaderValue,
     /// The headers that identify this member in outgoing requests.
@@ -108,8 +109,8 @@ pub(crate) struct Shared {
 
 #[derive(Default)]
 struct PeerTable {
-    peers: BTreeMap<u64, Arc<Peer>>,
-    remotes: BTreeMap<u64, Remote>,
+    peers: BTreeMap<MemberId, Arc<Peer>>,
+    remotes: BTreeMap<MemberId, Remote>,
     stopped: bool,
 }
 
@@ -144,7 +145,7 @@ struct Remote {
 }
 
 /// The recipient of a message that could not be queued, and whether the message was a MsgSnap.
-type DroppedMessage = (u64, bool);
+type DroppedMessage = (MemberId, bool);
 
 // Per-peer queues
 
@@ -213,7 +214,7 @@ impl Drop for Peer {
 }
 
 impl Remote {
-    fn start(shared: &Arc<Shared>, id: u64, urls: Vec<Url>) -> Remote {
+    fn start(shared: &Arc<Shared>, id: MemberId, urls: Vec<Url>) -> Remote {
         let link = Link::new(shared.clone(), id, urls);
         let (pipeline, queue) = mpsc::channel(pipeline::QUEUE);
         let tasks =
@@ -259,11 +260,11 @@ impl Shared {
         self.runtime.spawn(task).abort_handle()
     }
 
-    pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+    pub fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         self.table.read().peers.get(&id).cloned()
     }
 
-    pub fn add_remote(self: &Arc<Self>, id: u64, urls: Vec<Url>) {
+    pub fn add_remote(self: &Arc<Self>, id: MemberId, urls: Vec<Url>) {
         let known = |table: &PeerTable| {
             table.stopped
                 || table.peers.contains_key(&id)
@@ -328,7 +329,7 @@ impl Shared {
     }
 }
 
-fn identity_headers(identity: &Identity) -> io::Result<HeaderMap> {
+fn identity_headers(identity: &PeerIdentity) -> io::Result<HeaderMap> {
     let fields: [(HeaderName, String); 5] = [
         (SERVER_FROM, hex(identity.member)),
         (SERVER_VERSION, api::version::SERVER.to_owned()),
@@ -421,7 +422,7 @@ impl Transport {
     ///
     /// # Errors
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
-    pub fn add_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
+    pub fn add_peer(&self, id: MemberId, urls: &[String]) -> Result<(), String> {
         let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         let mut table = self.shared.table.write();
         if table.stopped || table.peers.contains_key(&id) {
@@ -444,7 +445,7 @@ impl Transport {
     ///
     /// # Errors
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
-    pub fn add_remote(&self, id: u64, urls: &[String]) -> Result<(), String> {
+    pub fn add_remote(&self, id: MemberId, urls: &[String]) -> Result<(), String> {
         self.shared.add_remote(id, Url::parse_list(urls.iter().map(String::as_str))?);
         Ok(())
     }
@@ -453,7 +454,7 @@ impl Transport {
     ///
     /// # Errors
     /// Fails without changing anything if `urls` is empty or contains an invalid URL.
-    pub fn update_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
+    pub fn update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), String> {
         let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         if let Some(peer) = self.shared.peer(id) {
             peer.link.picker.update(parsed);
@@ -468,7 +469,7 @@ impl Transport {
     }
 
     /// Removes a peer and stops all communication with it.
-    pub fn remove_peer(&self, id: u64) {
+    pub fn remove_peer(&self, id: MemberId) {
         let removed = self.shared.table.write().peers.remove(&id);
         let (local_member_id, removed_remote_peer_id) = (self.shared.local_id(), hex(id));
         match removed {
@@ -491,7 +492,7 @@ impl Transport {
     }
 
     /// Returns when the peer became active, or `None` if it is inactive or unknown.
-    pub fn active_since(&self, id: u64) -> Option<Instant> {
+    pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.shared.peer(id)?.link.active_since()
     }
 
@@ -500,7 +501,7 @@ impl Transport {
         let table = self.shared.table.read();
         let stats = self.shared.meters.read().into_iter();
         stats
-            .map(|peer| PeerMetrics { known: table.peers.contains_key(&peer.id), ..peer })
+            .map(|peer| PeerMetrics { known: table.peers.contains_key(&MemberId(peer.id)), ..peer })
             .collect()
     }
 

@@ -14,6 +14,7 @@ use super::shared::Shared;
 use super::stats::MetricsRecorder;
 use super::throttle::ActivityObserver;
 use super::wal_thread::WalHandle;
+use api::MemberId;
 use member::{Effects, Fatal, Input, Member, Output, Verify};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -99,7 +100,7 @@ impl Core {
             info!("verification of state and data files successful at shutdown");
         }
         drop(readers);
-        shared.status.set_leader(0);
+        shared.status.set_leader(MemberId::NONE);
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use super::throttle::Throttle;
 use crate::config::Config;
 use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, Identity, MemberId, Revision};
 use member::corruption::{
     HashComparison, PeerHash, compare_compaction, find_corrupt_member, mismatched_peers,
 };
@@ -30,8 +31,8 @@ use tracing::{error, info, warn};
 
 /// Fetches the peers' KV hashes for corruption checks.
 pub struct Checker {
-    member_id: u64,
-    cluster_id: u64,
+    member_id: MemberId,
+    cluster_id: ClusterId,
     client: PeerClient,
     runtime: Runtime,
     /// How long one peer may take to respond.
@@ -39,7 +40,7 @@ pub struct Checker {
 }
 
 /// Hashes by peer ID; `None` for a peer that did not return one.
-type PeerHashes = BTreeMap<u64, Option<PeerHash>>;
+type PeerHashes = BTreeMap<MemberId, Option<PeerHash>>;
 
 impl Checker {
     /// Creates a checker that waits up to `timeout` for each peer (etcd `ReqTimeout`).
@@ -47,7 +48,7 @@ impl Checker {
     /// # Errors
     /// The tokio runtime could not be created.
     pub fn new(
-        (member_id, cluster_id): (u64, u64),
+        Identity { member_id, cluster_id }: Identity,
         connector: Arc<dyn Connector>,
         timeout: Duration,
     ) -> Result<Checker, Fatal> {
@@ -75,7 +76,7 @@ impl Checker {
         );
         let local = hash(applied, &|_| ())?;
         let responses = self.runtime.block_on(self.fetch_all(applied, local.revision));
-        let peer_hashes: BTreeMap<u64, PeerHash> =
+        let peer_hashes: BTreeMap<MemberId, PeerHash> =
             responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
         let members = applied.members();
         for (id, peer) in peer_hashes.iter().filter(|(_, peer)| peer.hash != local.hash) {
@@ -86,17 +87,17 @@ impl Checker {
             };
             let urls = members
                 .iter()
-                .find(|member| member.id == *id)
+                .find(|member| MemberId(member.id) == *id)
                 .map(|member| member.peer_ur_ls.clone());
             warn!(
                 local_member_id,
-                local_member_revision = local.revision,
-                local_member_compact_revision = local.compact_revision,
+                local_member_revision = local.revision.0,
+                local_member_compact_revision = local.compact_revision.0,
                 local_member_hash = local.hash,
                 remote_peer_id = hex(*id),
                 remote_peer_endpoints = ?urls.unwrap_or_default(),
-                remote_peer_revision = peer.revision,
-                remote_peer_compact_revision = peer.compact_revision,
+                remote_peer_revision = peer.revision.0,
+                remote_peer_compact_revision = peer.compact_revision.0,
                 remote_peer_hash = peer.hash,
                 "found different {field} values from remote peer"
             );
@@ -143,19 +144,19 @@ impl Checker {
         Ok(())
     }
 
-    async fn fetch_all(&self, applied: &Applied, revision: i64) -> PeerHashes {
+    async fn fetch_all(&self, applied: &Applied, revision: Revision) -> PeerHashes {
         let mut responses = PeerHashes::new();
         for member in applied
             .members()
             .into_iter()
-            .filter(|m| m.id != self.member_id && !m.peer_ur_ls.is_empty())
+            .filter(|m| MemberId(m.id) != self.member_id && !m.peer_ur_ls.is_empty())
         {
-            responses.insert(member.id, self.fetch(&member.peer_ur_ls, revision).await);
+            responses.insert(MemberId(member.id), self.fetch(&member.peer_ur_ls, revision).await);
         }
         responses
     }
 
-    async fn fetch(&self, urls: &[String], revision: i64) -> Option<PeerHash> {
+    async fn fetch(&self, urls: &[String], revision: Revision) -> Option<PeerHash> {
         for url in Url::parse_list(urls.iter().map(String::as_str)).unwrap_or_default() {
             match rafthttp::hash_kv(&self.client, &url, self.cluster_id, revision).await {
                 Ok(found) => {
@@ -185,7 +186,7 @@ fn split_comparable(local: KvHash, responses: &PeerHashes) -> (Vec<String>, Vec<
     (ids(true), ids(false))
 }
 
-fn log_fetch_failure(member_id: u64, url: &Url, revision: i64, e: &PeerError) {
+fn log_fetch_failure(member_id: MemberId, url: &Url, revision: Revision, e: &PeerError) {
     let message = match e {
         PeerError::Rejected(api::Error::FutureRev) => "cannot fetch hash from slow remote peer",
         PeerError::Rejected(api::Error::Compacted) => {
@@ -194,17 +195,17 @@ fn log_fetch_failure(member_id: u64, url: &Url, revision: i64, e: &PeerError) {
         PeerError::Rejected(api::Error::ClusterIDMismatch) => "cluster ID mismatch",
         _ => "failed hash kv request",
     };
-    warn!(local_member_id = hex(member_id), requested_revision = revision, remote_peer_endpoint = %url, error = %e, "{message}");
+    warn!(local_member_id = hex(member_id), requested_revision = revision.0, remote_peer_endpoint = %url, error = %e, "{message}");
 }
 
 /// Computes the local KV hash at the current revision.
 fn hash(applied: &Applied, yield_hook: &dyn Fn(usize)) -> Result<KvHash, Fatal> {
     applied
-        .hash_kv(0, yield_hook)
+        .hash_kv(Revision(0), yield_hook)
         .map_err(|e| Fatal::Io(format!("cannot hash the member's data: {e}")))
 }
 
-fn hex(id: u64) -> String {
+fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 
@@ -215,7 +216,7 @@ struct Monitor {
     core: Inbox,
     throttle: Throttle,
     /// The latest compact revision whose hash matched on all members.
-    checked: i64,
+    checked: Revision,
 }
 
 /// Starts the corruption check thread if a periodic check is enabled.
@@ -245,7 +246,7 @@ pub fn start(
     let (shared, core) = (shared.clone(), core.clone());
     let run = move || {
         let throttle = Throttle::new(shared.activity.clone());
-        Monitor { checker, shared, core, throttle, checked: 0 }.run(data, compactions);
+        Monitor { checker, shared, core, throttle, checked: Revision(0) }.run(data, compactions);
     };
     // The thread is detached and runs until the process exits.
     background("corruption".into(), run)
@@ -294,18 +295,18 @@ impl Monitor {
         self.read_barrier()?;
         let applied = self.shared.applied.load_full();
         let after = (self.hash(&applied)?, applied.revision());
-        let peer_hashes: BTreeMap<u64, PeerHash> =
+        let peer_hashes: BTreeMap<MemberId, PeerHash> =
             responses.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
         if let Some((id, reason)) =
             find_corrupt_member(self.checker.member_id, before, after, &peer_hashes)
         {
             let peer = peer_hashes.get(&id);
             warn!(
-                leader_revision = after.1,
-                leader_compact_revision = before.compact_revision,
+                leader_revision = after.1.0,
+                leader_compact_revision = before.compact_revision.0,
                 leader_hash = before.hash,
-                follower_revision = peer.map(|peer| peer.revision),
-                follower_compact_revision = peer.map(|peer| peer.compact_revision),
+                follower_revision = peer.map(|peer| peer.revision.0),
+                follower_compact_revision = peer.map(|peer| peer.compact_revision.0),
                 follower_hash = peer.map(|peer| peer.hash),
                 follower_peer_id = peer.map(|_| hex(id)),
                 "{reason}"
@@ -314,7 +315,7 @@ impl Monitor {
             // it. Go etcd always names the follower. Here, if a quorum agrees on a hash, name the
             // members outside that quorum, which may include the leader.
             match compare_compaction(self.checker.member_id, before, &responses) {
-                HashComparison::Corrupt(minority) if minority != [0] => {
+                HashComparison::Corrupt(minority) if minority != [MemberId::NONE] => {
                     minority.into_iter().for_each(|id| self.alarm(id))
                 }
                 _ => self.alarm(id),
@@ -376,16 +377,16 @@ impl Monitor {
                 HashComparison::Unknown => warn!(
                     number_of_peers_checked,
                     number_of_peers = responses.len(),
-                    revision = hash.revision,
-                    "compactRevision" = hash.compact_revision,
+                    revision = hash.revision.0,
+                    "compactRevision" = hash.compact_revision.0,
                     "skipped revision in compaction hash check; was not able to check all peers"
                 ),
                 HashComparison::Same => {
                     if number_of_peers_checked > 0 {
                         info!(
                             number_of_peers_checked,
-                            revision = hash.revision,
-                            "compactRevision" = hash.compact_revision,
+                            revision = hash.revision.0,
+                            "compactRevision" = hash.compact_revision.0,
                             "successfully checked hash on whole cluster"
                         );
                     }
@@ -393,13 +394,13 @@ impl Monitor {
                     break;
                 }
                 HashComparison::Corrupt(members) => {
-                    let quorum_exist = members != [0];
+                    let quorum_exist = members != [MemberId::NONE];
                     let unidentified = " but cannot identify the corrupted members, so \
                                         intentionally set the memberID as 0";
                     error!(
                         leader_id,
-                        leader_revision = hash.revision,
-                        leader_compact_revision = hash.compact_revision,
+                        leader_revision = hash.revision.0,
+                        leader_compact_revision = hash.compact_revision.0,
                         leader_hash = hash.hash,
                         peer_ids = members.iter().copied().map(hex).collect::<Vec<_>>().join(","),
                         quorum_exist,
@@ -417,7 +418,7 @@ impl Monitor {
 
     /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are
     /// ignored.
-    fn alarm(&self, member: u64) {
+    fn alarm(&self, member: MemberId) {
         drop(self.core.send(Input::Corrupt(member).into()));
     }
 }

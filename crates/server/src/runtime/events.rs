@@ -3,6 +3,7 @@
 use crate::config::{Config, Url};
 use crate::logging::LogRecord;
 use api::version::Version;
+use api::{Identity, MemberId};
 use member::{Layout, Member};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ const CHECKSUM_BYTES: u64 = 32;
 /// on many threads and do not carry the path.
 static BACKEND_PATH: OnceLock<String> = OnceLock::new();
 
-fn hex(id: u64) -> String {
+fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 
@@ -54,7 +55,7 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
     let path = BACKEND_PATH.get_or_init(|| layout.db.display().to_string());
     info!(path, took = gocompat::format_duration(took), "opened backend db");
     quota(config);
-    let (member_id, cluster_id) = member.identity();
+    let Identity { member_id, cluster_id } = member.identity();
     let version = member.applied().cluster_version().and_then(Version::parse);
     info!(
         local_member_id = hex(member_id),
@@ -62,7 +63,7 @@ pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
         cluster_id = hex(cluster_id),
         cluster_version =
             version.map_or("to_be_decided".into(), |v| format!("{}.{}", v.major, v.minor)),
-        current_rev = member.applied().revision(),
+        current_rev = member.applied().revision().0,
         "starting etcd server"
     );
     let interval = gocompat::format_duration(Duration::from_millis(member::PURGE_INTERVAL_MS));
@@ -98,7 +99,7 @@ fn quota(config: &Config) {
     }
 }
 
-pub fn serving(config: &Config, member_id: u64) {
+pub fn serving(config: &Config, member_id: MemberId) {
     for url in &config.listen_peer_urls {
         info!(address = url.authority(), "serving peer traffic");
     }

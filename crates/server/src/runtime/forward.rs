@@ -5,6 +5,7 @@ use super::inbox::Inbox;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
+use api::{LeaseId, MemberId};
 use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
 
 /// Fetches the server version of every member, including this one. An unreachable member maps to
 /// `None`.
-async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<String>> {
+async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
     let mut tasks = JoinSet::new();
     for member in shared.applied.load().members() {
         let client = client.clone();
@@ -81,10 +82,10 @@ async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<u64, Option<
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
                 if let Ok(versions) = rafthttp::versions(&client, &url).await {
-                    return (member.id, Some(versions.server));
+                    return (MemberId(member.id), Some(versions.server));
                 }
             }
-            (member.id, None)
+            (MemberId(member.id), None)
         });
     }
     tasks.join_all().await.into_iter().collect()
@@ -104,7 +105,8 @@ async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox
 /// Tries each peer URL of the leader. Returns `None` if none of them serves the request.
 async fn forward(shared: &Shared, client: PeerClient, attempt: &ForwardAttempt) -> Option<Outcome> {
     let client = client.with_timeout(Duration::from_millis(attempt.timeout_ms));
-    let leader = shared.applied.load().members().into_iter().find(|m| m.id == attempt.leader)?;
+    let leader =
+        shared.applied.load().members().into_iter().find(|m| MemberId(m.id) == attempt.leader)?;
     for url in Url::parse_list(leader.peer_ur_ls.iter().map(String::as_str)).ok()? {
         match forward_once(shared, &client, &url, &attempt.principal, &attempt.request).await {
             Ok(response) => return Some(Ok(response)),
@@ -129,7 +131,7 @@ async fn forward_once(
     let header = Some(shared.applied.load().header());
     match request {
         Request::LeaseKeepAlive(r) => {
-            let ttl = match rafthttp::renew_lease(client, url, r.id).await {
+            let ttl = match rafthttp::renew_lease(client, url, LeaseId(r.id)).await {
                 // Report a missing lease as TTL 0, as the leader does for its own clients.
                 Err(PeerError::Rejected(api::Error::LeaseNotFound)) => 0,
                 other => other?,
@@ -139,7 +141,7 @@ async fn forward_once(
         Request::LeaseTimeToLive(r) => {
             let not_found =
                 pb::LeaseTimeToLiveResponse { header, id: r.id, ttl: -1, ..Default::default() };
-            match rafthttp::lease_time_to_live(client, url, r.id, r.keys).await {
+            match rafthttp::lease_time_to_live(client, url, LeaseId(r.id), r.keys).await {
                 Ok(lease) => Ok(Response::LeaseTimeToLive(pb::LeaseTimeToLiveResponse {
                     ttl: lease.ttl,
                     granted_ttl: lease.granted_ttl,
@@ -153,7 +155,7 @@ async fn forward_once(
             }
         }
         Request::MemberPromote(r) => {
-            let members = rafthttp::promote(client, url, r.id, principal.token())
+            let members = rafthttp::promote(client, url, MemberId(r.id), principal.token())
                 .await?
                 .into_iter()
                 .map(member)
@@ -167,7 +169,7 @@ async fn forward_once(
 
 fn member(info: MemberInfo) -> pb::Member {
     pb::Member {
-        id: info.id,
+        id: info.id.0,
         name: info.name,
         peer_ur_ls: info.peer_urls,
         client_ur_ls: info.client_urls,

@@ -2,6 +2,7 @@
 //! heartbeats can cause followers to start an election.
 
 use api::raft::{Message, MessageType};
+use api::{MemberId, Term};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -11,7 +12,7 @@ pub struct HeartbeatMonitor {
     interval: Duration,
     /// Term and time of the last heartbeat to each peer. A gap between different terms does not
     /// count as late.
-    last: BTreeMap<u64, (u64, Instant)>,
+    last: BTreeMap<MemberId, (Term, Instant)>,
 }
 
 impl HeartbeatMonitor {
@@ -57,10 +58,18 @@ mod tests {
                 Message { kind: MessageType::MsgHeartbeat, to, term, ..Message::default() };
             heartbeats.record(&message, begin + intervals * interval)
         };
-        assert_eq!(late(2, 1, 0), None);
-        assert_eq!(late(2, 1, 2), None);
-        assert_eq!(late(3, 1, 5), None, "the first heartbeat to a peer is never late");
-        assert_eq!(late(2, 1, 5), Some(interval));
-        assert_eq!(late(2, 7, 50), None, "the first heartbeat of a term is never late");
+        assert_eq!(late(MemberId(2), Term(1), 0), None);
+        assert_eq!(late(MemberId(2), Term(1), 2), None);
+        assert_eq!(
+            late(MemberId(3), Term(1), 5),
+            None,
+            "the first heartbeat to a peer is never late"
+        );
+        assert_eq!(late(MemberId(2), Term(1), 5), Some(interval));
+        assert_eq!(
+            late(MemberId(2), Term(7), 50),
+            None,
+            "the first heartbeat of a term is never late"
+        );
     }
 }

@@ -19,6 +19,7 @@ pub mod decoders {
 }
 
 use crate::config::{self, Config, Url, UrlsMap};
+use api::MemberId;
 use api::identity::{cluster_id, member_id};
 use client::dns;
 use member::{InitialCluster, InitialMember};
@@ -118,7 +119,7 @@ fn bootstrap_new(config: &Config, connector: &Arc<dyn Connector>) -> Result<Boot
 fn discover_members(config: &Config, local: &UrlsMap) -> Result<UrlsMap, String> {
     let token = &config.discovery_token;
     let id = from_initial_members(config, local, token)?.initial.id;
-    let text = discovery::join(config, id, &config::format_urls_map(local))?;
+    let text = discovery::join(config, id.0, &config::format_urls_map(local))?;
     let urls_map = config::parse_urls_map(&text)?;
     config::check_duplicate_urls(&urls_map).map_err(|_| {
         format!("discovery cluster {} has duplicate url", config::format_urls_map(&urls_map))
@@ -136,7 +137,8 @@ fn from_initial_members(
         InitialMember { id: member_id(&peer_urls, token, None), name: name.clone(), peer_urls }
     };
     let initial_members: Vec<InitialMember> = urls_map.iter().map(initial_member).collect();
-    let ids: Vec<u64> = initial_members.iter().map(|initial_member| initial_member.id).collect();
+    let ids: Vec<MemberId> =
+        initial_members.iter().map(|initial_member| initial_member.id).collect();
     let local = initial_members
         .iter()
         .find(|initial_member| initial_member.name == config.name)

@@ -9,12 +9,13 @@ use super::responder::Responder;
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
+use api::{LeaseId, LogIndex, MemberId, Revision};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use grpc::Caller;
 use member::incoming::SnapshotReceiver;
 use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
 use rafthttp::{
-    DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
+    DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo, PeerIdentity,
     ReplyReceiver, Transport,
 };
 use std::collections::BTreeMap;
@@ -48,9 +49,9 @@ pub enum PeerEvent {
         message: Input<Responder>,
         ack: Ack,
     },
-    Unreachable(u64),
+    Unreachable(MemberId),
     Snapshot {
-        to: u64,
+        to: MemberId,
         arrived: bool,
     },
     /// A peer reported that this member was removed from the cluster.
@@ -76,7 +77,7 @@ pub struct PeerHandler {
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
-    identity: Identity,
+    identity: PeerIdentity,
     snap_dir: PathBuf,
     snapshots: Arc<SnapshotReceiver>,
     /// The member list that this member fetched when it joined the cluster.
@@ -90,9 +91,9 @@ pub struct Peers {
     notified: Arc<AtomicBool>,
     transport: Option<Transport>,
     shared: Arc<Shared>,
-    local_id: u64,
+    local_id: MemberId,
     /// The peers registered with the transport, and their URLs.
-    known: BTreeMap<u64, Vec<String>>,
+    known: BTreeMap<MemberId, Vec<String>>,
     heartbeats: HeartbeatMonitor,
 }
 
@@ -101,7 +102,7 @@ pub fn channel(
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
-    identity: Identity,
+    identity: PeerIdentity,
     snap_dir: PathBuf,
     heartbeats: HeartbeatMonitor,
     remotes: &[MemberInfo],
@@ -190,8 +191,9 @@ impl Peers {
     /// Adds, updates and removes transport peers to match the membership in `applied`.
     pub fn sync_members(&mut self, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
-        let members = applied.members().into_iter().filter(|m| m.id != self.local_id);
-        let current: BTreeMap<u64, Vec<String>> = members.map(|m| (m.id, m.peer_ur_ls)).collect();
+        let members = applied.members().into_iter().filter(|m| MemberId(m.id) != self.local_id);
+        let current: BTreeMap<MemberId, Vec<String>> =
+            members.map(|m| (MemberId(m.id), m.peer_ur_ls)).collect();
         for id in self.known.keys().filter(|id| !current.contains_key(id)) {
             transport.remove_peer(*id);
         }
@@ -217,10 +219,10 @@ impl Peers {
     }
 
     /// Returns the time at which each connected peer became active, on the runtime's clock.
-    pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<u64, u64> {
+    pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<MemberId, u64> {
         let Some(transport) = &self.transport else { return BTreeMap::new() };
         let now = Instant::now();
-        let since = |id: &u64| {
+        let since = |id: &MemberId| {
             let elapsed = now.saturating_duration_since(transport.active_since(*id)?).as_millis();
             Some((*id, now_ms.saturating_sub(u64::try_from(elapsed).unwrap_or(u64::MAX))))
         };
@@ -287,13 +289,14 @@ impl PeerHandler {
     /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it
     /// would be fatal.
     fn is_missing_db_snapshot(&self, message: &Message) -> bool {
-        let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
+        let index =
+            message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
         let missing = message.kind == MessageType::MsgSnap
             && !self.snap_dir.join(db_snapshot_name(index)).exists();
         if missing {
             tracing::warn!(
                 "from" = format!("{:x}", message.from),
-                index,
+                index = index.0,
                 "dropped snapshot message because its database file is missing"
             );
         }
@@ -340,7 +343,7 @@ fn lease_error(e: &api::Error) -> ForwardedLeaseError {
 
 fn infos(members: Vec<pb::Member>) -> Vec<MemberInfo> {
     let info = |m: pb::Member| MemberInfo {
-        id: m.id,
+        id: MemberId(m.id),
         peer_urls: m.peer_ur_ls,
         is_learner: m.is_learner,
         name: m.name,
@@ -354,7 +357,7 @@ fn unexpected(response: &Response) -> api::Error {
 }
 
 impl LocalMember for PeerHandler {
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> PeerIdentity {
         self.identity.clone()
     }
 
@@ -378,15 +381,15 @@ impl LocalMember for PeerHandler {
         receiver
     }
 
-    fn report_unreachable(&self, id: u64) {
+    fn report_unreachable(&self, id: MemberId) {
         self.send_to_core(PeerEvent::Unreachable(id));
     }
 
-    fn report_snapshot(&self, id: u64, arrived: bool) {
+    fn report_snapshot(&self, id: MemberId, arrived: bool) {
         self.send_to_core(PeerEvent::Snapshot { to: id, arrived });
     }
 
-    fn is_removed(&self, id: u64) -> bool {
+    fn is_removed(&self, id: MemberId) -> bool {
         self.shared.applied.load().is_removed(id)
     }
 
@@ -409,7 +412,7 @@ impl LocalMember for PeerHandler {
     /// token.
     fn promote(
         &self,
-        id: u64,
+        id: MemberId,
         token: Option<String>,
     ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         let caller = Caller {
@@ -419,7 +422,7 @@ impl LocalMember for PeerHandler {
         let principal = self.shared.auth.authenticate_now(&caller, &self.shared.applied.load());
         self.call_as(
             principal,
-            Request::MemberPromote(pb::MemberPromoteRequest { id }),
+            Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 }),
             |outcome| match outcome? {
                 Response::MemberPromote(r) => Ok(infos(r.members)),
                 other => Err(unexpected(&other)),
@@ -427,54 +430,54 @@ impl LocalMember for PeerHandler {
         )
     }
 
-    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+    fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>> {
         let (out, receiver) = oneshot::channel();
         let responder = Responder::callback(move |outcome: Outcome| {
             let result = outcome.and_then(|response| match response {
                 Response::HashKv(r) => Ok(HashKv {
-                    revision: r.header.map_or(0, |header| header.revision),
+                    revision: r.header.map_or(Revision(0), |header| Revision(header.revision)),
                     hash: r.hash,
-                    compact_revision: r.compact_revision,
-                    hash_revision: r.hash_revision,
+                    compact_revision: Revision(r.compact_revision),
+                    hash_revision: Revision(r.hash_revision),
                 }),
                 other => Err(unexpected(&other)),
             });
             drop(out.send(result));
         });
-        let request = Request::HashKv(pb::HashKvRequest { revision });
+        let request = Request::HashKv(pb::HashKvRequest { revision: revision.0 });
         self.readers.run(Job::Read { responder, principal: Principal::Member, request });
         receiver
     }
 
-    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+    fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
-        self.call(
-            Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }),
-            |outcome| match outcome {
+        self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 }), |outcome| {
+            match outcome {
                 Ok(Response::LeaseKeepAlive(r)) if r.ttl > 0 => Ok(r.ttl),
                 Ok(Response::LeaseKeepAlive(_)) => Err(ForwardedLeaseError::NotFound),
                 Ok(other) => Err(lease_error(&unexpected(&other))),
                 Err(e) => Err(lease_error(&e)),
-            },
-        )
+            }
+        })
     }
 
     fn lease_time_to_live(
         &self,
-        id: i64,
+        id: LeaseId,
         keys: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         failpoint::point!("beforeLookupWhenForwardLeaseTimeToLive");
-        self.call(Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id, keys }), |outcome| {
-            match outcome {
+        self.call(
+            Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: id.0, keys }),
+            |outcome| match outcome {
                 Ok(Response::LeaseTimeToLive(r)) if r.ttl >= 0 => {
                     Ok(LeaseInfo { ttl: r.ttl, granted_ttl: r.granted_ttl, keys: r.keys })
                 }
                 Ok(Response::LeaseTimeToLive(_)) => Err(ForwardedLeaseError::NotFound),
                 Ok(other) => Err(lease_error(&unexpected(&other))),
                 Err(e) => Err(lease_error(&e)),
-            }
-        })
+            },
+        )
     }
 
     fn downgrade_enabled(&self) -> ReplyReceiver<Result<bool, String>> {

@@ -2,6 +2,7 @@
 //! `txn.WarnOfExpensive…`).
 
 use super::trace;
+use api::LogIndex;
 use member::{Request, Response};
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -34,7 +35,7 @@ pub fn log_read(
 
 /// Logs a slow batch of `count` entries that ends at `index`. `per_entry` is their average apply
 /// time.
-pub fn log_entries(count: u64, index: u64, per_entry: Duration, threshold: Duration) {
+pub fn log_entries(count: u64, index: LogIndex, per_entry: Duration, threshold: Duration) {
     let first = (index + 1).saturating_sub(count);
     let text = if count == 1 {
         format!("entry {index}")

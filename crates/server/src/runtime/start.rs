@@ -25,7 +25,7 @@ use crate::logging::{Level, LogRecord};
 use crossbeam_channel::bounded;
 use member::{BootConfig, Fatal, InitialCluster, Member, Tuning, Verify};
 use parking_lot::Mutex;
-use rafthttp::Identity;
+use rafthttp::PeerIdentity;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tracing::{info, warn};
@@ -143,8 +143,8 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     let readers = Readers::start(threads, &shared)
         .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let hub_config = store::watch::Config {
-        member_id: identity.0,
-        cluster_id: identity.1,
+        member_id: identity.member_id,
+        cluster_id: identity.cluster_id,
         revision: member.applied().revision(),
         term: member.applied().term(),
         max_request_bytes,
@@ -173,9 +173,9 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     })
     .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
-    let peer_identity = Identity {
-        member: identity.0,
-        cluster: identity.1,
+    let peer_identity = PeerIdentity {
+        member: identity.member_id,
+        cluster: identity.cluster_id,
         urls: join::url_strings(&config.initial_advertise_peer_urls),
     };
     let heartbeats = HeartbeatMonitor::new(Duration::from_millis(config.heartbeat_interval));
@@ -189,7 +189,7 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
         &remotes,
     )?;
     let transport = net::serve_peers(config, &credentials, peer_listeners, Arc::new(peer_handler))?;
-    for remote in remotes.iter().filter(|m| m.id != identity.0) {
+    for remote in remotes.iter().filter(|m| m.id != identity.member_id) {
         transport.add_remote(remote.id, &remote.peer_urls).map_err(Fatal::Config)?;
     }
     peers.attach(transport.clone(), member.applied());
@@ -218,7 +218,7 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
     };
-    events::serving(config, identity.0);
+    events::serving(config, identity.member_id);
     let core = spawn("core", move || core.run())?;
 
     let handler = |worker| Handler {

@@ -4,6 +4,7 @@
 
 use super::events::size_text;
 use super::slow;
+use api::MemberId;
 use member::{Member, MemberStats};
 use metrics::{Progress, RaftStats};
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ pub struct MemberStatus {
 pub struct MetricsRecorder {
     /// The store's counters at the last metrics update.
     before: Counts,
-    leader: u64,
+    leader: MemberId,
     /// Number of finished compactions at the last metrics update.
     compactions: u64,
     /// When the running compaction was requested.
@@ -90,7 +91,7 @@ impl MetricsRecorder {
         // cannot be used, because it may already be that of a later, queued compaction.
         let compact_revision = counts.last_compaction;
         info!(
-            compact_revision,
+            compact_revision = compact_revision.0,
             took = took.map(gocompat::format_duration),
             number_of_keys_compacted =
                 counts.compacted - std::mem::replace(&mut self.compacted, counts.compacted),
@@ -135,7 +136,7 @@ impl MetricsRecorder {
         }
         self.count_compactions(&stats, member.applied().compaction_hashes());
         let status = member.raft().basic_status();
-        if status.leader != 0 && status.leader != self.leader {
+        if status.leader != MemberId::NONE && status.leader != self.leader {
             metrics::LEADER_CHANGES.inc();
         }
         self.leader = status.leader;
@@ -143,18 +144,18 @@ impl MetricsRecorder {
         (shared_status.db_size, shared_status.db_in_use) = (stats.db_size, stats.db_in_use);
         shared_status.pending = stats.pending;
         let raft = &mut shared_status.raft;
-        raft.id = member.raft().id();
+        raft.id = member.raft().id().0;
         (raft.term, raft.vote, raft.commit) =
-            (status.hard_state.term, status.hard_state.vote, status.hard_state.commit);
+            (status.hard_state.term.0, status.hard_state.vote.0, status.hard_state.commit.0);
         (raft.applied, raft.lead, raft.transferee) =
-            (status.applied, status.leader, status.transferee);
+            (status.applied.0, status.leader.0, status.transferee.0);
         raft.state = role(status.role);
         raft.progress.clear();
         if status.role == raft::Role::Leader {
             raft.progress.extend(member.raft().progress().map(|(id, progress)| Progress {
-                id,
-                match_index: progress.match_index,
-                next: progress.next,
+                id: id.0,
+                match_index: progress.match_index.0,
+                next: progress.next.0,
                 state: state(progress.state),
             }));
         }

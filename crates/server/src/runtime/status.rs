@@ -1,6 +1,7 @@
 //! The member's role and health. The core thread writes them, and all threads read them.
 
 use super::auth;
+use api::MemberId;
 use member::Member;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ pub struct Status {
 impl Status {
     pub fn new<T>(member: &Member<T>, timeout: Duration) -> Status {
         Status {
-            leader: watch::Sender::new(member.leader() != 0),
-            leader_id: AtomicU64::new(member.leader()),
+            leader: watch::Sender::new(member.leader() != MemberId::NONE),
+            leader_id: AtomicU64::new(member.leader().0),
             learner: AtomicBool::new(member.is_learner()),
             healthy: watch::Sender::new(true),
             caught_up: AtomicBool::new(false),
@@ -49,8 +50,8 @@ impl Status {
     }
 
     /// Returns the leader's ID, or 0 if no leader is known.
-    pub fn leader(&self) -> u64 {
-        self.leader_id.load(Ordering::Relaxed)
+    pub fn leader(&self) -> MemberId {
+        MemberId(self.leader_id.load(Ordering::Relaxed))
     }
 
     /// Subscribes to whether a leader is known.
@@ -58,9 +59,11 @@ impl Status {
         self.leader.subscribe()
     }
 
-    pub fn set_leader(&self, id: u64) {
-        self.leader_id.store(id, Ordering::Relaxed);
-        self.leader.send_if_modified(|known| std::mem::replace(known, id != 0) != (id != 0));
+    pub fn set_leader(&self, id: MemberId) {
+        self.leader_id.store(id.0, Ordering::Relaxed);
+        self.leader.send_if_modified(|known| {
+            std::mem::replace(known, id != MemberId::NONE) != (id != MemberId::NONE)
+        });
     }
 
     /// Subscribes to the overall gRPC health status.

@@ -11,6 +11,7 @@ use crate::report::Report;
 use crate::samples::Samples;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, EntryKind};
+use api::{LogIndex, Term};
 use cli::{Flag, Kind};
 use disk::RealDisk;
 use oxetcd_pprof::cpu::CpuProfiler;
@@ -111,7 +112,12 @@ fn entries(parsed: &ParsedArgs, ops: usize) -> Vec<Entry> {
         } else {
             request.put = Some(put());
         }
-        Entry { term: 1, index, kind: EntryKind::Normal, data: request.encode_to_vec().into() }
+        Entry {
+            term: Term(1),
+            index: LogIndex(index),
+            kind: EntryKind::Normal,
+            data: request.encode_to_vec().into(),
+        }
     };
     (1..=parsed.count("total")).map(&mut entry).collect()
 }

@@ -105,8 +105,8 @@ pub fn table(results: &Results, members: usize) -> String {
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
-            // This target compares the `--a` server with itself, so errors in the `--b` server's
-            // runs must not count against it.
+            // This goal is a ratio between two measurements of the `--a` server, so errors in the
+            // `--b` server's runs do not fail it.
             let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
             write_line(&mut lines, target, &row.name, "", median(&values), &runs);
         }

@@ -8,6 +8,7 @@ use api::pb::authpb;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
+use api::{LogIndex, MemberId, Revision, Term};
 use bolt::Fill;
 use bytes::Bytes;
 use prost::Message as _;
@@ -231,7 +232,7 @@ fn entries(input: &[u8]) -> bool {
     let mut store = Store::open(disk, Path::new(DB), store_options())
         .expect("failed to open the fixture database");
     let next = store.consistent_index() + 1;
-    for index in next..next + 2 {
+    for index in next.0..next.0 + 2 {
         let entry = entry(index, input.to_vec());
         let applied = checked_ok(store.apply(&entry)).is_some();
         assert_eq!(
@@ -263,14 +264,14 @@ fn flush_and_verify(store: &mut Store) -> bool {
         store.finish_flush(flush).expect("failed to complete a flush that was written");
     }
     let (applied, _) = store.publish();
-    let before = checked_ok(applied.hash_kv(0, &|_| ()));
+    let before = checked_ok(applied.hash_kv(Revision(0), &|_| ()));
     if let Some(mut flush) = store.freeze() {
         flush.run(&|_| ()).expect("failed to flush the store");
         store.finish_flush(flush).expect("failed to complete the flush");
     }
     let (applied, _) = store.publish();
     assert_eq!(
-        checked_ok(applied.hash_kv(0, &|_| ())),
+        checked_ok(applied.hash_kv(Revision(0), &|_| ())),
         before,
         "a flush should not change the KV hash"
     );
@@ -278,16 +279,21 @@ fn flush_and_verify(store: &mut Store) -> bool {
 }
 
 fn conf_entry(data: Vec<u8>) -> Entry {
-    Entry { term: 1, index: 2, kind: EntryKind::ConfChange, data: data.into() }
+    Entry { term: Term(1), index: LogIndex(2), kind: EntryKind::ConfChange, data: data.into() }
 }
 
 /// Returns configuration changes that add, update, promote and remove a member.
 fn conf_change_corpus() -> Vec<Vec<u8>> {
     let change = |kind, context: &str| {
-        ConfChange { id: 1, kind, node_id: 7, context: Bytes::copy_from_slice(context.as_bytes()) }
-            .encode()
+        ConfChange {
+            id: 1,
+            kind,
+            node_id: MemberId(7),
+            context: Bytes::copy_from_slice(context.as_bytes()),
+        }
+        .encode()
     };
-    let member = store::member_json(7, &["http://a:1".into()], "a");
+    let member = store::member_json(MemberId(7), &["http://a:1".into()], "a");
     vec![
         change(ConfChangeKind::AddNode, &member),
         change(
@@ -295,7 +301,7 @@ fn conf_change_corpus() -> Vec<Vec<u8>> {
             r#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true}"#,
         ),
         change(ConfChangeKind::UpdateNode, &member),
-        change(ConfChangeKind::AddNode, &store::promotion_json(7)),
+        change(ConfChangeKind::AddNode, &store::promotion_json(MemberId(7))),
         change(ConfChangeKind::RemoveNode, ""),
     ]
 }
@@ -307,7 +313,7 @@ fn conf_changes(input: &[u8]) -> bool {
     for learner in [false, true] {
         let mut store = store();
         let before = &conf_change_corpus()[usize::from(learner)];
-        let before = Entry { index: 1, ..conf_entry(before.clone()) };
+        let before = Entry { index: LogIndex(1), ..conf_entry(before.clone()) };
         store.apply_conf_change(&before).expect("failed to add the fixture member");
         let entry = conf_entry(input.to_vec());
         let applied = checked_ok(store.apply_conf_change(&entry)).is_some();
@@ -374,7 +380,8 @@ pub fn populated_db() -> &'static [u8] {
             .expect("failed to create the database directory");
         let mut store = Store::open(disk.clone(), Path::new(DB), store_options())
             .expect("failed to create a store");
-        let member = Entry { index: 1, ..conf_entry(conf_change_corpus().swap_remove(0)) };
+        let member =
+            Entry { index: LogIndex(1), ..conf_entry(conf_change_corpus().swap_remove(0)) };
         store.apply_conf_change(&member).expect("failed to add the fixture member");
         for (index, request) in (2..).zip(requests()) {
             store.apply(&entry(index, request)).expect("failed to apply a fixture request");
@@ -455,7 +462,7 @@ fn records(input: &[u8]) -> bool {
     };
     for request in requests() {
         let index = store.consistent_index().saturating_add(1);
-        drop(checked_ok(store.apply(&entry(index, request))));
+        drop(checked_ok(store.apply(&entry(index.0, request))));
     }
     flush_and_verify(&mut store)
 }

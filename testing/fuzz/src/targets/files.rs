@@ -6,6 +6,7 @@ use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
 use api::pb::{snappb, walpb};
 use api::raft::{ConfState, Entry, EntryKind, HardState};
+use api::{LogIndex, MemberId, Term};
 use bolt::Fill;
 use bytes::Bytes;
 use prost::Message as _;
@@ -102,7 +103,7 @@ fn wal_options() -> WalOptions {
 }
 
 fn origin() -> WalSnapshot {
-    WalSnapshot { index: 0, term: 0, conf_state: None }
+    WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None }
 }
 
 /// Returns a WAL segment with entries, hard states and a snapshot record, both without and with
@@ -114,14 +115,21 @@ fn wal_corpus() -> Vec<Vec<u8>> {
         .expect("failed to create the WAL");
     let entries: Vec<Entry> =
         (1..20).map(|i| entry(i, vec![b'e'; usize::try_from(i * 7).unwrap_or(1)])).collect();
-    wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &entries)
+    wal.append(&HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(5) }, &entries)
         .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
-    wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) })
-        .expect("failed to write a snapshot record");
+    wal.save_snapshot(&WalSnapshot {
+        index: LogIndex(5),
+        term: Term(1),
+        conf_state: Some(ConfState::default()),
+    })
+    .expect("failed to write a snapshot record");
     wal.append(&HardState::default(), &[entry(20, vec![])]).expect("failed to append to the WAL");
-    wal.append(&HardState { term: 1, vote: 1, commit: 19 }, &[entry(20, b"again".to_vec())])
-        .expect("failed to append to the WAL");
+    wal.append(
+        &HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(19) },
+        &[entry(20, b"again".to_vec())],
+    )
+    .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let segment = read(&disk, Path::new(SEGMENT));
@@ -139,9 +147,10 @@ fn wal_segment(input: &[u8]) -> bool {
     let mut seen = 0;
     drop(checked_ok(wal::inspect(&disk, Path::new(WAL), &mut |_| seen += 1)));
     assert!(seen <= input.len() / 8, "each record should take at least 8 bytes of input");
-    let between = checked_ok(wal::read_between(&disk, Path::new(WAL), 3, Some(9)));
+    let between =
+        checked_ok(wal::read_between(&disk, Path::new(WAL), LogIndex(3), Some(LogIndex(9))));
     assert!(
-        between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index)))
+        between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index.0)))
     );
     let opened = checked_ok(Wal::open(disk.clone(), Path::new(WAL), &origin(), wal_options()));
     let Some((mut wal, replay)) = opened else { return false };
@@ -150,9 +159,9 @@ fn wal_segment(input: &[u8]) -> bool {
         Some(&replay.entries),
         "read-only and read-write replay should return the same entries"
     );
-    let index = replay.entries.last().map_or(0, |e| e.index) + 1;
-    let state = HardState { term: replay.hard_state.term.max(9), ..replay.hard_state };
-    wal.append(&state, &[entry(index, b"new".to_vec())]).expect("failed to append to the WAL");
+    let index = replay.entries.last().map_or(LogIndex(0), |e| e.index) + 1;
+    let state = HardState { term: replay.hard_state.term.max(Term(9)), ..replay.hard_state };
+    wal.append(&state, &[entry(index.0, b"new".to_vec())]).expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let (_, reopened) = Wal::open(disk, Path::new(WAL), &origin(), wal_options())
@@ -170,17 +179,17 @@ pub fn member_wal() -> Vec<Vec<u8>> {
         api::pb::etcdserverpb::Metadata { node_id: Some(1), cluster_id: Some(1) }.encode_to_vec();
     let mut wal = Wal::create(disk.clone(), Path::new(WAL), metadata.into(), options)
         .expect("failed to create the WAL");
-    let context = store::member_json(1, &["http://127.0.0.1:1".to_owned()], "a");
+    let context = store::member_json(MemberId(1), &["http://127.0.0.1:1".to_owned()], "a");
     let change = api::raft::ConfChange {
         id: 0,
         kind: Default::default(),
-        node_id: 1,
+        node_id: MemberId(1),
         context: context.into(),
     };
     let mut entries: Vec<Entry> = (1..6).map(|i| entry(i, Vec::new())).collect();
     entries[0].kind = EntryKind::ConfChange;
     entries[0].data = change.encode().into();
-    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &entries)
+    wal.append(&HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(0) }, &entries)
         .expect("failed to append to the WAL");
     wal.sync().expect("failed to sync the WAL");
     drop(wal);
@@ -260,7 +269,7 @@ fn snap(input: &[u8]) -> bool {
     write(&disk, &PathBuf::from(SNAP_DIR).join(name), input);
     let snapshotter = wal::snap::Snapshotter::new(disk, Path::new(SNAP_DIR));
     let loaded = checked_ok(snapshotter.load(name));
-    let recorded = [WalSnapshot { index: 9, term: 2, conf_state: None }];
+    let recorded = [WalSnapshot { index: LogIndex(9), term: Term(2), conf_state: None }];
     drop(snapshotter.newest_available(&recorded));
     loaded.is_some()
 }

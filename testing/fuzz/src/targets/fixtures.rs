@@ -1,6 +1,7 @@
 //! Fixtures for the fuzz targets: a simulated disk, a store and a member.
 
 use api::raft::{Entry, EntryKind};
+use api::{ClusterId, LogIndex, MemberId, Term};
 use disk::{OpenOptions, SharedDisk, SimDisk, SimOptions};
 use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
@@ -30,7 +31,7 @@ pub fn read(disk: &SharedDisk, path: &Path) -> Vec<u8> {
 }
 
 pub fn entry(index: u64, data: Vec<u8>) -> Entry {
-    Entry { term: 1, index, kind: EntryKind::Normal, data: data.into() }
+    Entry { term: Term(1), index: LogIndex(index), kind: EntryKind::Normal, data: data.into() }
 }
 
 pub fn store_options() -> store::Options {
@@ -83,7 +84,7 @@ pub fn boot(
     force: bool,
 ) -> Result<(Member<u32>, WalWriter), Fatal> {
     let initial_member = |id: u64| InitialMember {
-        id,
+        id: MemberId(id),
         name: format!("m{id}"),
         peer_urls: vec![format!("http://10.0.0.{id}:2380")],
     };
@@ -95,8 +96,8 @@ pub fn boot(
         store: store_options(),
         member: config(),
         initial: Ok(InitialCluster {
-            cluster_id: 7,
-            id: 1,
+            cluster_id: ClusterId(7),
+            id: MemberId(1),
             members: (1..=cluster_size).map(initial_member).collect(),
         }),
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),

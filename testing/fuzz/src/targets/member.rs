@@ -8,6 +8,7 @@ use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
+use api::{ClusterId, LogIndex, MemberId, Revision, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use grpc::decoders::Decoded;
@@ -149,7 +150,7 @@ fn boot_leader() -> RunningMember {
     let mut node = boot(&disk, 1, false).expect("failed to boot a new member");
     let put = pb::PutRequest { key: bytes("k"), value: bytes("v"), ..Default::default() };
     let mut now_ms = 0;
-    while node.0.leader() == 0 {
+    while node.0.leader() == MemberId::NONE {
         now_ms += 100;
         drive(&mut node, now_ms).expect("failed to step the member");
         assert!(now_ms < 60_000, "a single member should elect itself");
@@ -236,10 +237,10 @@ fn watches(input: &[u8]) -> bool {
     let Ok(stream) = Stream::decode(input) else { return false };
     let mut store = super::fixtures::store();
     let mut hub = Hub::new(store::watch::Config {
-        member_id: 1,
-        cluster_id: 7,
-        revision: 1,
-        term: 1,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(7),
+        revision: Revision(1),
+        term: Term(1),
         max_request_bytes: 64 << 10,
         progress_interval_ms: 1000,
         outbox_max: 128,
@@ -254,7 +255,7 @@ fn watches(input: &[u8]) -> bool {
         store.apply(&super::fixtures::entry(index, sample_put())).expect("failed to apply a put");
         let (applied, changes) = store.publish();
         hub.handle(
-            Input::Published { revision: applied.revision(), term: 1, changes },
+            Input::Published { revision: applied.revision(), term: Term(1), changes },
             &mut effects,
         );
         hub.handle(Input::Tick { now_ms: index * 500 }, &mut effects);
@@ -312,45 +313,58 @@ fn encode_sequence(messages: &[Message]) -> Vec<u8> {
 }
 
 fn put_at(index: u64) -> Entry {
-    Entry { term: 3, ..super::fixtures::entry(index, sample_put()) }
+    Entry { term: Term(3), ..super::fixtures::entry(index, sample_put()) }
 }
 
 /// Returns message sequences in which the member follows a leader, votes, becomes the leader, and
 /// receives a database snapshot.
 fn step_corpus() -> Vec<Vec<u8>> {
     use MessageType as T;
-    let from = |kind, from, term| Message { kind, to: 1, from, term, ..Message::default() };
-    let first = Message { log_term: 1, commit: 3, ..append(3, vec![put_at(4), put_at(5)]) };
-    let vote = Message { index: 9, log_term: 2, ..from(T::MsgVote, 3, 4) };
-    let votes = [2, 3].map(|peer| from(T::MsgVoteResp, peer, 2));
-    let append_response = Message { index: 4, ..from(T::MsgAppResp, 2, 2) };
+    let from =
+        |kind, from, term| Message { kind, to: MemberId(1), from, term, ..Message::default() };
+    let first =
+        Message { log_term: Term(1), commit: LogIndex(3), ..append(3, vec![put_at(4), put_at(5)]) };
+    let vote =
+        Message { index: LogIndex(9), log_term: Term(2), ..from(T::MsgVote, MemberId(3), Term(4)) };
+    let votes = [2, 3].map(|peer| from(T::MsgVoteResp, MemberId(peer), Term(2)));
+    let append_response =
+        Message { index: LogIndex(4), ..from(T::MsgAppResp, MemberId(2), Term(2)) };
     let mut database = snapshot();
-    database.metadata.index = requests().len() as u64 + 1;
-    let snapshot_message = Message { snapshot: Some(database), ..from(T::MsgSnap, 2, 3) };
+    database.metadata.index = LogIndex(requests().len() as u64 + 1);
+    let snapshot_message =
+        Message { snapshot: Some(database), ..from(T::MsgSnap, MemberId(2), Term(3)) };
     let change = ConfChange {
         id: 7,
         kind: ConfChangeKind::AddLearnerNode,
-        node_id: 9,
+        node_id: MemberId(9),
         context: bytes("{}"),
     };
     let change =
         Entry { kind: EntryKind::ConfChange, data: change.encode().into(), ..Entry::default() };
-    let proposal = Message { entries: vec![put_at(0), change], ..from(T::MsgProp, 2, 0) };
+    let proposal =
+        Message { entries: vec![put_at(0), change], ..from(T::MsgProp, MemberId(2), Term(0)) };
     vec![
-        encode_sequence(&[first, Message { commit: 4, ..from(T::MsgHeartbeat, 2, 3) }]),
-        encode_sequence(&[from(T::MsgPreVote, 2, 2), vote, from(T::MsgTimeoutNow, 2, 4)]),
         encode_sequence(&[
-            from(T::MsgTimeoutNow, 2, 1),
+            first,
+            Message { commit: LogIndex(4), ..from(T::MsgHeartbeat, MemberId(2), Term(3)) },
+        ]),
+        encode_sequence(&[
+            from(T::MsgPreVote, MemberId(2), Term(2)),
+            vote,
+            from(T::MsgTimeoutNow, MemberId(2), Term(4)),
+        ]),
+        encode_sequence(&[
+            from(T::MsgTimeoutNow, MemberId(2), Term(1)),
             votes[0].clone(),
             votes[1].clone(),
             proposal,
             append_response,
         ]),
-        encode_sequence(&[snapshot_message, from(T::MsgHeartbeat, 2, 3)]),
+        encode_sequence(&[snapshot_message, from(T::MsgHeartbeat, MemberId(2), Term(3))]),
         encode_sequence(&[
-            from(T::MsgProp, 2, 0),
-            from(T::MsgReadIndex, 2, 0),
-            from(T::MsgTransferLeader, 2, 0),
+            from(T::MsgProp, MemberId(2), Term(0)),
+            from(T::MsgReadIndex, MemberId(2), Term(0)),
+            from(T::MsgTransferLeader, MemberId(2), Term(0)),
         ]),
     ]
 }
@@ -361,8 +375,8 @@ fn steps(input: &[u8]) -> bool {
     let disk = disk();
     let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
     // Write the database snapshot first, as the transport does before it delivers `MsgSnap`.
-    let db_snapshot_path =
-        Path::new("/data/member/snap").join(member::db_snapshot_name(requests().len() as u64 + 1));
+    let db_snapshot_path = Path::new("/data/member/snap")
+        .join(member::db_snapshot_name(LogIndex(requests().len() as u64 + 1)));
     write(&disk, &db_snapshot_path, populated_db());
     let mut now_ms = 100;
     let mut accepted = false;
@@ -409,7 +423,7 @@ fn directory() -> &'static Directory {
         let disk = disk();
         let mut node = boot(&disk, 3, false).expect("failed to boot a new member");
         let leader_append = append(3, vec![put_at(4), put_at(5)]);
-        let leader_append = Message { log_term: 1, commit: 5, ..leader_append };
+        let leader_append = Message { log_term: Term(1), commit: LogIndex(5), ..leader_append };
         for now_ms in [100, 200] {
             node.0.receive(PeerMessage::new(leader_append.clone()));
             drive(&mut node, now_ms).expect("failed to step the member");

@@ -8,6 +8,7 @@ use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message, MessageType, Snapshot,
     SnapshotMetadata,
 };
+use api::{LogIndex, MemberId, Term};
 use bytes::{Bytes, BytesMut};
 use raft::confchange::ConfChangeV2;
 use rafthttp::codec;
@@ -122,8 +123,9 @@ fn fix_lengths(input: &mut [u8]) {
 }
 
 pub fn snapshot() -> Snapshot {
-    let conf_state = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-    let metadata = SnapshotMetadata { index: 9, term: 2, conf_state };
+    let conf_state =
+        ConfState { voters: vec![MemberId(1), MemberId(2), MemberId(3)], ..ConfState::default() };
+    let metadata = SnapshotMetadata { index: LogIndex(9), term: Term(2), conf_state };
     Snapshot { data: Bytes::from_static(b"{}"), metadata }
 }
 
@@ -132,21 +134,21 @@ pub fn raft_corpus() -> Vec<Vec<u8>> {
     let change = ConfChange {
         id: 1,
         kind: ConfChangeKind::AddNode,
-        node_id: 7,
+        node_id: MemberId(7),
         context: Bytes::from_static(b"{}"),
     };
     let message = Message {
         kind: MessageType::MsgApp,
-        to: 1,
-        from: 2,
-        term: 3,
+        to: MemberId(1),
+        from: MemberId(2),
+        term: Term(3),
         entries: vec![entry(4, b"x".to_vec()), entry(5, vec![])],
         snapshot: Some(snapshot()),
         ..Message::default()
     };
     vec![
         entry(3, b"data".to_vec()).encode(),
-        HardState { term: 1, vote: 2, commit: 3 }.encode(),
+        HardState { term: Term(1), vote: MemberId(2), commit: LogIndex(3) }.encode(),
         snapshot().encode(),
         message.encode(),
         change.encode(),
@@ -201,19 +203,19 @@ pub fn append(index: u64, entries: Vec<Entry>) -> Message {
     let kind = MessageType::MsgApp;
     Message {
         kind,
-        to: 1,
-        from: 2,
-        term: 3,
-        log_term: 3,
-        index,
+        to: MemberId(1),
+        from: MemberId(2),
+        term: Term(3),
+        log_term: Term(3),
+        index: LogIndex(index),
         entries,
-        commit: index,
+        commit: LogIndex(index),
         ..Message::default()
     }
 }
 
 pub fn sized_entry(index: u64, len: usize) -> Entry {
-    Entry { term: 3, ..entry(index, vec![b'e'; len]) }
+    Entry { term: Term(3), ..entry(index, vec![b'e'; len]) }
 }
 
 fn peer_message_corpus() -> Vec<Vec<u8>> {
@@ -274,9 +276,9 @@ fn peer_append_corpus() -> Vec<Vec<u8>> {
 /// new encoder and decoder.
 fn peer_appends(input: &[u8]) -> bool {
     let mut accepted = false;
-    let mut decoder = codec::AppDecoder::new(1, 2);
+    let mut decoder = codec::AppDecoder::new(MemberId(1), MemberId(2));
     let mut encoder = codec::AppEncoder::default();
-    let mut mirror = codec::AppDecoder::new(1, 2);
+    let mut mirror = codec::AppDecoder::new(MemberId(1), MemberId(2));
     for chunk in chunks(input) {
         decoder.push(chunk);
         loop {

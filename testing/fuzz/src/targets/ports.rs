@@ -5,6 +5,7 @@ use super::{EMPTY, checked_ok};
 use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
+use api::{ClusterId, Identity, LeaseId, MemberId, Revision, Term};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, Limits, MemberApi, ResponseReceiver, WatchStream, decoders};
@@ -12,8 +13,9 @@ use http::HeaderValue;
 use member::{Principal, Request};
 use prost::Message as _;
 use rafthttp::{
-    BoxedIo, Config, Connecting, Connector, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity,
-    LeaseInfo, LocalMember, MemberInfo, PeerClient, ReplyReceiver, Timeouts, Transport, Url, codec,
+    BoxedIo, Config, Connecting, Connector, DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo,
+    LocalMember, MemberInfo, PeerClient, PeerIdentity, ReplyReceiver, Timeouts, Transport, Url,
+    codec,
 };
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
@@ -153,8 +155,8 @@ impl MemberApi for StubMember {
         Default::default()
     }
 
-    fn identity(&self) -> (u64, u64) {
-        (7, 1)
+    fn identity(&self) -> Identity {
+        Identity { member_id: MemberId(7), cluster_id: ClusterId(1) }
     }
 }
 
@@ -556,8 +558,12 @@ fn ready_response<T>(value: T) -> ReplyReceiver<T> {
 }
 
 impl LocalMember for StubPeerHandler {
-    fn identity(&self) -> Identity {
-        Identity { member: 1, cluster: 7, urls: vec!["http://127.0.0.1:1".into()] }
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
+            member: MemberId(1),
+            cluster: ClusterId(7),
+            urls: vec!["http://127.0.0.1:1".into()],
+        }
     }
 
     fn receive(&self, _: Message) -> bool {
@@ -568,11 +574,11 @@ impl LocalMember for StubPeerHandler {
         ready_response(Ok(()))
     }
 
-    fn report_unreachable(&self, _: u64) {}
+    fn report_unreachable(&self, _: MemberId) {}
 
-    fn report_snapshot(&self, _: u64, _: bool) {}
+    fn report_snapshot(&self, _: MemberId, _: bool) {}
 
-    fn is_removed(&self, _: u64) -> bool {
+    fn is_removed(&self, _: MemberId) -> bool {
         false
     }
 
@@ -580,7 +586,7 @@ impl LocalMember for StubPeerHandler {
 
     fn members(&self) -> Vec<MemberInfo> {
         vec![MemberInfo {
-            id: 1,
+            id: MemberId(1),
             peer_urls: vec!["http://127.0.0.1:1".into()],
             ..MemberInfo::default()
         }]
@@ -592,23 +598,23 @@ impl LocalMember for StubPeerHandler {
 
     fn promote(
         &self,
-        _: u64,
+        _: MemberId,
         _: Option<String>,
     ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         ready_response(Ok(self.members()))
     }
 
-    fn hash_kv(&self, _: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+    fn hash_kv(&self, _: Revision) -> ReplyReceiver<Result<HashKv, api::Error>> {
         ready_response(Ok(HashKv::default()))
     }
 
-    fn renew_lease(&self, _: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+    fn renew_lease(&self, _: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         ready_response(Ok(7))
     }
 
     fn lease_time_to_live(
         &self,
-        _: i64,
+        _: LeaseId,
         _: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         ready_response(Err(ForwardedLeaseError::NotFound))
@@ -696,9 +702,9 @@ fn http_request(line: &str, body: &[u8]) -> Vec<u8> {
 fn request_corpus() -> Vec<Vec<u8>> {
     let heartbeat = Message {
         kind: api::raft::MessageType::MsgHeartbeat,
-        to: 1,
-        from: 2,
-        term: 3,
+        to: MemberId(1),
+        from: MemberId(2),
+        term: Term(3),
         ..Message::default()
     };
     let mut snapshot_body = BytesMut::new();
@@ -841,10 +847,11 @@ fn responses(input: &[u8]) -> bool {
             checked_ok(rafthttp::members(&client, &url).await).is_some(),
             checked_ok(rafthttp::versions(&client, &url).await).is_some(),
             checked_ok(rafthttp::downgrade_enabled(&client, &url).await).is_some(),
-            checked_ok(rafthttp::promote(&client, &url, 5, None).await).is_some(),
-            checked_ok(rafthttp::hash_kv(&client, &url, 7, 9).await).is_some(),
-            checked_ok(rafthttp::renew_lease(&client, &url, 5).await).is_some(),
-            checked_ok(rafthttp::lease_time_to_live(&client, &url, 5, true).await).is_some(),
+            checked_ok(rafthttp::promote(&client, &url, MemberId(5), None).await).is_some(),
+            checked_ok(rafthttp::hash_kv(&client, &url, ClusterId(7), Revision(9)).await).is_some(),
+            checked_ok(rafthttp::renew_lease(&client, &url, LeaseId(5)).await).is_some(),
+            checked_ok(rafthttp::lease_time_to_live(&client, &url, LeaseId(5), true).await)
+                .is_some(),
         ];
         accepted.contains(&true)
     })

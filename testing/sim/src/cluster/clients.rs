@@ -81,7 +81,7 @@ impl World {
                 self.call_as(
                     node,
                     principal,
-                    CallKind::Snapshot { from },
+                    CallKind::Snapshot { from: from.0 },
                     Request::Snapshot(pb::SnapshotRequest {}),
                 )
             }
@@ -298,7 +298,7 @@ impl World {
             request: request.clone(),
 
             sent_us: self.queue.now_us(),
-            applied_index: self.visible(node)?.index(),
+            applied_index: self.visible(node)?.index().0,
             history_index: self.history.last_index(),
             observed_index: self.observed_index,
         };
@@ -364,7 +364,7 @@ impl World {
         if full || twice || result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
             return Ok(false);
         }
-        let states = pending.applied_index..=self.visible(node)?.index();
+        let states = pending.applied_index..=self.visible(node)?.index().0;
         let window = Window { history: &self.history, states };
         let refused =
             window.check_admission(&pending.principal, &pending.request, result.as_ref().err())?;
@@ -380,7 +380,7 @@ impl World {
     /// Checks that the caller of an admitted request was allowed to make it. For example, database
     /// snapshots and hashes require root.
     pub(super) fn check_admitted(&self, node: u64, pending: &PendingCall) -> Result<(), String> {
-        let states = pending.applied_index..=self.visible(node)?.index();
+        let states = pending.applied_index..=self.visible(node)?.index().0;
         Window { history: &self.history, states }
             .check_admission(&pending.principal, &pending.request, None)
             .map(drop)

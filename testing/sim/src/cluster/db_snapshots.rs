@@ -5,6 +5,7 @@ use super::clients::CallKind;
 use super::node::store_options;
 use super::world::{Event, World};
 use crate::db_snapshot;
+use api::LogIndex;
 use member::Fatal;
 use std::path::PathBuf;
 
@@ -90,7 +91,7 @@ impl World {
             format!("{id:x}: snapshot {} of entry {index} is complete", transfer.call)
         });
         self.report.client_db_snapshots += 1;
-        if index < transfer.from {
+        if index < LogIndex(transfer.from) {
             return Err(format!(
                 "database snapshot {} is at index {index}, expected at least {}",
                 transfer.call, transfer.from
@@ -98,7 +99,7 @@ impl World {
         }
         let model = self
             .history
-            .model(index)
+            .model(index.0)
             .ok_or("database snapshot index is beyond the recorded history")?;
         db_snapshot::check(&applied, model)
             .map_err(|e| format!("snapshot {} of entry {index}: {e}", transfer.call))

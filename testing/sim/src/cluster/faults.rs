@@ -5,6 +5,7 @@ use super::node::{Input, Node};
 use super::plan::Fault;
 use super::world::{Event, World};
 use crate::files;
+use api::MemberId;
 use disk::Crash;
 use member::{Fatal, JobKind};
 use std::path::Path;
@@ -39,7 +40,9 @@ fn in_meta(at: usize, page_size: u32) -> bool {
 }
 
 fn term(node: &Node) -> u64 {
-    node.process.as_ref().map_or(0, |process| process.member.raft().basic_status().hard_state.term)
+    node.process
+        .as_ref()
+        .map_or(0, |process| process.member.raft().basic_status().hard_state.term.0)
 }
 
 impl World {
@@ -259,8 +262,8 @@ impl World {
         }
         let other = others[self.rng.below(others.len() as u64) as usize];
         self.net.break_streams(id, other, self.queue.now_us());
-        self.enqueue(id, Input::Unreachable(other));
-        self.enqueue(other, Input::Unreachable(id));
+        self.enqueue(id, Input::Unreachable(MemberId(other)));
+        self.enqueue(other, Input::Unreachable(MemberId(id)));
     }
 
     /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains
@@ -304,7 +307,7 @@ impl World {
         self.report.crashes_before_apply += u64::from(process.has_unapplied());
         self.report.crashes_in_compaction += u64::from(process.member.is_compacting());
         let newest =
-            self.history.model(process.visible.index()).map(|model| model.events(model.revision));
+            self.history.model(process.visible.index().0).map(|model| model.events(model.revision));
         let is_deletion = newest.is_some_and(|newest| newest.iter().any(|event| event.delete));
         self.report.crashes_compacting_deletes +=
             u64::from(process.member.is_compacting() && is_deletion);
@@ -405,7 +408,7 @@ impl World {
         // The consistent index may decrease on a member with injected corruption: if the latest
         // meta page is damaged, the backend falls back to the previous commit.
         if !self.nodes[&id].corrupted {
-            index::check_order(flushed_index, applied.index())
+            index::check_order(flushed_index, applied.index().0)
                 .map_err(|e| format!("{id:x} after restart: {e}"))?;
         }
         if let Err(e) = super::checks::state::check(&applied, &mut self.history) {

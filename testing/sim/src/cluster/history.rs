@@ -8,6 +8,7 @@ use super::Report;
 use crate::model::{AuthInfo, Model};
 use crate::ops::{self, Op};
 use crate::verify::Outcome;
+use api::LogIndex;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, Entry, EntryKind};
 use bytes::Bytes;
@@ -122,7 +123,7 @@ impl History {
     /// Fails if another member applied a different entry at this index, or the request was already
     /// applied.
     pub fn record_applied(&mut self, entry: &Entry) -> Result<bool, String> {
-        if let Some(known) = self.at(entry.index) {
+        if let Some(known) = self.at(entry.index.0) {
             return match known.entry == *entry {
                 true => Ok(false),
                 false => Err(format!(
@@ -131,7 +132,7 @@ impl History {
                 )),
             };
         }
-        if entry.index != self.last_index() + 1 {
+        if entry.index != LogIndex(self.last_index() + 1) {
             return Err(format!(
                 "{entry:?} was applied out of order; the last applied index is {}",
                 self.last_index()
@@ -146,13 +147,13 @@ impl History {
             self.resolve(op)?;
         }
         if entry.kind != EntryKind::Normal {
-            self.last_conf_change = entry.index;
+            self.last_conf_change = entry.index.0;
         }
         let mut model = Model::clone(self.newest());
         if cluster_version.is_some() {
             model.cluster_version = cluster_version;
         }
-        let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index));
+        let outcome = op.as_ref().map(|op| model.apply_as(op, &auth_info, entry.index.0));
         let changed = match entry.kind {
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(entry.data.clone())

@@ -4,6 +4,7 @@
 use super::node::Input;
 use super::plan::Fault;
 use super::world::{Event, World};
+use api::LogIndex;
 use api::raft::Message;
 use bytes::Bytes;
 use disk::SimDisk;
@@ -52,7 +53,7 @@ enum Stage {
 impl Transfer {
     fn step(&mut self, receiver: &SnapshotReceiver) -> io::Result<()> {
         self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
-            Stage::Connected => Stage::Writing(receiver.begin(self.index)?),
+            Stage::Connected => Stage::Writing(receiver.begin(LogIndex(self.index))?),
             Stage::Writing(mut file) => {
                 let rest = &self.database[file.written() as usize..];
                 let chunk = rest.chunks(self.database.len().div_ceil(CHUNKS)).next();
@@ -85,9 +86,9 @@ impl World {
         metadata.index -= u64::from(is_ahead);
         let index = metadata.index;
         let may_be_invalid =
-            is_ahead || self.nodes.get(&message.from).is_none_or(|sender| sender.corrupted);
+            is_ahead || self.nodes.get(&message.from.0).is_none_or(|sender| sender.corrupted);
         let transfer =
-            Transfer { message, index, database, may_be_invalid, stage: Stage::Connected };
+            Transfer { message, index: index.0, database, may_be_invalid, stage: Stage::Connected };
         self.advance_transfer(id, self.nodes[&id].incarnation, Box::new(transfer))
     }
 

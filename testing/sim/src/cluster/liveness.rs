@@ -7,6 +7,7 @@ use super::world::World;
 use super::{Fault, Report};
 use crate::model::Model;
 use api::pb::etcdserverpb as pb;
+use api::{LogIndex, MemberId};
 use disk::Crash;
 use member::Request;
 use std::collections::BTreeMap;
@@ -209,7 +210,7 @@ impl World {
         let last = self.history.last_index();
         let up = |id: u64| {
             let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-            process.is_some_and(|process| process.visible.index() == last)
+            process.is_some_and(|process| process.visible.index() == LogIndex(last))
         };
         self.calls.is_empty()
             && !self.members.1.is_empty()
@@ -260,7 +261,7 @@ impl World {
         let model = self.history.newest().clone();
         let old: Vec<_> =
             self.random_revisions(&model).into_iter().map(|at| (at, model.hash_kv(at))).collect();
-        let mut member_hashes = BTreeMap::new();
+        let mut member_hashes: BTreeMap<MemberId, _> = BTreeMap::new();
         for node in self.nodes.values() {
             let visible = self.visible(node.id)?;
             let with_member_id = |e: String| format!("{:x}: {e}", node.id);
@@ -268,8 +269,8 @@ impl World {
             let hash = hashes::check(&visible, &self.history).map_err(with_member_id)?;
             let compaction = visible.compaction_hashes().last().copied();
             member_hashes.insert(
-                node.id,
-                corruption::MemberHashes { revision: visible.revision(), hash, compaction },
+                MemberId(node.id),
+                corruption::MemberHashes { revision: visible.revision().0, hash, compaction },
             );
             old.iter()
                 .try_for_each(|(at, hash)| hashes::check_at(&visible, *at, *hash))

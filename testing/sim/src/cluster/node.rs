@@ -18,6 +18,7 @@ use crate::model::{MAX_LEARNERS, MIN_LEASE_TTL};
 use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::rng::Rng;
 use crate::streams::Streams;
+use api::{ClusterId, MemberId};
 use disk::{SimDisk, SimOptions};
 use member::{
     ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember, JobKind, Member,
@@ -137,7 +138,7 @@ pub fn peer_url(id: u64) -> String {
 }
 
 pub fn initial_member(id: u64) -> InitialMember {
-    InitialMember { id, name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
+    InitialMember { id: MemberId(id), name: format!("m{id}"), peer_urls: vec![peer_url(id)] }
 }
 
 impl Node {
@@ -222,7 +223,7 @@ impl Node {
 
     /// Returns the leader known to this member, or 0 if there is none or the process is down.
     pub fn leader(&self) -> u64 {
-        self.process.as_ref().map_or(0, |process| process.member.leader())
+        self.process.as_ref().map_or(0, |process| process.member.leader().0)
     }
 
     /// Returns the entries, term and vote that the process recovered from its WAL.
@@ -232,9 +233,9 @@ impl Node {
         let (first, last) = (storage.first_index(), storage.last_index());
         let state = process.member.raft().basic_status().hard_state;
         ShadowWal::recovered(
-            first - 1,
+            (first - 1).0,
             storage.entries(first, last + 1, u64::MAX),
-            (state.term, state.vote),
+            (state.term.0, state.vote.0),
         )
     }
 
@@ -253,8 +254,8 @@ impl Node {
             store: store_options(plan),
             member: self.member_config(rng, plan),
             initial: Ok(InitialCluster {
-                cluster_id: CLUSTER_ID,
-                id: self.id,
+                cluster_id: ClusterId(CLUSTER_ID),
+                id: MemberId(self.id),
                 members: self.initial_members.clone(),
             }),
             force_new_cluster: None,
@@ -321,7 +322,12 @@ impl Process {
     /// # Errors
     /// Fails if the disk failed or the state is corrupt.
     pub fn step(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
-        self.member.handle(now_ms, Input::ActivePeers(active))?;
+        self.member.handle(
+            now_ms,
+            Input::ActivePeers(
+                active.into_iter().map(|(id, since)| (MemberId(id), since)).collect(),
+            ),
+        )?;
         for input in self.inbox.drain(..) {
             self.member.handle(now_ms, input)?;
         }

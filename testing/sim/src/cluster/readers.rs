@@ -6,6 +6,7 @@ use super::clients::{CallKind, PendingCall};
 use super::world::{Event, World};
 use crate::model::{is_filtered, normalize};
 use crate::verify::Outcome;
+use api::LogIndex;
 use api::pb::etcdserverpb as pb;
 use member::coalesce::{self, RangeCoalescer};
 use member::{Fatal, Principal, Request, Response, read};
@@ -181,17 +182,17 @@ impl World {
         self.report.old_reads += u64::from(self.visible(id)?.index() > state.index());
         let model = self
             .history
-            .model(state.index())
+            .model(state.index().0)
             .ok_or("applied index is beyond the recorded history")?
             .clone();
         self.trace.mix_debug(&(call, seen));
         self.log_event(|| format!("{id:x}: read {call} at {}: {seen:?}", state.index()));
-        let unflushed = state.index() > self.nodes[&id].flushed_index;
+        let unflushed = state.index() > LogIndex(self.nodes[&id].flushed_index);
         let deleted = model.events(model.revision).iter().any(|event| event.delete);
         self.report.reads_of_deletions += u64::from(unflushed && deleted);
         self.count_read(request, seen, alternate_responses.len());
         let (index, principal) = (state.index(), &pending.principal);
-        self.check_read(&pending, request, &model, index, seen, alternate_responses)
+        self.check_read(&pending, request, &model, index.0, seen, alternate_responses)
             .map_err(|e| format!("read {call} {request:?} at {index} as {principal:?}: {e}"))
     }
 

@@ -1,5 +1,6 @@
 //! An independent record of the entries written to a member's WAL, and of which ones are durable.
 
+use api::Term;
 use api::raft::{Entry, Message};
 use member::WalTask;
 use std::collections::BTreeMap;
@@ -21,8 +22,8 @@ pub struct ShadowWal {
 impl ShadowWal {
     /// Creates the record from the WAL contents that a member recovered at startup.
     pub fn recovered(base: u64, entries: Vec<Entry>, ballot: (u64, u64)) -> ShadowWal {
-        let last = entries.last().map_or(base, |e| e.index);
-        let entries = entries.into_iter().map(|e| (e.index, e)).collect();
+        let last = entries.last().map_or(base, |e| e.index.0);
+        let entries = entries.into_iter().map(|e| (e.index.0, e)).collect();
         ShadowWal { entries, base, last, synced: last, ballot, synced_ballot: ballot }
     }
 
@@ -35,19 +36,19 @@ impl ShadowWal {
     }
 
     fn append(&mut self, message: &Message) {
-        if message.term != 0 {
-            self.ballot = (message.term, message.vote);
+        if message.term != Term(0) {
+            self.ballot = (message.term.0, message.vote.0);
         }
         if let Some(snapshot) = &message.snapshot {
-            let index = snapshot.metadata.index;
+            let index = snapshot.metadata.index.0;
             (self.base, self.last, self.synced) = (index, index, self.synced.min(index));
             self.entries.clear();
         }
         let Some(first) = message.entries.first() else { return };
-        self.entries.split_off(&first.index);
-        self.entries.extend(message.entries.iter().map(|e| (e.index, e.clone())));
-        self.last = message.entries.last().map_or(self.last, |e| e.index);
-        self.synced = self.synced.min(first.index - 1);
+        self.entries.split_off(&first.index.0);
+        self.entries.extend(message.entries.iter().map(|e| (e.index.0, e.clone())));
+        self.last = message.entries.last().map_or(self.last, |e| e.index.0);
+        self.synced = self.synced.min((first.index - 1).0);
     }
 
     pub fn sync(&mut self) {
@@ -79,7 +80,7 @@ impl ShadowWal {
     /// Returns whether the entry, or a raft snapshot that covers it, is durable.
     pub fn is_durable(&self, index: u64, term: u64) -> bool {
         let is_there =
-            || index <= self.base || self.entries.get(&index).is_some_and(|e| e.term == term);
+            || index <= self.base || self.entries.get(&index).is_some_and(|e| e.term == Term(term));
         index <= self.synced && is_there()
     }
 

@@ -19,6 +19,7 @@ use crate::rng::Rng;
 use crate::streams::{Client, PublishedState, Streams};
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId};
 use disk::Crash;
 use member::{
     ApplyJob, Call, Fatal, FlushDone, ForwardAttempt, JobKind, Output, Principal, Request, WalTask,
@@ -370,11 +371,11 @@ impl World {
         self.raft_checker.check_state(
             id,
             process.member.raft(),
-            process.member.applied().index(),
+            process.member.applied().index().0,
         )?;
         let leaders = self.raft_checker.leaders();
         for message in effects.messages {
-            self.raft_checker.check_sent(&message, term, &self.nodes[&id].shadow)?;
+            self.raft_checker.check_sent(&message, term.0, &self.nodes[&id].shadow)?;
             self.confirmations.sent(&message, now_us);
             let own = || self.calls.values().filter(|pending| pending.node == id);
             let is_requested = |lease| {
@@ -429,8 +430,8 @@ impl World {
     }
 
     fn send(&mut self, message: Message) {
-        let (now_us, link) = (self.queue.now_us(), (message.from, message.to));
-        if !self.nodes.contains_key(&message.to) {
+        let (now_us, link) = (self.queue.now_us(), (message.from.0, message.to.0));
+        if !self.nodes.contains_key(&message.to.0) {
             return;
         }
         let Message { index, log_term, commit, ref entries, .. } = message;
@@ -438,10 +439,10 @@ impl World {
             message.kind as u64,
             link.0,
             link.1,
-            message.term,
-            index,
-            log_term,
-            commit,
+            message.term.0,
+            index.0,
+            log_term.0,
+            commit.0,
             entries.len() as u64,
         ];
         self.trace.mix(&fields);
@@ -449,7 +450,11 @@ impl World {
         let once = message.kind == MessageType::MsgProp;
         let arrivals = self.net.transmit(&mut self.rng, now_us, link, once);
         if arrivals.is_empty() && self.rng.one_in(2) {
-            self.schedule_arrival(1000, link.0, Packet::Local(0, Input::Unreachable(link.1)));
+            self.schedule_arrival(
+                1000,
+                link.0,
+                Packet::Local(0, Input::Unreachable(MemberId(link.1))),
+            );
         }
         for at_us in arrivals {
             self.report.messages += 1;
@@ -466,8 +471,11 @@ impl World {
     /// Also delivers the message to a third member, as if that member had taken over the
     /// recipient's address.
     fn misdeliver(&mut self, message: Message) {
-        if let Some(other) =
-            self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id))
+        if let Some(other) = self
+            .nodes
+            .keys()
+            .copied()
+            .find(|id| ![message.from, message.to].contains(&MemberId(*id)))
         {
             self.report.misdelivered += 1;
             self.schedule_arrival(
@@ -489,8 +497,8 @@ impl World {
             return self.undeliverable(id, packet);
         };
         match packet {
-            Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {
-            }
+            Packet::Raft(ref message, sent_us)
+                if self.net.is_lost((message.from.0, id), sent_us) => {}
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.enqueue(id, Input::raft(message)),
             // The forwarding member has already authorized the client.
@@ -515,7 +523,11 @@ impl World {
     fn undeliverable(&mut self, id: u64, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::Raft(message, _) if self.rng.one_in(2) => {
-                self.schedule_arrival(1000, message.from, Packet::Local(0, Input::Unreachable(id)));
+                self.schedule_arrival(
+                    1000,
+                    message.from.0,
+                    Packet::Local(0, Input::Unreachable(MemberId(id))),
+                );
             }
             Packet::DbSnapshot(message, _) => self.report_snapshot_status(&message, false),
             _ => {}
@@ -526,7 +538,11 @@ impl World {
     pub(super) fn report_snapshot_status(&mut self, message: &Message, arrived: bool) {
         let (from, to) = (message.from, message.to);
         let delay = 1 + self.rng.below(5000);
-        self.schedule_arrival(delay, from, Packet::Local(0, Input::SnapshotStatus { to, arrived }));
+        self.schedule_arrival(
+            delay,
+            from.0,
+            Packet::Local(0, Input::SnapshotStatus { to, arrived }),
+        );
     }
 
     // ---- WAL writer and flush thread ----
@@ -577,8 +593,9 @@ impl World {
             Ok(done) => {
                 node.shadow.sync();
                 let received = done.received_snapshot.as_ref().map(|metadata| metadata.index);
-                node.snapshot_index =
-                    node.snapshot_index.max(done.recorded_snapshot.max(received).unwrap_or(0));
+                node.snapshot_index = node
+                    .snapshot_index
+                    .max(done.recorded_snapshot.max(received).unwrap_or(LogIndex(0)).0);
                 let last = node.shadow.last();
                 self.trace.log(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
                 self.enqueue(id, Input::WalSynced(Box::new(done)));
@@ -644,7 +661,7 @@ impl World {
                 {
                     process
                         .tokens
-                        .check(&self.history, first, &applied)
+                        .check(&self.history, first.0, &applied)
                         .map_err(|e| format!("{id:x}: {e}"))?;
                 }
                 if let Some(streams) =
@@ -709,18 +726,18 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("the member is running");
         let process = node.process.as_mut().expect("the member is running");
         let first = process.visible.index() + 1;
-        index::check_order(first - 1, applied.index()).map_err(|e| format!("{id:x}: {e}"))?;
+        index::check_order((first - 1).0, applied.index().0).map_err(|e| format!("{id:x}: {e}"))?;
         process.visible = applied.clone();
-        self.record_applied(id, first)?;
+        self.record_applied(id, first.0)?;
         self.report.states += 1;
         if let Err(e) = state::check(applied, &mut self.history) {
             return self.on_state_error(id, e);
         }
-        if applied.index() > self.members.0 {
-            self.members = (applied.index(), applied.members());
+        if applied.index() > LogIndex(self.members.0) {
+            self.members = (applied.index().0, applied.members());
         }
         let (index, revision) = (applied.index(), applied.revision());
-        self.trace.mix(&[now_us, id, index, revision as u64]);
+        self.trace.mix(&[now_us, id, index.0, revision.0 as u64]);
         self.log_event(|| format!("{id:x}: is at entry {index}, revision {revision}"));
         Ok(())
     }
@@ -740,7 +757,7 @@ impl World {
         let incarnation = node.incarnation;
         let process = node.process.as_mut().expect("the member is running");
         let kind = job.kind();
-        node.flushing_index = job.index();
+        node.flushing_index = job.index().0;
         if process.job.replace(job).is_some() {
             return Err(format!("{id:x}: a flush started while another was pending"));
         }
@@ -789,9 +806,9 @@ impl World {
         let mut bytes =
             vec![0; usize::try_from(db_snapshot.len()).expect("the database fits in memory")];
         if let Err(e) = db_snapshot.read_at(&mut bytes, 0) {
-            return self.on_fatal_error(message.from, &Fatal::Io(e.to_string()));
+            return self.on_fatal_error(message.from.0, &Fatal::Io(e.to_string()));
         }
-        let (now_us, link) = (self.queue.now_us(), (message.from, message.to));
+        let (now_us, link) = (self.queue.now_us(), (message.from.0, message.to.0));
         let pause = self.rng.below(300_000);
         match self.net.transmit(&mut self.rng, now_us + pause, link, true).first() {
             Some(at_us) if self.nodes.contains_key(&link.1) => {
@@ -819,7 +836,7 @@ impl World {
         let ForwardAttempt { id, leader, request, timeout_ms, .. } = attempt;
         let incarnation = self.nodes[&from].incarnation;
         let request = Packet::Request(Responder::Forwarded { from, incarnation, id }, request);
-        self.send_once(from, leader, request);
+        self.send_once(from, leader.0, request);
         let timed_out = Packet::Local(incarnation, Input::Forwarded { id, result: None });
         self.schedule_arrival(timeout_ms * 1000, from, timed_out);
     }
@@ -855,7 +872,8 @@ impl World {
             let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
             runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
         };
-        let version = |m: &pb::Member| (m.id, is_reachable(m.id).then(|| "3.7.5".to_owned()));
+        let version =
+            |m: &pb::Member| (MemberId(m.id), is_reachable(m.id).then(|| "3.7.5".to_owned()));
         let versions = self.members.1.iter().filter(|m| m.id != id).map(version).collect();
         let incarnation = self.nodes[&id].incarnation;
         let delay = self.rng.below(20_000);
@@ -905,7 +923,7 @@ impl World {
         let visible = self.visible(id)?;
         let model = self
             .history
-            .model(visible.index())
+            .model(visible.index().0)
             .ok_or("applied index is beyond the recorded history")?
             .clone();
         Ok(PublishedState { applied: visible, model: Some(model) })

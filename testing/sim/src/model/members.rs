@@ -45,7 +45,7 @@ impl Members {
     /// Returns etcd's error for an invalid change, and leaves the membership unchanged.
     pub fn apply(&mut self, change: &ConfChange) -> Result<(), api::Error> {
         use ConfChangeKind as Kind;
-        let (id, context) = (change.node_id, String::from_utf8_lossy(&change.context));
+        let (id, context) = (change.node_id.0, String::from_utf8_lossy(&change.context));
         let url = after(&context, r#""peerURLs":[""#).to_owned();
         let taken = !url.is_empty()
             && self.present.iter().any(|(other, member)| *other != id && member.url == url);
@@ -90,9 +90,10 @@ fn after<'t>(text: &'t str, prefix: &str) -> &'t str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::MemberId;
 
     fn change(kind: ConfChangeKind, node_id: u64, context: &'static str) -> ConfChange {
-        ConfChange { id: 1, kind, node_id, context: context.into() }
+        ConfChange { id: 1, kind, node_id: MemberId(node_id), context: context.into() }
     }
 
     #[test]

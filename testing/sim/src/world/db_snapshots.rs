@@ -5,6 +5,7 @@ use super::World;
 use super::requests::Call;
 use crate::db_snapshot;
 use crate::model::{Model, normalize};
+use api::Revision;
 use member::{Fatal, Response};
 use std::sync::Arc;
 use store::Applied;
@@ -119,20 +120,22 @@ impl World {
             return Ok(());
         }
         let member = self.member.as_ref().ok_or("the member is not running")?;
-        let hash = match member.applied().hash_kv(0, &|_| ()) {
+        let hash = match member.applied().hash_kv(Revision(0), &|_| ()) {
             Ok(hash) => hash,
             Err(e) => return self.on_fatal_error(&Fatal::Io(e.to_string())),
         };
-        if hash.revision != self.model.revision || hash.compact_revision > self.model.compacted {
+        if hash.revision != Revision(self.model.revision)
+            || hash.compact_revision > Revision(self.model.compacted)
+        {
             return Err(format!(
                 "HashKV returned {hash:?}, but the model is at revision {}",
                 self.model.revision
             ));
         }
-        if hash.compact_revision < self.model.compacted {
+        if hash.compact_revision < Revision(self.model.compacted) {
             // At exactly the compaction revision, HashKV returns the hash stored by that
             // compaction.
-            return match hash.revision == self.model.compacted {
+            return match hash.revision == Revision(self.model.compacted) {
                 true => Ok(()),
                 false => Err(format!(
                     "HashKV returned {hash:?}, but the compact revision is {}",

@@ -9,6 +9,7 @@ use crate::model::MIN_LEASE_TTL;
 use crate::ops::{REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::streams::{OUTBOX_MAX, Streams};
 use crate::verify::{self, Observation};
+use api::{ClusterId, MemberId, Revision};
 use disk::{Crash, Fault};
 use member::{
     BootConfig, Config, InitialCluster, InitialMember, Member, Output, RELEASE_DELAY_MS,
@@ -112,9 +113,9 @@ impl World {
         let applied = member.applied().clone();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
-        let first = (self.model.revision + 1).max(applied.compact_revision() + 1);
-        let changes = match applied.changes_since(first) {
-            Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
+        let first = (self.model.revision + 1).max((applied.compact_revision() + 1).0);
+        let changes = match applied.changes_since(Revision(first)) {
+            Ok(changes) => changes.into_iter().map(|c| (c.revision.0, c)).collect(),
             // Reading the recovered changes fails if another injected crash has hit the disk since
             // startup.
             Err(e) => return self.on_fatal_error(&member::Fatal::Io(e.to_string())),
@@ -217,10 +218,10 @@ impl World {
             store: self.store_options(),
             member,
             initial: Ok(InitialCluster {
-                cluster_id: CLUSTER_ID,
-                id: MEMBER_ID,
+                cluster_id: ClusterId(CLUSTER_ID),
+                id: MemberId(MEMBER_ID),
                 members: vec![InitialMember {
-                    id: MEMBER_ID,
+                    id: MemberId(MEMBER_ID),
                     name: "m1".into(),
                     peer_urls: vec!["http://127.0.0.1:2380".into()],
                 }],

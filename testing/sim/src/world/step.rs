@@ -89,8 +89,8 @@ impl World {
         for output in std::mem::take(outputs) {
             match output {
                 Output::Published { ref applied, changes: ref new } => {
-                    published = published.max(applied.revision());
-                    changes.extend(new.iter().map(|c| (c.revision, c.clone())));
+                    published = published.max(applied.revision().0);
+                    changes.extend(new.iter().map(|c| (c.revision.0, c.clone())));
                     outputs.push(output);
                 }
                 Output::Reply { responder: call_id, result } => {

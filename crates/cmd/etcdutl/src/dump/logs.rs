@@ -7,6 +7,7 @@ use crate::bbolt::hex;
 use crate::file::wal_error_text;
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Snapshot};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use cli::{Exit, Out, eprint};
 use disk::RealDisk;
@@ -104,7 +105,7 @@ fn dump(flags: &ParsedFlags) -> Result<(), Exit> {
                 "Flags --entry-type, --stream-decoder, --entrytype not supported in the RAW mode.",
             ));
         }
-        return raw(&wal, flags.uint(FLAGS, "start-index"));
+        return raw(&wal, LogIndex(flags.uint(FLAGS, "start-index")));
     }
     let mut out = Out::new();
     let entries = read_entries(flags, dir, &wal, &mut out)?;
@@ -130,7 +131,7 @@ fn read_entries(
 ) -> Result<Vec<Entry>, Exit> {
     let end = Some(flags.uint(FLAGS, "end-index")).filter(|end| *end != u64::MAX);
     let first = if flags.is_set("start-index") {
-        let first = flags.uint(FLAGS, "start-index");
+        let first = LogIndex(flags.uint(FLAGS, "start-index"));
         out.line(format!("Start dumping log entries from index {first}."))?;
         first
     } else {
@@ -138,9 +139,9 @@ fn read_entries(
         out.line("Snapshot:")?;
         out.line(snapshot.as_ref().map_or("empty".into(), snapshot_line))?;
         out.line("Start dumping log entries from snapshot.")?;
-        snapshot.map_or(0, |snapshot| snapshot.metadata.index) + 1
+        snapshot.map_or(LogIndex(0), |snapshot| snapshot.metadata.index) + 1
     };
-    let replay = wal::read_between(&RealDisk::shared(), wal, first, end);
+    let replay = wal::read_between(&RealDisk::shared(), wal, first, end.map(LogIndex));
     let failed =
         |reason| fatal(format!("Failed reading WAL: {}", wal_error_text(reason, MISSING_DIR_HINT)));
     let Replay { metadata, hard_state, entries } = replay.map_err(failed)?;
@@ -189,8 +190,8 @@ fn snapshot_line(snapshot: &Snapshot) -> String {
         ("learners", &conf.learners),
         ("voters_outgoing", &conf.voters_outgoing),
     ];
-    let list = |(name, ids): (&str, &Vec<u64>)| {
-        let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
+    let list = |(name, ids): (&str, &Vec<MemberId>)| {
+        let ids: Vec<String> = ids.iter().map(MemberId::to_string).collect();
         (!ids.is_empty()).then(|| format!("\"{name}\":[{}],", ids.join(",")))
     };
     let lists: String = lists
@@ -424,7 +425,7 @@ fn columns(response: &[u8]) -> String {
 }
 
 /// Prints the WAL record by record, for `-raw`.
-fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
+fn raw(wal: &Path, first: LogIndex) -> Result<(), Exit> {
     let names = std::fs::read_dir(wal).map_err(|e| {
         let reason = gocompat::format_os_error(&e);
         fatal(format!(
@@ -470,7 +471,7 @@ fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
 }
 
 /// Formats a WAL record, or returns `None` if its index is before `first`.
-fn format_record(wal_record: &InspectedRecord, first: u64) -> Option<String> {
+fn format_record(wal_record: &InspectedRecord, first: LogIndex) -> Option<String> {
     match &wal_record.content {
         RecordContent::Metadata(data) => Some(match Metadata::decode(data.clone()) {
             Ok(metadata) => {

@@ -20,6 +20,7 @@ mod report;
 use crate::member_state::MemberState;
 use crate::restore::{FLAGS as RESTORE, RestorePlan};
 use crate::{Format, file};
+use api::MemberId;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
 use std::path::Path;
 
@@ -147,7 +148,7 @@ fn assess(call: &Call) -> Result<Assessment, Exit> {
         candidates.iter().filter_map(|candidate| candidate.state.as_ref().ok()).collect();
     let voters = usable.first().map(|best| best.voters()).unwrap_or_default();
     let is_intact =
-        |id: u64| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
+        |id: MemberId| usable.iter().any(|state| state.member_id == id && state.damage.is_none());
     let present = voters.iter().filter(|id| is_intact(**id)).count();
     Ok(Assessment { voters: voters.len(), present, candidates })
 }

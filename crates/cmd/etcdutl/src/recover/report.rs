@@ -3,16 +3,20 @@
 use super::{Assessment, Candidate};
 use crate::Format;
 use crate::member_state::MemberState;
+use api::{LogIndex, Term};
 use cli::{Exit, eprint_line, print_line};
 
 /// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their
 /// count, first index and last index.
-fn divergent_entries(best: &MemberState, other: &MemberState) -> Option<(usize, u64, u64)> {
+fn divergent_entries(
+    best: &MemberState,
+    other: &MemberState,
+) -> Option<(usize, LogIndex, LogIndex)> {
     // Skip entries up to the raft snapshot of `best`, because `best` has no log entries there to
     // compare them with.
     let differs =
-        |index: u64, term: u64| index > best.snapshot.1 && best.term_at(index) != Some(term);
-    let others: Vec<u64> = other
+        |index: LogIndex, term: Term| index > best.snapshot.1 && best.term_at(index) != Some(term);
+    let others: Vec<LogIndex> = other
         .entries
         .iter()
         .filter(|entry| differs(entry.index, entry.term))
@@ -233,6 +237,7 @@ pub fn print_next_steps(assessment: &Assessment) {
 mod tests {
     use super::*;
     use api::raft::{Entry, HardState};
+    use api::{ClusterId, MemberId, Revision};
     use disk::{SimDisk, SimOptions};
     use std::collections::BTreeMap;
     use std::path::Path;
@@ -242,20 +247,27 @@ mod tests {
     fn new_candidate(member: u64, terms: &[u64], commit: u64) -> Candidate {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         let db = bolt::Db::open(disk.shared(), Path::new("/db"), bolt::Options::default()).unwrap();
-        let entry = |(index, term): (u64, &u64)| Entry { index, term: *term, ..Entry::default() };
-        let members: BTreeMap<_, _> =
-            (1..4).map(|id| (id, store::Member { id, ..store::Member::default() })).collect();
+        let entry = |(index, term): (u64, &u64)| Entry {
+            index: LogIndex(index),
+            term: Term(*term),
+            ..Entry::default()
+        };
+        let members: BTreeMap<_, _> = (1..4)
+            .map(|id| {
+                (MemberId(id), store::Member { id: MemberId(id), ..store::Member::default() })
+            })
+            .collect();
         let dir = format!("m{member}");
         let state = MemberState {
             dir: Path::new(&dir).to_owned(),
-            member_id: member,
-            cluster_id: 9,
-            hard_state: HardState { term: 9, vote: 0, commit },
-            snapshot: (0, 0),
+            member_id: MemberId(member),
+            cluster_id: ClusterId(9),
+            hard_state: HardState { term: Term(9), vote: MemberId::NONE, commit: LogIndex(commit) },
+            snapshot: (Term(0), LogIndex(0)),
             entries: (1..).zip(terms).map(entry).collect(),
             damage: None,
-            applied: 1,
-            revision: 1,
+            applied: LogIndex(1),
+            revision: Revision(1),
             members,
             db,
         };
@@ -304,7 +316,7 @@ mod tests {
     #[test]
     fn damaged_wal_is_reported_and_excluded_from_quorum() {
         let mut damaged = new_candidate(1, &[1, 1, 1], 3);
-        let damage = wal::TornRecord { path: "m1/0.wal".into(), offset: 640, commit: 5 };
+        let damage = wal::TornRecord { path: "m1/0.wal".into(), offset: 640, commit: LogIndex(5) };
         damaged.state.as_mut().unwrap().damage = Some(damage);
         let mut assessment = Assessment { candidates: vec![damaged], voters: 1, present: 0 };
         assert_eq!(

@@ -7,6 +7,7 @@ use super::read_index::PendingRead;
 use super::{Internal, Member, Output, Waiter, request_timeout_ms};
 use crate::call::{Body, Call};
 use crate::{Principal, Request, Response, access};
+use api::MemberId;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use store::auth::Claim;
@@ -114,7 +115,7 @@ impl<T> Member<T> {
                 Ok(())
             }
             Request::Hash(_) | Request::HashKv(_) => self.read_now(responder, principal, request),
-            Request::MoveLeader(r) => self.move_leader(responder, r.target_id),
+            Request::MoveLeader(r) => self.move_leader(responder, MemberId(r.target_id)),
             Request::Downgrade(r) => self.downgrade(responder, principal, r),
             Request::MemberList(ref r) if r.linearizable => {
                 self.read(responder, principal, request)
@@ -253,15 +254,16 @@ impl<T> Member<T> {
     pub(super) fn nospace_alarm(&self) -> pb::AlarmRequest {
         pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate as i32,
-            member_id: self.member_id,
+            member_id: self.member_id.0,
             alarm: pb::AlarmType::Nospace as i32,
         }
     }
 
     /// Proposes the CORRUPT alarm for a member. Pass 0 if the corrupt member cannot be identified.
-    pub fn raise_corrupt(&mut self, member_id: u64) {
+    pub fn raise_corrupt(&mut self, member_id: MemberId) {
         let (action, alarm) = (pb::alarm_request::AlarmAction::Activate, pb::AlarmType::Corrupt);
-        let alarm = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
+        let alarm =
+            pb::AlarmRequest { action: action as i32, member_id: member_id.0, alarm: alarm as i32 };
         self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
     }
 
@@ -329,7 +331,7 @@ impl<T> Member<T> {
     /// [`APPLY_GAP_MAX`].
     pub fn apply_gap(&self) -> u64 {
         let status = self.raft.basic_status();
-        status.hard_state.commit.saturating_sub(status.applied)
+        status.hard_state.commit.ahead_of(status.applied)
     }
 
     /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
@@ -370,7 +372,7 @@ impl<T> Member<T> {
         // proposals may be dropped, because the next leader makes them again.
         let hold = match waiter {
             Waiter::NoSpace(_) => self.is_between_leaders(),
-            _ => self.raft.leader() == 0,
+            _ => self.raft.leader() == MemberId::NONE,
         };
         self.submit(id, data, waiter, hold);
     }
@@ -449,7 +451,7 @@ impl<T> Member<T> {
         let status = self.raft.basic_status();
         let applied = &self.applied;
         let mut errors = Vec::new();
-        if self.raft.leader() == 0 {
+        if self.raft.leader() == MemberId::NONE {
             errors.push(api::Error::NoLeader.to_string());
         }
         for alarm in applied.alarms() {
@@ -464,10 +466,10 @@ impl<T> Member<T> {
             header: Some(applied.header()),
             version: api::version::SERVER.into(),
             db_size: self.apply.status().size,
-            leader: self.raft.leader(),
-            raft_index: status.hard_state.commit,
-            raft_term: status.hard_state.term,
-            raft_applied_index: applied.index(),
+            leader: self.raft.leader().0,
+            raft_index: status.hard_state.commit.0,
+            raft_term: status.hard_state.term.0,
+            raft_applied_index: applied.index().0,
             errors,
             db_size_in_use: self.apply.status().size_in_use,
             is_learner: self.is_learner(),

@@ -10,6 +10,7 @@ use super::Tuning;
 use crate::Fatal;
 use api::pb::etcdserverpb::AlarmType;
 use api::raft::{Entry, EntryKind, Message};
+use api::{LogIndex, Revision};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -64,7 +65,7 @@ pub struct ApplyQueue {
     entries: VecDeque<Entry>,
     /// For each `MsgStorageApply` from raft, the index range of its entries and the responses to
     /// deliver to raft once they are applied.
-    acks: VecDeque<(RangeInclusive<u64>, Vec<Message>)>,
+    acks: VecDeque<(RangeInclusive<LogIndex>, Vec<Message>)>,
     /// Whether the watch events that future apply jobs produce include each key's previous value
     /// (`prev_kv`).
     capture_prev: bool,
@@ -127,7 +128,7 @@ impl ApplyQueue {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
-        let previous = self.acks.back().map_or(0, |(indexes, _)| *indexes.end());
+        let previous = self.acks.back().map_or(LogIndex(0), |(indexes, _)| *indexes.end());
         assert!(first.index > previous, "entry {} was committed after {previous}", first.index);
         self.acks.push_back((first.index..=last.index, message.responses));
         self.entries.extend(message.entries);
@@ -227,7 +228,7 @@ pub struct EntryResult {
     /// Whether the entry exceeded the quota while the NOSPACE alarm was not active.
     pub needs_alarm: bool,
     /// The store's compact revision right after the entry.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
 }
 
 impl ApplyJob {
@@ -286,7 +287,7 @@ impl ApplyJob {
         if is_new && !self.drop_v2_data && store::V2Data::is_written_by(entry) {
             let hint = crate::v2::HINT;
             tracing::error!(
-                index = entry.index,
+                index = entry.index.0,
                 hint,
                 "ignoring a v2 write that an older member accepted"
             );

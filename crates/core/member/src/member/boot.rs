@@ -20,6 +20,7 @@ use api::raft::{
     ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
 };
 use api::version::Version;
+use api::{ClusterId, Identity, LogIndex, MemberId, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
@@ -32,7 +33,7 @@ use wal::{Recovery, Replay, Wal, WalOptions, WalSnapshot};
 /// A member of a new cluster, as listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
-    pub id: u64,
+    pub id: MemberId,
     pub name: String,
     pub peer_urls: Vec<String>,
 }
@@ -40,8 +41,8 @@ pub struct InitialMember {
 /// The IDs and initial membership with which a new WAL is created.
 #[derive(Clone, Debug, Default)]
 pub struct InitialCluster {
-    pub cluster_id: u64,
-    pub id: u64,
+    pub cluster_id: ClusterId,
+    pub id: MemberId,
     /// All initial members, including this one. Empty when joining an existing cluster, whose
     /// leader replicates the membership.
     pub members: Vec<InitialMember>,
@@ -91,12 +92,17 @@ impl<T> Member<T> {
         let existing = wal_exists?;
         let opened =
             if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
-        let (member_id, cluster) = identity(&opened.replay.metadata)?;
+        let Identity { member_id, cluster_id: cluster } = identity(&opened.replay.metadata)?;
         let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
         if existing {
             events::recovered(&opened.store, member_id, cluster);
             let commit_index = opened.replay.hard_state.commit;
-            tracing::info!(cluster_id, local_member_id, commit_index, "restarting local member");
+            tracing::info!(
+                cluster_id,
+                local_member_id,
+                commit_index = commit_index.0,
+                "restarting local member"
+            );
         } else {
             tracing::info!(local_member_id, cluster_id, "starting local member");
         }
@@ -111,7 +117,7 @@ impl<T> Member<T> {
 fn snapshotter(
     boot: &BootConfig,
     layout: &Layout,
-    db_snapshot: Option<u64>,
+    db_snapshot: Option<LogIndex>,
 ) -> Result<Snapshotter, Fatal> {
     let snapshotter = Snapshotter::new(boot.disk.clone(), &layout.snap);
     snapshotter.remove_orphans(db_snapshot)?;
@@ -124,14 +130,14 @@ fn initial(boot: &BootConfig) -> Result<&InitialCluster, Fatal> {
 
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let initial = initial(boot)?;
-    if initial.id == 0 {
+    if initial.id == MemberId::NONE {
         return Err(Fatal::Corrupt(format!(
             "{} contains WAL files but no usable WAL; remove them",
             layout.wal.display()
         )));
     }
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
-    if store.consistent_index() > 0 {
+    if store.consistent_index() > LogIndex(0) {
         return Err(Fatal::Corrupt(format!(
             "WAL directory {} is missing, but {} already has data (consistent index {}). Restore \
              the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
@@ -141,12 +147,12 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         )));
     }
     let snapshotter = snapshotter(boot, layout, None)?;
-    let metadata = Metadata { node_id: Some(initial.id), cluster_id: Some(initial.cluster_id) };
+    let metadata = Metadata { node_id: Some(initial.id.0), cluster_id: Some(initial.cluster_id.0) };
     let metadata = Bytes::from(metadata.encode_to_vec());
     let mut wal = Wal::create(boot.disk.clone(), &layout.wal, metadata.clone(), boot.wal)?;
     let mut replay = Replay { metadata, hard_state: HardState::default(), entries: Vec::new() };
     bootstrap(&mut wal, &mut replay, initial)?;
-    let snapshot = WalSnapshot { index: 0, term: 0, conf_state: None };
+    let snapshot = WalSnapshot { index: LogIndex(0), term: Term(0), conf_state: None };
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
@@ -160,9 +166,13 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
     initial_members.sort_by_key(|initial_member| initial_member.id);
     replay.entries = (1..)
         .zip(initial_members)
-        .map(|(index, initial_member)| bootstrap_entry(index, initial_member))
+        .map(|(index, initial_member)| bootstrap_entry(LogIndex(index), initial_member))
         .collect();
-    replay.hard_state = HardState { term: 1, vote: 0, commit: replay.entries.len() as u64 };
+    replay.hard_state = HardState {
+        term: Term(1),
+        vote: MemberId::NONE,
+        commit: LogIndex(replay.entries.len() as u64),
+    };
     wal.append(&replay.hard_state, &replay.entries)?;
     wal.sync()?;
     Ok(())
@@ -174,7 +184,7 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
 /// without members. The flags must match the IDs in the WAL. A joining member waits for the leader
 /// instead.
 fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
-    let (node_id, cluster_id) = identity(&replay.metadata)?;
+    let Identity { member_id: node_id, cluster_id } = identity(&replay.metadata)?;
     let initial = initial(boot)?;
     if initial.members.is_empty() {
         return Ok(());
@@ -191,13 +201,16 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
 }
 
 /// Decodes the member ID and cluster ID from the WAL metadata record.
-fn identity(metadata: &Bytes) -> Result<(u64, u64), Fatal> {
+fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
     let metadata = Metadata::decode(metadata.clone())
         .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
-    Ok((metadata.node_id(), metadata.cluster_id()))
+    Ok(Identity {
+        member_id: MemberId(metadata.node_id()),
+        cluster_id: ClusterId(metadata.cluster_id()),
+    })
 }
 
-fn bootstrap_entry(index: u64, initial_member: &InitialMember) -> Entry {
+fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
     let context =
         store::member_json(initial_member.id, &initial_member.peer_urls, &initial_member.name);
     let change = ConfChange {
@@ -206,7 +219,7 @@ fn bootstrap_entry(index: u64, initial_member: &InitialMember) -> Entry {
         node_id: initial_member.id,
         context: context.into(),
     };
-    Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
+    Entry { term: Term(1), index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }
 
 fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
@@ -248,8 +261,8 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         // Only log that the backend is ahead of the WAL, as Go etcd does. `check_indexes` below
         // then fails the start with an error that gives the remedy.
         tracing::error!(
-            adjusted_commit_index = store.consistent_index(),
-            last_wal_entry_index = last,
+            adjusted_commit_index = store.consistent_index().0,
+            last_wal_entry_index = last.0,
             "adjusted commit index is ahead of the last WAL entry"
         );
     }
@@ -266,11 +279,14 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         store = recover_snapshot_backend(boot, layout, &snapshot, &replay, store)?;
         member_set::reconcile_members(&mut store, &snapshot, &replay)?;
     }
-    if replay.hard_state.is_empty() && snapshot.index == 0 && store.consistent_index() == 0 {
+    if replay.hard_state.is_empty()
+        && snapshot.index == LogIndex(0)
+        && store.consistent_index() == LogIndex(0)
+    {
         retry_bootstrap(boot, &mut wal, &mut replay)?;
     }
     if let Some(peer_urls) = &boot.force_new_cluster {
-        let (member_id, cluster_id) = identity(&replay.metadata)?;
+        let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
         let (conf, index, removed) =
             (store.conf_state(), store.consistent_index(), store.is_removed(member_id));
         force::new_cluster(
@@ -309,8 +325,8 @@ fn recover_snapshot_backend(
     store: Store,
 ) -> Result<Store, Fatal> {
     tracing::info!(
-        "consistent-index" = store.consistent_index(),
-        "snapshot-index" = snapshot.index,
+        "consistent-index" = store.consistent_index().0,
+        "snapshot-index" = snapshot.index.0,
         "Recovering from snapshot backend"
     );
     drop(store);
@@ -375,16 +391,17 @@ fn check_torn(
     {
         return Ok(());
     }
-    let last = replay.entries.last().map_or(0, |e| e.index);
-    let (local_id, _) = identity(&replay.metadata)?;
+    let last = replay.entries.last().map_or(LogIndex(0), |e| e.index);
+    let local_id = identity(&replay.metadata)?.member_id;
     // To decide whether this member is the sole voter, also consider the conf changes in the WAL.
     // The backend may lack recent ones, or have no members at all right after the first start.
     let changes = replay
         .entries
         .iter()
         .filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
-    let changed =
-        changes.map(|e| ConfChange::decode(e.data.clone()).map_or(0, |change| change.node_id));
+    let changed = changes.map(|e| {
+        ConfChange::decode(e.data.clone()).map_or(MemberId::NONE, |change| change.node_id)
+    });
     let mut member_ids = store.conf_state().voters.iter().copied().chain(changed).peekable();
     let is_sole_voter = match member_ids.peek() {
         Some(_) => member_ids.all(|id| id == local_id),
@@ -444,17 +461,17 @@ fn assemble<T>(
     opened: Opened,
 ) -> Result<(Member<T>, WalWriter), Fatal> {
     let Opened { wal, replay, mut store, snapshot, snapshotter } = opened;
-    let (member_id, cluster_id) = identity(&replay.metadata)?;
+    let Identity { member_id, cluster_id } = identity(&replay.metadata)?;
     if let Some(threshold) = boot.member.tuning.defrag_threshold_bytes {
         defragment(&mut store, &layout.db, threshold)?;
     }
-    store.set_identity(cluster_id, member_id);
+    store.set_identity(Identity { cluster_id, member_id });
     let (applied, _) = store.publish();
-    tracing::info!(current_rev = applied.revision(), "kvstore restored");
+    tracing::info!(current_rev = applied.revision().0, "kvstore restored");
     for alarm in applied.alarms() {
         tracing::warn!(
             alarm = alarm.alarm().as_str_name(),
-            from = hex(alarm.member_id),
+            from = hex(MemberId(alarm.member_id)),
             "alarm is still active"
         );
     }
@@ -478,7 +495,7 @@ fn assemble<T>(
     // backend is known to be committed.
     let mut committed = applied.index().max(implied_commit_index(&replay));
     if failpoint::mutant!("commitNotRaised") {
-        committed = 0;
+        committed = LogIndex(0);
     }
     let raft_config = raft::Config {
         id: member_id,
@@ -548,9 +565,9 @@ fn assemble<T>(
 /// A leader proposes a conf change only after applying the previous one, so all but the last are
 /// committed. A member that campaigned without applying them could win with a quorum that is two
 /// changes out of date.
-fn implied_commit_index(replay: &Replay) -> u64 {
+fn implied_commit_index(replay: &Replay) -> LogIndex {
     let mut changes = replay.entries.iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
-    changes.nth(1).map_or(0, |entry| entry.index)
+    changes.nth(1).map_or(LogIndex(0), |entry| entry.index)
 }
 
 impl<T> Member<T> {

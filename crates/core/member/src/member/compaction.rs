@@ -14,6 +14,7 @@
 use super::Member;
 use crate::{AutoCompactor, Response};
 use api::pb::etcdserverpb as pb;
+use api::{LogIndex, Revision};
 use store::{CompactionPhase, SweepLimit, SweepResult};
 
 /// Key index compaction processes one batch (about 100 µs) per this many elapsed milliseconds, so
@@ -42,7 +43,7 @@ pub struct CompactionState<T> {
     /// Decides when to propose a compaction, if auto-compaction is enabled.
     pub auto: Option<AutoCompactor>,
     /// Time and applied index of the last key index compaction step; `None` before the first.
-    last_step: Option<(u64, u64)>,
+    last_step: Option<(u64, LogIndex)>,
     limiter: SweepLimiter,
     /// Compact requests with `physical` set that wait for the deletions to finish.
     waiting: Vec<PhysicalWaiter<T>>,
@@ -52,7 +53,7 @@ pub struct CompactionState<T> {
 /// from the backend.
 #[derive(Debug)]
 struct PhysicalWaiter<T> {
-    revision: i64,
+    revision: Revision,
     responder: T,
     result: Result<pb::CompactionResponse, api::Error>,
 }
@@ -125,7 +126,7 @@ impl<T> CompactionState<T> {
     /// Defers a response until the compaction at `revision` has finished.
     pub fn wait_for(
         &mut self,
-        revision: i64,
+        revision: Revision,
         responder: T,
         result: Result<pb::CompactionResponse, api::Error>,
     ) {
@@ -221,15 +222,15 @@ impl<T> Member<T> {
 
     /// Records that a compaction pass is durable. Returns the compact revision if the compaction is
     /// now finished.
-    pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<i64> {
+    pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<Revision> {
         self.compaction.limiter.end(swept.records());
         swept.finished()
     }
 
     /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them
     /// if no compaction is running, as after installing a database snapshot.
-    pub(super) fn complete_physical_compactions(&mut self, finished: Option<i64>) {
-        let finished = if self.is_compacting() { finished } else { Some(i64::MAX) };
+    pub(super) fn complete_physical_compactions(&mut self, finished: Option<Revision>) {
+        let finished = if self.is_compacting() { finished } else { Some(Revision::MAX) };
         let done: Vec<_> =
             self.compaction.waiting.extract_if(.., |p| Some(p.revision) <= finished).collect();
         for PhysicalWaiter { responder, result, .. } in done {

@@ -8,6 +8,7 @@ use super::lifecycle::Phase;
 use super::peers::PeerMessage;
 use super::{ApplyDone, ApplyJob, FlushDone, FlushJob, ForwardAttempt, Member, Outcome};
 use crate::{Call, Fatal, Principal, Request, Responder, TokenChange, WalSynced, WalTask};
+use api::MemberId;
 use api::raft::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ pub enum Input<T> {
     /// A raft message from a peer.
     Raft(Box<PeerMessage>),
     /// The transport could not reach this peer, so messages in flight are probably lost.
-    Unreachable(u64),
+    Unreachable(MemberId),
     /// The database snapshot for peer `to` was delivered, or its transfer failed.
-    SnapshotStatus { to: u64, arrived: bool },
+    SnapshotStatus { to: MemberId, arrived: bool },
     /// The time at which each connected peer became active, by member ID. The runtime must supply
     /// this input once per tick.
-    ActivePeers(BTreeMap<u64, u64>),
+    ActivePeers(BTreeMap<MemberId, u64>),
     /// The WAL writer executed and synced a batch of tasks.
     WalSynced(Box<WalSynced>),
     /// An [`Output::Apply`] job finished.
@@ -36,9 +37,9 @@ pub enum Input<T> {
     /// An [`Output::Forward`] attempt ended. `result` is `None` if no leader served it.
     Forwarded { id: u64, result: Option<Outcome> },
     /// The server version of each peer, or `None` for one that did not respond.
-    Versions(BTreeMap<u64, Option<String>>),
+    Versions(BTreeMap<MemberId, Option<String>>),
     /// A corruption check failed for this member ID, which is 0 if the member is unknown.
-    Corrupt(u64),
+    Corrupt(MemberId),
     /// Whether any watcher needs previous values in its events.
     CapturePrev(bool),
     /// Begin a graceful shutdown. Keep stepping until [`Member::is_stopped`].
@@ -183,7 +184,11 @@ impl<T: Responder> Member<T> {
     fn run_stages(&mut self) -> Result<(), Fatal> {
         if self.next_tick_ms <= self.now_ms {
             self.drop_canceled(T::is_canceled);
-            let error = if self.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+            let error = if self.leader() == MemberId::NONE {
+                api::Error::NoLeader
+            } else {
+                api::Error::Timeout
+            };
             for responder in self.forwarder.expire(self.now_ms) {
                 self.reply(responder, Err(error.clone()));
             }

@@ -9,6 +9,7 @@ use crate::Policy;
 use api::pb::etcdserverpb::AlarmType;
 use api::raft::SnapshotMetadata;
 use api::version::Version;
+use api::{ClusterId, LogIndex, MemberId, Revision};
 use std::path::Path;
 use std::time::Duration;
 use store::Store;
@@ -42,7 +43,7 @@ impl BackendSize {
 }
 
 /// Formats a member or cluster ID as etcd does.
-pub(super) fn hex(id: u64) -> String {
+pub(super) fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 
@@ -94,9 +95,9 @@ pub(super) fn defragmented(
 }
 
 /// Logs the state that an existing member found in its backend.
-pub(super) fn recovered(store: &Store, member_id: u64, cluster_id: u64) {
+pub(super) fn recovered(store: &Store, member_id: MemberId, cluster_id: ClusterId) {
     let size = BackendSize::of(store);
-    info!(index = store.consistent_index(), "restore consistentIndex");
+    info!(index = store.consistent_index().0, "restore consistentIndex");
     info!(
         backend_size_bytes = size.total,
         backend_size = size_text(size.total),
@@ -108,7 +109,7 @@ pub(super) fn recovered(store: &Store, member_id: u64, cluster_id: u64) {
         info!(
             cluster_id = hex(cluster_id),
             local_member_id = hex(member_id),
-            recovered_remote_peer_id = hex(member.id),
+            recovered_remote_peer_id = hex(MemberId(member.id)),
             recovered_remote_peer_urls = ?member.peer_ur_ls,
             recovered_remote_peer_is_learner = member.is_learner,
             "recovered/added member from store"
@@ -120,11 +121,11 @@ pub(super) fn recovered(store: &Store, member_id: u64, cluster_id: u64) {
     }
     let revision = store.compact_revision();
     if store.compaction_phase().is_some() {
-        info!(scheduled_compact_revision = revision, "resume scheduled compaction");
-    } else if revision >= 0 {
+        info!(scheduled_compact_revision = revision.0, "resume scheduled compaction");
+    } else if revision >= Revision(0) {
         info!(
             meta_bucket_name_key = "finishedCompactRev",
-            restored_compact_revision = revision,
+            restored_compact_revision = revision.0,
             "restored last compact revision"
         );
     }
@@ -137,8 +138,11 @@ impl<T> Member<T> {
         let due_ms = *self.events.publish_warning_ms.get_or_insert(self.now_ms + timeout_ms);
         if !self.versions.published && self.now_ms >= due_ms {
             self.events.publish_warning_ms = Some(self.now_ms + timeout_ms);
-            let error =
-                if self.raft.leader() == 0 { api::Error::NoLeader } else { api::Error::Timeout };
+            let error = if self.raft.leader() == MemberId::NONE {
+                api::Error::NoLeader
+            } else {
+                api::Error::Timeout
+            };
             warn!(
                 local_member_id = hex(self.member_id),
                 local_member_attributes = self.attributes_text(),
@@ -191,7 +195,7 @@ impl<T> Member<T> {
         }
     }
 
-    pub(super) fn log_transfer_started(&self, target: u64) {
+    pub(super) fn log_transfer_started(&self, target: MemberId) {
         info!(
             local_member_id = hex(self.member_id),
             current_leader_member_id = hex(self.member_id),
@@ -201,7 +205,7 @@ impl<T> Member<T> {
     }
 
     /// Logs whether `target` has become the leader.
-    pub(super) fn log_transfer_ended(&self, target: u64, started_ms: u64) {
+    pub(super) fn log_transfer_ended(&self, target: MemberId, started_ms: u64) {
         let local_member_id = hex(self.member_id);
         if self.raft.leader() == target {
             info!(
@@ -269,8 +273,8 @@ impl<T> Member<T> {
     pub(super) fn log_snapshot_triggered(&self) {
         info!(
             local_member_id = hex(self.member_id),
-            local_member_applied_index = self.applied.index(),
-            local_member_snapshot_index = self.flush.snapshot_index,
+            local_member_applied_index = self.applied.index().0,
+            local_member_snapshot_index = self.flush.snapshot_index.0,
             local_member_snapshot_count = self.config.snapshot_count,
             snapshot_forced = self.flush.force_snapshot,
             "triggering snapshot"
@@ -281,30 +285,34 @@ impl<T> Member<T> {
     /// the applied state.
     pub(super) fn log_incoming_snapshot(&self, snapshot: &SnapshotMetadata, message: &str) {
         info!(
-            current_snapshot_index = self.flush.snapshot_index,
-            current_applied_index = self.applied.index(),
-            incoming_leader_snapshot_index = snapshot.index,
-            incoming_leader_snapshot_term = snapshot.term,
+            current_snapshot_index = self.flush.snapshot_index.0,
+            current_applied_index = self.applied.index().0,
+            incoming_leader_snapshot_index = snapshot.index.0,
+            incoming_leader_snapshot_term = snapshot.term.0,
             "{message}"
         );
     }
 
-    pub(super) fn log_auto_compaction_started(&mut self, revision: i64) {
+    pub(super) fn log_auto_compaction_started(&mut self, revision: Revision) {
         self.events.auto_compaction_ms = self.now_ms;
         let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
         info!(
-            revision,
+            revision = revision.0,
             compact_period, revision_compaction_retention, "starting auto {mode} compaction"
         );
     }
 
-    pub(super) fn log_auto_compaction_ended(&self, revision: i64, failure: Option<&api::Error>) {
+    pub(super) fn log_auto_compaction_ended(
+        &self,
+        revision: Revision,
+        failure: Option<&api::Error>,
+    ) {
         let (mode, compact_period, revision_compaction_retention) = self.auto_compaction_fields();
         let took = duration_text(self.now_ms - self.events.auto_compaction_ms);
         match failure {
             None => {
                 info!(
-                    revision,
+                    revision = revision.0,
                     compact_period,
                     revision_compaction_retention,
                     took,
@@ -312,7 +320,7 @@ impl<T> Member<T> {
                 )
             }
             Some(error) => {
-                warn!(revision, compact_period, revision_compaction_retention, %error, "failed auto {mode} compaction");
+                warn!(revision = revision.0, compact_period, revision_compaction_retention, %error, "failed auto {mode} compaction");
             }
         }
     }
@@ -382,13 +390,13 @@ impl<T> Member<T> {
             ),
             (MemberRemove(r), MemberNotEnoughStarted) => warn!(
                 local_member_id,
-                requested_member_remove_id = hex(r.id),
+                requested_member_remove_id = hex(MemberId(r.id)),
                 %error,
                 "rejecting member remove request; not enough healthy members"
             ),
             (MemberRemove(r), Unhealthy) => warn!(
                 local_member_id,
-                requested_member_remove = hex(r.id),
+                requested_member_remove = hex(MemberId(r.id)),
                 active_peers = self.count_healthy(&self.voters()),
                 %error,
                 "rejecting member remove request; local member has not been connected to all peers, reconfigure breaks \
@@ -398,7 +406,7 @@ impl<T> Member<T> {
             // etcd.
             (MemberPromote(r), MemberNotEnoughStarted) => warn!(
                 local_member_id,
-                requested_member_remove_id = hex(r.id),
+                requested_member_remove_id = hex(MemberId(r.id)),
                 %error,
                 "rejecting member promote request; not enough healthy members"
             ),
@@ -407,11 +415,11 @@ impl<T> Member<T> {
                     self.raft
                         .progress()
                         .find(|(peer, _)| *peer == id)
-                        .map_or(0, |(_, p)| p.match_index)
+                        .map_or(LogIndex(0), |(_, p)| p.match_index)
                 };
                 error!(
-                    learner_ready_percent =
-                        matched(r.id) as f64 / matched(self.member_id).max(1) as f64,
+                    learner_ready_percent = matched(MemberId(r.id)).0 as f64
+                        / matched(self.member_id).max(LogIndex(1)).0 as f64,
                     ready_percent_threshold = super::membership::READY_PERCENT as f64 / 100.0,
                     "rejecting promote learner: learner is not ready"
                 );

@@ -10,6 +10,7 @@
 use super::install::{Install, Installed};
 use super::{Member, Output};
 use crate::{Fatal, Response, WalTask};
+use api::LogIndex;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Snapshot, SnapshotMetadata};
 use wal::WalSnapshot;
@@ -42,17 +43,17 @@ pub struct FlushState<T> {
     pub(super) force_snapshot: bool,
     /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are
     /// dropped from the raft log so that peers do not receive them.
-    pub(super) last_v2: u64,
+    pub(super) last_v2: LogIndex,
     pub(super) snapshots: Vec<T>,
     pub(super) defragments: Vec<T>,
     /// Index of the newest WAL snapshot record.
-    pub(super) snapshot_index: u64,
+    pub(super) snapshot_index: LogIndex,
     /// Index of the newest WAL snapshot record that is durable.
-    pub(super) durable_snapshot_index: u64,
+    pub(super) durable_snapshot_index: LogIndex,
     snapshotter: Option<Snapshotter>,
     pub(super) last_flush_ms: u64,
     /// Index of the last entry covered by a finished or running flush.
-    frozen_index: u64,
+    frozen_index: LogIndex,
     /// Time at which the token bucket that limits `Tuning::idle_flushes` will be full again, in
     /// milliseconds. Each idle flush moves it one flush interval later.
     idle_refilled_ms: u64,
@@ -66,20 +67,20 @@ pub struct FlushState<T> {
 }
 
 impl<T> FlushState<T> {
-    pub fn new(snapshotter: Snapshotter, snapshot_index: u64, now_ms: u64) -> Self {
+    pub fn new(snapshotter: Snapshotter, snapshot_index: LogIndex, now_ms: u64) -> Self {
         FlushState {
             running: false,
             waiting: None,
             finished: None,
             force_snapshot: false,
-            last_v2: 0,
+            last_v2: LogIndex(0),
             snapshots: Vec::new(),
             defragments: Vec::new(),
             snapshot_index,
             durable_snapshot_index: snapshot_index,
             snapshotter: Some(snapshotter),
             last_flush_ms: now_ms,
-            frozen_index: 0,
+            frozen_index: LogIndex(0),
             idle_refilled_ms: now_ms,
             next_purge_ms: now_ms + PURGE_INTERVAL_MS,
             purge_due: false,
@@ -105,7 +106,7 @@ impl<T> FlushState<T> {
 #[derive(Debug)]
 pub struct FlushJob {
     /// Index of the last entry in the backend once the job finishes.
-    index: u64,
+    index: LogIndex,
     flush: Option<store::Flush>,
     snapshot: Option<Snapshot>,
     snapshotter: Snapshotter,
@@ -120,8 +121,8 @@ pub struct FlushJob {
 #[derive(Debug)]
 struct Purge {
     max: usize,
-    applied: u64,
-    recorded: u64,
+    applied: LogIndex,
+    recorded: LogIndex,
 }
 
 /// The main purpose of a flush job. A defragmentation also flushes first.
@@ -163,7 +164,7 @@ impl FlushJob {
 
     fn empty(snapshotter: Snapshotter) -> FlushJob {
         FlushJob {
-            index: 0,
+            index: LogIndex(0),
             flush: None,
             snapshot: None,
             snapshotter,
@@ -175,7 +176,7 @@ impl FlushJob {
     }
 
     /// Returns the consistent index that is durable in the backend once the job finishes.
-    pub fn index(&self) -> u64 {
+    pub fn index(&self) -> LogIndex {
         self.index
     }
 
@@ -360,7 +361,11 @@ impl<T> Member<T> {
 
     /// Handles a WAL sync: releases the flush job that waited for it, and notes a newly durable
     /// snapshot record.
-    pub(super) fn advance_flush_after_sync(&mut self, all_synced: bool, recorded: Option<u64>) {
+    pub(super) fn advance_flush_after_sync(
+        &mut self,
+        all_synced: bool,
+        recorded: Option<LogIndex>,
+    ) {
         let job = self.flush.waiting.take_if(|_| all_synced);
         self.out.outputs.extend(job.map(Output::Flush));
         if let Some(index) = recorded {
@@ -368,7 +373,7 @@ impl<T> Member<T> {
             if self.space.is_wal_low() {
                 self.out.wal_tasks.push(WalTask::Purge);
             }
-            tracing::info!(snapshot_index = index, "saved snapshot to disk");
+            tracing::info!(snapshot_index = index.0, "saved snapshot to disk");
         }
     }
 
@@ -381,7 +386,7 @@ impl<T> Member<T> {
             || self.apply.status().overlay_bytes >= max.saturating_mul(DELETION_FLUSH_FACTOR);
         let interval_elapsed = self.apply.store().is_dirty()
             && self.now_ms >= c.last_flush_ms + self.config.flush_interval_ms;
-        let waiting = self.applied.index().saturating_sub(c.frozen_index);
+        let waiting = self.applied.index().ahead_of(c.frozen_index);
         let too_many_entries = self.apply.store().is_dirty()
             && self.config.tuning.flush_entries.is_some_and(|n| waiting >= n);
         requested
@@ -412,7 +417,7 @@ impl<T> Member<T> {
     /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd
     /// `shouldSnapshotToDisk`).
     fn exceeds_snapshot_count(&self) -> bool {
-        self.applied.index().saturating_sub(self.flush.snapshot_index) > self.config.snapshot_count
+        self.applied.index().ahead_of(self.flush.snapshot_index) > self.config.snapshot_count
     }
 
     /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.

@@ -17,18 +17,19 @@
 use super::member_set::MemberSet;
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState};
+use api::{ClusterId, LogIndex, MemberId};
 use wal::{Replay, Wal};
 
 /// The member's identity and backend state, on top of which the WAL is replayed.
 pub(super) struct LocalState<'a> {
-    pub member_id: u64,
-    pub cluster_id: u64,
+    pub member_id: MemberId,
+    pub cluster_id: ClusterId,
     /// This member's peer URLs, used if the stored membership does not include it.
     pub peer_urls: &'a [String],
     /// The raft configuration at `index`.
     pub conf: &'a ConfState,
     /// The backend's consistent index. All entries up to it are committed.
-    pub index: u64,
+    pub index: LogIndex,
     pub removed: bool,
 }
 
@@ -45,7 +46,7 @@ pub(super) fn new_cluster(
     if added.is_empty() && state == replay.hard_state {
         return Ok(());
     }
-    let first_added = added.first().map_or(u64::MAX, |entry| entry.index);
+    let first_added = added.first().map_or(LogIndex::MAX, |entry| entry.index);
     let kept = replay
         .entries
         .iter()
@@ -54,8 +55,8 @@ pub(super) fn new_cluster(
     tracing::info!(
         "local-member-id" = format!("{:x}", local.member_id),
         cluster_id = format!("{:x}", local.cluster_id),
-        "wal-commit-index" = replay.hard_state.commit,
-        "commit-index" = state.commit,
+        "wal-commit-index" = replay.hard_state.commit.0,
+        "commit-index" = state.commit.0,
         "number-of-discarded-entries" = replay.entries.len() - kept,
         "forcing restart member"
     );
@@ -111,7 +112,7 @@ fn plan(replay: &Replay, local: &LocalState<'_>) -> Result<(HardState, Vec<Entry
     Ok((HardState { commit, ..replay.hard_state }, added))
 }
 
-fn change(kind: ConfChangeKind, node_id: u64, context: String) -> ConfChange {
+fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
     ConfChange { id: 0, kind, node_id, context: context.into() }
 }
 
@@ -124,7 +125,7 @@ fn voter_change(member_set: &MemberSet, local: &LocalState<'_>) -> Option<ConfCh
     Some(change(ConfChangeKind::AddNode, local.member_id, context))
 }
 
-fn removals(member_set: &MemberSet, member_id: u64) -> impl Iterator<Item = ConfChange> {
+fn removals(member_set: &MemberSet, member_id: MemberId) -> impl Iterator<Item = ConfChange> {
     let others = member_set.members.keys().copied().filter(move |id| *id != member_id);
     others.map(|id| change(ConfChangeKind::RemoveNode, id, String::new()))
 }
@@ -132,38 +133,54 @@ fn removals(member_set: &MemberSet, member_id: u64) -> impl Iterator<Item = Conf
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::Term;
     use bytes::Bytes;
 
     fn entry(index: u64, change: Option<(ConfChangeKind, u64)>) -> Entry {
         let kind = if change.is_some() { EntryKind::ConfChange } else { EntryKind::Normal };
         let encode = |(kind, id)| super::change(kind, id, String::new()).encode();
-        Entry { term: 2, index, kind, data: change.map(encode).unwrap_or_default().into() }
+        Entry {
+            term: Term(2),
+            index: LogIndex(index),
+            kind,
+            data: change.map(|(kind, id)| encode((kind, MemberId(id)))).unwrap_or_default().into(),
+        }
     }
 
     fn replay(commit: u64, changes: &[Option<(ConfChangeKind, u64)>]) -> Replay {
         let entries = (1..).zip(changes).map(|(index, change)| entry(index, *change)).collect();
         Replay {
             metadata: Bytes::new(),
-            hard_state: HardState { term: 3, vote: 2, commit },
+            hard_state: HardState { term: Term(3), vote: MemberId(2), commit: LogIndex(commit) },
             entries,
         }
     }
 
     fn conf(voters: &[u64], learners: &[u64]) -> ConfState {
-        ConfState { voters: voters.to_vec(), learners: learners.to_vec(), ..ConfState::default() }
+        ConfState {
+            voters: voters.iter().copied().map(MemberId).collect(),
+            learners: learners.iter().copied().map(MemberId).collect(),
+            ..ConfState::default()
+        }
     }
 
     /// Returns the planned commit index, and each planned conf change formatted as `index kind id`.
     fn planned(replay: &Replay, conf: &ConfState, index: u64) -> (u64, Vec<String>) {
-        let local =
-            LocalState { member_id: 1, cluster_id: 1, peer_urls: &[], conf, index, removed: false };
+        let local = LocalState {
+            member_id: MemberId(1),
+            cluster_id: ClusterId(1),
+            peer_urls: &[],
+            conf,
+            index: LogIndex(index),
+            removed: false,
+        };
         let (state, added) = plan(replay, &local).unwrap();
-        assert_eq!((state.term, state.vote), (3, 2));
+        assert_eq!((state.term, state.vote), (Term(3), MemberId(2)));
         let describe = |entry: &Entry| {
             let change = ConfChange::decode(entry.data.clone()).unwrap();
             format!("{} {:?} {}", entry.index, change.kind, change.node_id)
         };
-        (state.commit, added.iter().map(describe).collect())
+        (state.commit.0, added.iter().map(describe).collect())
     }
 
     #[test]
@@ -190,7 +207,9 @@ mod tests {
         // A promotion that is committed but not yet applied is not repeated.
         let mut log = replay(1, &[Some((ConfChangeKind::AddNode, 1))]);
         log.entries[0].data =
-            super::change(ConfChangeKind::AddNode, 1, store::promotion_json(1)).encode().into();
+            super::change(ConfChangeKind::AddNode, MemberId(1), store::promotion_json(MemberId(1)))
+                .encode()
+                .into();
         assert_eq!(planned(&log, &conf(&[2], &[1]), 0), (2, vec!["2 RemoveNode 2".into()]));
     }
 
@@ -223,11 +242,11 @@ mod tests {
         let log = replay(1, &[Some((ConfChangeKind::RemoveNode, 1))]);
         let conf = conf(&[1, 2], &[]);
         let local = LocalState {
-            member_id: 1,
-            cluster_id: 1,
+            member_id: MemberId(1),
+            cluster_id: ClusterId(1),
             peer_urls: &[],
             conf: &conf,
-            index: 0,
+            index: LogIndex(0),
             removed: false,
         };
         assert!(plan(&log, &local).unwrap_err().to_string().contains("was removed"));
@@ -237,13 +256,13 @@ mod tests {
 
     #[test]
     fn commit_index_past_the_end_of_the_wal_is_rejected() {
-        let conf = &ConfState { voters: vec![1, 2], ..ConfState::default() };
+        let conf = &ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
         let local = LocalState {
-            member_id: 1,
-            cluster_id: 1,
+            member_id: MemberId(1),
+            cluster_id: ClusterId(1),
             peer_urls: &[],
             conf,
-            index: 0,
+            index: LogIndex(0),
             removed: false,
         };
         for commit in [1, 2, u64::MAX] {

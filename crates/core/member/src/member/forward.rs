@@ -5,6 +5,7 @@
 
 use super::{Outcome, Output};
 use crate::{Principal, Request, Responder, access};
+use api::MemberId;
 use std::collections::{BTreeMap, VecDeque};
 use store::Applied;
 
@@ -27,7 +28,7 @@ const ATTEMPT_TIMEOUT_MS: u64 = 2000;
 pub struct ForwardAttempt {
     pub id: u64,
     /// Member ID of the leader. It is this member's own if it was elected while the request waited.
-    pub leader: u64,
+    pub leader: MemberId,
     pub principal: Principal,
     pub request: Request,
     pub timeout_ms: u64,
@@ -83,7 +84,7 @@ impl<T> Forwarder<T> {
 
     /// Emits an `Output::Forward` for each waiting request that can be sent to `leader` now.
     /// `leader` is 0 if no leader is known.
-    pub fn poll(&mut self, now_ms: u64, leader: u64, out: &mut Vec<Output<T>>)
+    pub fn poll(&mut self, now_ms: u64, leader: MemberId, out: &mut Vec<Output<T>>)
     where
         T: Responder,
     {
@@ -102,7 +103,7 @@ impl<T> Forwarder<T> {
             };
             out.push(Output::Reply { responder: forward.responder, result: Err(error) });
         }
-        while leader != 0
+        while leader != MemberId::NONE
             && self.inflight.len() < MAX_CONCURRENT
             && let Some(forward) = self.ready.pop_front()
         {

@@ -2,6 +2,7 @@
 
 use super::Member;
 use super::proposals::Held;
+use api::MemberId;
 use api::raft::{Message, MessageType};
 use raft::Role;
 
@@ -10,7 +11,8 @@ impl<T> Member<T> {
     /// transferring leadership.
     pub(super) fn is_between_leaders(&self) -> bool {
         let status = self.raft.basic_status();
-        status.leader == 0 || status.role == Role::Leader && status.transferee != 0
+        status.leader == MemberId::NONE
+            || status.role == Role::Leader && status.transferee != MemberId::NONE
     }
 
     /// Queues a peer's `MsgProp` until there is a leader, if raft would drop it during a leader

@@ -18,6 +18,7 @@ use super::flush::FlushJob;
 use super::{Member, Output};
 use crate::{Fatal, Layout, TokenChange, WalSynced};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::{BTreeMap, VecDeque};
@@ -50,7 +51,7 @@ pub struct Files {
 
 impl Files {
     /// Returns the path at which the transport saves the database snapshot with this index.
-    fn db_snapshot_path(&self, index: u64) -> PathBuf {
+    fn db_snapshot_path(&self, index: LogIndex) -> PathBuf {
         self.layout.snap.join(db_snapshot_name(index))
     }
 }
@@ -84,7 +85,7 @@ impl SnapshotInstall {
 
     /// Queues the result of a WAL sync. If it has to wait for an installation, returns its messages
     /// to peers, which do not depend on the backend.
-    pub fn push(&mut self, mut sync: WalSynced, local_id: u64) -> Vec<Message> {
+    pub fn push(&mut self, mut sync: WalSynced, local_id: MemberId) -> Vec<Message> {
         let mut to_peers = Vec::new();
         if sync.received_snapshot.is_some() || !self.syncs.is_empty() {
             if failpoint::mutant!("databaseNotWaitedFor") {
@@ -120,17 +121,17 @@ pub struct OutgoingSnapshots {
     /// Raft's `MsgSnap` for each peer that needs a database snapshot, by peer ID. When the next
     /// backend flush starts, the raft snapshot in the message is replaced with one that matches the
     /// flushed state.
-    requested: BTreeMap<u64, Message>,
+    requested: BTreeMap<MemberId, Message>,
     /// Snapshot messages to send when the running flush finishes.
     flushing: Vec<Message>,
     /// Sent snapshots by peer ID, tracked until the peer has caught up.
-    sent: BTreeMap<u64, SentSnapshot>,
+    sent: BTreeMap<MemberId, SentSnapshot>,
 }
 
 /// A database snapshot sent to a peer that has not caught up yet.
 #[derive(Debug)]
 struct SentSnapshot {
-    index: u64,
+    index: LogIndex,
     /// Time until which the raft log is retained for the peer; `None` during the transfer.
     until_ms: Option<u64>,
 }
@@ -165,13 +166,13 @@ impl OutgoingSnapshots {
     }
 
     /// Drops the snapshot requests that were not made in the current leader term.
-    pub fn drop_stale_requests(&mut self, leader_term: Option<u64>) {
+    pub fn drop_stale_requests(&mut self, leader_term: Option<Term>) {
         self.requested.retain(|_, message| Some(message.term) == leader_term);
     }
 
     /// Drops the snapshots for removed members, because the transport never reports the outcome of
     /// those transfers.
-    fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
+    fn retain(&mut self, is_member: impl Fn(MemberId) -> bool) {
         self.requested.retain(|peer, _| is_member(*peer));
         self.flushing.retain(|message| is_member(message.to));
         self.sent.retain(|peer, _| is_member(*peer));
@@ -179,7 +180,7 @@ impl OutgoingSnapshots {
 }
 
 /// Returns the file name under which the transport saves a received database snapshot.
-pub fn db_snapshot_name(index: u64) -> PathBuf {
+pub fn db_snapshot_name(index: LogIndex) -> PathBuf {
     format!("{index:016x}.snap.db").into()
 }
 
@@ -187,7 +188,7 @@ pub fn db_snapshot_name(index: u64) -> PathBuf {
 ///
 /// # Errors
 /// The snapshot file is missing, or the disk failed.
-pub fn replace_backend(files: &Files, index: u64) -> Result<(), Fatal> {
+pub fn replace_backend(files: &Files, index: LogIndex) -> Result<(), Fatal> {
     let Files { disk, layout, .. } = files;
     let path = files.db_snapshot_path(index);
     let failed = |e: std::io::Error| {
@@ -216,7 +217,7 @@ pub struct Installed {
 }
 
 impl Install {
-    pub fn index(&self) -> u64 {
+    pub fn index(&self) -> LogIndex {
         self.metadata.index
     }
 
@@ -254,7 +255,8 @@ impl<T> Member<T> {
     /// Sends database snapshots to the peers that waited for the flush that just finished.
     pub(super) fn send_snapshots(&mut self) {
         for message in std::mem::take(&mut self.snapshots.flushing) {
-            let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
+            let index =
+                message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
             self.snapshots.sent.insert(message.to, SentSnapshot { index, until_ms: None });
             self.out.push(Output::SendSnapshot { message, applied: self.applied.clone() });
         }
@@ -262,14 +264,14 @@ impl<T> Member<T> {
 
     /// Returns whether the database snapshot file for `index` exists. Installing a missing one
     /// would be fatal.
-    pub(super) fn has_db_snapshot(&self, index: u64) -> bool {
+    pub(super) fn has_db_snapshot(&self, index: LogIndex) -> bool {
         self.files.disk.exists(&self.files.db_snapshot_path(index)).unwrap_or(true)
     }
 
     /// Deletes a received database snapshot unless it is about to be installed. If a crash undoes
     /// the deletion, the next start repeats it. In production, the disk space is freed
     /// incrementally in the background.
-    pub(super) fn remove_unused_db_snapshot(&self, index: u64) {
+    pub(super) fn remove_unused_db_snapshot(&self, index: LogIndex) {
         let is_wanted =
             self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
         if !is_wanted
@@ -279,7 +281,7 @@ impl<T> Member<T> {
         }
     }
 
-    pub(super) fn snapshot_sent(&mut self, peer: u64, arrived: bool) {
+    pub(super) fn snapshot_sent(&mut self, peer: MemberId, arrived: bool) {
         let until_ms = self.now_ms + self.config.release_delay_ms;
         match self.snapshots.sent.get_mut(&peer) {
             Some(sent) if arrived => sent.until_ms = Some(until_ms),
@@ -340,7 +342,7 @@ impl<T> Member<T> {
         };
         let metadata =
             SnapshotMetadata { index, term, conf_state: self.applied.conf_state().clone() };
-        let keep = self.config.catchup_entries.min(index.saturating_sub(last_v2));
+        let keep = self.config.catchup_entries.min(index.ahead_of(last_v2));
         let storage = self.raft.storage_mut();
         storage.set_snapshot(Snapshot { data: Bytes::new(), metadata });
         storage.compact(index, keep, MAX_LOG_BYTES);
@@ -361,7 +363,7 @@ impl<T> Member<T> {
             metadata.index >= self.applied.index(),
             "a database snapshot must not undo applied entries"
         );
-        store.set_identity(self.cluster_id, self.member_id);
+        store.set_identity(self.identity());
 
         store.inherit_counts(self.apply.counts());
         store.inherit_logins(self.applied.auth());

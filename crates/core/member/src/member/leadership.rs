@@ -1,22 +1,24 @@
 //! Tracks leader changes and periods without a leader.
 
+use api::MemberId;
+
 /// What a member remembers about its cluster's leaders. A leader ID of 0 means that none is known.
 #[derive(Debug, Default)]
 pub struct Leadership {
     /// Time since which no leader has been known, in milliseconds of the runtime's clock.
     lost_ms: Option<u64>,
     /// ID of the leader in the last leader change log message.
-    last_logged: u64,
+    last_logged: MemberId,
     /// ID of the last known leader, which was first seen at `elected_ms`.
-    last: u64,
+    last: MemberId,
     elected_ms: u64,
 }
 
 impl Leadership {
     /// Records the leader that raft currently knows.
-    pub fn observe(&mut self, now_ms: u64, leader: u64) {
-        self.lost_ms = (leader == 0).then_some(self.lost_ms.unwrap_or(now_ms));
-        if leader != 0 && leader != self.last {
+    pub fn observe(&mut self, now_ms: u64, leader: MemberId) {
+        self.lost_ms = (leader == MemberId::NONE).then_some(self.lost_ms.unwrap_or(now_ms));
+        if leader != MemberId::NONE && leader != self.last {
             (self.last, self.elected_ms) = (leader, now_ms);
         }
     }
@@ -32,11 +34,11 @@ impl Leadership {
     }
 
     /// Describes how the leader has changed since the last call, if it has.
-    pub fn take_change(&mut self, leader: u64) -> Option<String> {
+    pub fn take_change(&mut self, leader: MemberId) -> Option<String> {
         match (std::mem::replace(&mut self.last_logged, leader), leader) {
             (before, _) if before == leader => None,
-            (0, _) => Some(format!("elected leader {leader:x}")),
-            (before, 0) => Some(format!("lost leader {before:x}")),
+            (MemberId::NONE, _) => Some(format!("elected leader {leader:x}")),
+            (before, MemberId::NONE) => Some(format!("lost leader {before:x}")),
             (before, _) => Some(format!("changed leader from {before:x} to {leader:x}")),
         }
     }

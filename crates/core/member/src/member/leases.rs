@@ -3,6 +3,7 @@
 
 use super::{Internal, Member, Waiter};
 use crate::{Principal, Request, Response, access};
+use api::LeaseId;
 use api::pb::etcdserverpb as pb;
 use api::raft::EntryKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,9 +32,9 @@ pub struct Leases<T> {
     pub access: access::LeaseAccessCache,
     next_ms: u64,
     /// IDs of the leases to revoke, in order of expiry.
-    expired: VecDeque<i64>,
+    expired: VecDeque<LeaseId>,
     revoking: usize,
-    waiting: BTreeMap<i64, Vec<(T, Principal)>>,
+    waiting: BTreeMap<LeaseId, Vec<(T, Principal)>>,
 }
 
 fn load_lessor(applied: &Applied, checkpoint_ms: Option<u64>) -> Lessor {
@@ -68,7 +69,7 @@ impl<T> Leases<T> {
         &mut self,
         now_ms: u64,
         principal: &Principal,
-        id: i64,
+        id: LeaseId,
         applied: &Applied,
     ) {
         if access::check_renewal(principal, id, applied, &mut self.access).is_ok() {
@@ -109,8 +110,12 @@ impl<T> Member<T> {
     ) -> Result<(), (T, api::Error)> {
         if self.leader_term.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
-                && let Err(e) =
-                    access::check_renewal(principal, r.id, &self.applied, &mut self.leases.access)
+                && let Err(e) = access::check_renewal(
+                    principal,
+                    LeaseId(r.id),
+                    &self.applied,
+                    &mut self.leases.access,
+                )
             {
                 return Err((responder, e));
             }
@@ -120,7 +125,7 @@ impl<T> Member<T> {
         if failpoint::mutant!("renewalUnconfirmed")
             && let Request::LeaseKeepAlive(r) = &request
         {
-            self.keep_alive(responder, principal, r.id);
+            self.keep_alive(responder, principal, LeaseId(r.id));
             return Ok(());
         }
         self.read(responder, principal, request)
@@ -128,7 +133,7 @@ impl<T> Member<T> {
 
     /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that
     /// index to be applied.
-    pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: i64) {
+    pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: LeaseId) {
         if let Err(e) =
             access::check_renewal(principal, lease, &self.applied, &mut self.leases.access)
         {
@@ -136,7 +141,7 @@ impl<T> Member<T> {
         }
         match self.leases.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
-                let checkpoints = vec![pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
+                let checkpoints = vec![pb::LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };
                 self.propose_as(Waiter::Renew(responder, principal.clone(), lease), |q| {
                     q.lease_checkpoint = Some(request)
@@ -155,8 +160,8 @@ impl<T> Member<T> {
         }
     }
 
-    fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: i64) {
-        let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
+    fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: LeaseId) {
+        let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 });
         self.forward(responder, principal, request);
     }
 
@@ -172,8 +177,9 @@ impl<T> Member<T> {
         }
     }
 
-    fn reply_keep_alive(&mut self, responder: T, id: i64, ttl: i64) {
-        let response = pb::LeaseKeepAliveResponse { header: Some(self.applied.header()), id, ttl };
+    fn reply_keep_alive(&mut self, responder: T, id: LeaseId, ttl: i64) {
+        let response =
+            pb::LeaseKeepAliveResponse { header: Some(self.applied.header()), id: id.0, ttl };
         self.reply(responder, Ok(Response::LeaseKeepAlive(response)));
     }
 
@@ -198,32 +204,39 @@ impl<T> Member<T> {
         failpoint::point!("beforeLookupWhenLeaseTimeToLive");
         let id = request.id;
         let header = Some(self.applied.header());
-        let response =
-            match (self.applied.lease(id), self.leases.lessor.time_to_live(id, self.now_ms)) {
-                (Some(lease), Some(ttl)) => {
-                    let keys = if request.keys { lease.keys() } else { Vec::new() };
-                    pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
-                }
-                _ => pb::LeaseTimeToLiveResponse {
-                    header,
-                    id,
-                    ttl: -1,
-                    granted_ttl: 0,
-                    keys: Vec::new(),
-                },
-            };
+        let response = match (
+            self.applied.lease(LeaseId(id)),
+            self.leases.lessor.time_to_live(LeaseId(id), self.now_ms),
+        ) {
+            (Some(lease), Some(ttl)) => {
+                let keys = if request.keys { lease.keys() } else { Vec::new() };
+                pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: lease.ttl(), keys }
+            }
+            _ => pb::LeaseTimeToLiveResponse {
+                header,
+                id,
+                ttl: -1,
+                granted_ttl: 0,
+                keys: Vec::new(),
+            },
+        };
         self.reply(responder, Ok(Response::LeaseTimeToLive(response)));
     }
 
     pub(super) fn list_leases(&mut self, responder: T) -> Result<(), (T, api::Error)> {
-        let leases =
-            self.leases.lessor.leases().into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        let leases = self
+            .leases
+            .lessor
+            .leases()
+            .into_iter()
+            .map(|id| pb::LeaseStatus { id: id.0 })
+            .collect();
         let response = pb::LeaseLeasesResponse { header: Some(self.applied.header()), leases };
         self.reply(responder, Ok(Response::LeaseLeases(response)));
         Ok(())
     }
 
-    pub(super) fn lease_revoked(&mut self, id: i64) {
+    pub(super) fn lease_revoked(&mut self, id: LeaseId) {
         self.leases.lessor.revoke(id);
         for (responder, _) in self.leases.waiting.remove(&id).unwrap_or_default() {
             self.reply_keep_alive(responder, id, 0);
@@ -238,7 +251,12 @@ impl<T> Member<T> {
         }
         for read in self.reads.confirmed() {
             if let Request::LeaseKeepAlive(r) = &read.request {
-                self.leases.extend_while_waiting(self.now_ms, &read.principal, r.id, &self.applied);
+                self.leases.extend_while_waiting(
+                    self.now_ms,
+                    &read.principal,
+                    LeaseId(r.id),
+                    &self.applied,
+                );
             }
         }
         if self.now_ms >= self.leases.next_ms {
@@ -271,7 +289,7 @@ impl<T> Member<T> {
                 continue;
             }
             self.leases.revoking += 1;
-            let request = pb::LeaseRevokeRequest { id };
+            let request = pb::LeaseRevokeRequest { id: id.0 };
             let root = self.applied.auth().root_claim();
             self.propose_with_identity(root, Waiter::Internal(Internal::Revoke(id)), |q| {
                 q.lease_revoke = Some(request)
@@ -280,7 +298,7 @@ impl<T> Member<T> {
     }
 
     /// Returns the lease IDs that unapplied entries revoke and then grant again.
-    fn regranted(&self) -> BTreeSet<i64> {
+    fn regranted(&self) -> BTreeSet<LeaseId> {
         let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
         let requests = entries
@@ -288,9 +306,12 @@ impl<T> Member<T> {
             .filter(|entry| entry.data.first() != Some(&TXN_TAG));
         // Skip entries that cannot be decoded; apply handles them.
         for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
-            revoked.extend(request.lease_revoke.map(|revoke| revoke.id));
+            revoked.extend(request.lease_revoke.map(|revoke| LeaseId(revoke.id)));
             regranted.extend(
-                request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)),
+                request
+                    .lease_grant
+                    .map(|grant| LeaseId(grant.id))
+                    .filter(|id| revoked.contains(id)),
             );
         }
         regranted
@@ -301,7 +322,7 @@ impl<T> Member<T> {
         for batch in due.chunks(CHECKPOINT_BATCH) {
             let checkpoints = batch
                 .iter()
-                .map(|&(id, remaining_ttl)| pb::LeaseCheckpoint { id, remaining_ttl })
+                .map(|&(id, remaining_ttl)| pb::LeaseCheckpoint { id: id.0, remaining_ttl })
                 .collect();
             let request = pb::LeaseCheckpointRequest { checkpoints };
             self.propose_internal(Internal::LeaseCheckpoint, |q| {

@@ -3,6 +3,7 @@
 use super::proposals::Waiter;
 use super::{Config, Member, Output};
 use crate::{Fatal, WalWriter};
+use api::MemberId;
 
 /// How long after startup the member waits for peer connections in order to fast-forward its first
 /// election timeout (etcd `ConnReadTimeout`).
@@ -23,7 +24,7 @@ pub enum Phase {
     Running,
     /// Shutting down, and waiting up to an election timeout for `target` to become the leader.
     Transferring {
-        target: u64,
+        target: MemberId,
         started_ms: u64,
     },
     /// Shutting down, but still forwarding to the new leader the proposals that followers sent
@@ -74,7 +75,7 @@ impl<T> Member<T> {
     pub(super) fn advance_phase(&mut self) {
         let connected = self.membership.active_since().len();
         let election_ms = self.config.tick_ms * self.config.election_ticks;
-        let has_successor = ![0, self.member_id].contains(&self.leader());
+        let has_successor = ![MemberId::NONE, self.member_id].contains(&self.leader());
         self.phase = match self.phase {
             Phase::Booted => Phase::initial(&self.config, self.now_ms),
             Phase::Connecting { until_ms } if self.now_ms >= until_ms => Phase::Running,

@@ -10,6 +10,7 @@
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind};
 use api::version::Version;
+use api::{LogIndex, MemberId};
 use std::collections::{BTreeMap, BTreeSet};
 use store::{ChangeContext, Store};
 use wal::{Replay, WalSnapshot};
@@ -18,8 +19,8 @@ use wal::{Replay, WalSnapshot};
 /// learner.
 #[derive(Clone)]
 pub(super) struct MemberSet {
-    pub members: BTreeMap<u64, bool>,
-    pub removed: BTreeSet<u64>,
+    pub members: BTreeMap<MemberId, bool>,
+    pub removed: BTreeSet<MemberId>,
 }
 
 impl MemberSet {
@@ -92,7 +93,7 @@ pub(super) fn reconcile_members(
     }
     let conf = match &snapshot.conf_state {
         Some(conf) => conf.clone(),
-        None if snapshot.index == 0 => ConfState::default(),
+        None if snapshot.index == LogIndex(0) => ConfState::default(),
         // WAL snapshot records written before etcd 3.5 have no `ConfState`.
         None => return Ok(()),
     };
@@ -122,30 +123,39 @@ pub(super) fn reconcile_members(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::Term;
 
     #[test]
     fn rejected_conf_changes_leave_membership_unchanged() {
-        let conf = ConfState { voters: vec![1], ..ConfState::default() };
+        let conf = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
         let mut member_set = MemberSet::new(&conf);
-        let member = store::member_json(2, &["http://a:1".into()], "");
+        let member = store::member_json(MemberId(2), &["http://a:1".into()], "");
         for (kind, node_id, context, voters, learners) in [
             (ConfChangeKind::RemoveNode, 1, String::new(), vec![1], vec![]),
             (ConfChangeKind::AddLearnerNode, 2, member.clone(), vec![1], vec![2]),
             (ConfChangeKind::AddNode, 2, member, vec![1], vec![2]),
-            (ConfChangeKind::AddNode, 3, store::promotion_json(3), vec![1], vec![2]),
-            (ConfChangeKind::AddNode, 2, store::promotion_json(2), vec![1, 2], vec![]),
+            (ConfChangeKind::AddNode, 3, store::promotion_json(MemberId(3)), vec![1], vec![2]),
+            (ConfChangeKind::AddNode, 2, store::promotion_json(MemberId(2)), vec![1, 2], vec![]),
             (ConfChangeKind::RemoveNode, 1, String::new(), vec![2], vec![]),
         ] {
-            let change = ConfChange { id: 0, kind, node_id, context: context.into() };
+            let change =
+                ConfChange { id: 0, kind, node_id: MemberId(node_id), context: context.into() };
             let entry = Entry {
-                term: 1,
-                index: 1,
+                term: Term(1),
+                index: LogIndex(1),
                 kind: EntryKind::ConfChange,
                 data: change.encode().into(),
             };
             member_set.apply(&entry).unwrap();
             let found = member_set.conf_state();
-            assert_eq!((found.voters, found.learners), (voters, learners), "{kind:?} {node_id}");
+            assert_eq!(
+                (found.voters, found.learners),
+                (
+                    voters.into_iter().map(MemberId).collect(),
+                    learners.into_iter().map(MemberId).collect()
+                ),
+                "{kind:?} {node_id}"
+            );
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::{Principal, Request, Response};
 use api::identity::member_id;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
+use api::{LogIndex, MemberId};
 use raft::Role;
 use std::collections::BTreeMap;
 
@@ -33,13 +34,13 @@ pub struct PendingChange<T> {
     responder: T,
     kind: ChangeKind,
     /// Kind of the conf change and ID of the member that it concerns.
-    subject: (ConfChangeKind, u64),
+    subject: (ConfChangeKind, MemberId),
     deadline_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum ChangeKind {
-    Add(u64),
+    Add(MemberId),
     Remove,
     Update,
     Promote,
@@ -50,7 +51,7 @@ enum ChangeKind {
 pub struct Membership<T> {
     waiting: BTreeMap<u64, PendingChange<T>>,
     /// Time at which each connected peer became active, in milliseconds of the runtime's clock.
-    active_since: BTreeMap<u64, u64>,
+    active_since: BTreeMap<MemberId, u64>,
     /// MoveLeader requests that wait for their target to become the leader.
     transfers: Vec<PendingTransfer<T>>,
     /// MemberPromote requests whose learner was still behind the leader's log. They are retried on
@@ -63,7 +64,7 @@ pub struct Membership<T> {
 #[derive(Debug)]
 struct PendingTransfer<T> {
     responder: T,
-    target: u64,
+    target: MemberId,
     deadline_ms: u64,
 }
 
@@ -72,7 +73,7 @@ struct PendingTransfer<T> {
 struct PendingPromotion<T> {
     responder: T,
     principal: Principal,
-    id: u64,
+    id: MemberId,
     deadline_ms: u64,
 }
 
@@ -90,7 +91,7 @@ impl<T> Default for Membership<T> {
 
 impl<T> Membership<T> {
     /// Returns the time at which each connected peer became active.
-    pub(super) fn active_since(&self) -> &BTreeMap<u64, u64> {
+    pub(super) fn active_since(&self) -> &BTreeMap<MemberId, u64> {
         &self.active_since
     }
 
@@ -139,7 +140,7 @@ type Rejected<T> = (T, api::Error);
 impl<T> Member<T> {
     /// Sets the time at which each connected peer became active, in milliseconds of the runtime's
     /// clock. Disconnected peers are omitted. The runtime calls this on every tick.
-    pub fn set_active(&mut self, since_ms: BTreeMap<u64, u64>) {
+    pub fn set_active(&mut self, since_ms: BTreeMap<MemberId, u64>) {
         self.membership.active_since = since_ms;
     }
 
@@ -152,14 +153,14 @@ impl<T> Member<T> {
     ) -> Result<(), Rejected<T>> {
         let outcome = match &request {
             Request::MemberAdd(r) => self.plan_add(r),
-            Request::MemberRemove(r) => self.plan_remove(r.id),
+            Request::MemberRemove(r) => self.plan_remove(MemberId(r.id)),
             Request::MemberUpdate(r) => self.plan_update(r),
             Request::MemberPromote(r) => {
                 let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
                 return self.promote(PendingPromotion {
                     responder,
                     principal: principal.clone(),
-                    id: r.id,
+                    id: MemberId(r.id),
                     deadline_ms,
                 });
             }
@@ -191,12 +192,15 @@ impl<T> Member<T> {
     fn promote(&mut self, promotion: PendingPromotion<T>) -> Result<(), Rejected<T>> {
         let id = promotion.id;
         if self.raft.basic_status().role != Role::Leader {
-            let request = Request::MemberPromote(pb::MemberPromoteRequest { id });
+            let request = Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 });
             self.forward(promotion.responder, promotion.principal, request);
             return Ok(());
         }
-        let has_started = self.raft.progress().any(|(peer, p)| peer == id && p.match_index > 0)
-            || self.applied.members().iter().any(|m| m.id == id && !m.name.is_empty());
+        let has_started = self
+            .raft
+            .progress()
+            .any(|(peer, p)| peer == id && p.match_index > LogIndex(0))
+            || self.applied.members().iter().any(|m| MemberId(m.id) == id && !m.name.is_empty());
         match self.plan_promote(id) {
             Ok((kind, change)) => self.propose_change(promotion.responder, kind, change),
             Err(api::Error::LearnerNotReady)
@@ -207,7 +211,7 @@ impl<T> Member<T> {
             }
             Err(error) => {
                 self.log_rejected_change(
-                    &Request::MemberPromote(pb::MemberPromoteRequest { id }),
+                    &Request::MemberPromote(pb::MemberPromoteRequest { id: id.0 }),
                     &error,
                 );
                 self.membership.count_promote_failure(&error);
@@ -277,11 +281,11 @@ impl<T> Member<T> {
         Ok((ChangeKind::Add(id), change(kind, id, context.json())))
     }
 
-    fn plan_remove(&self, id: u64) -> Result<(ChangeKind, ConfChange), api::Error> {
+    fn plan_remove(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_remove(id)?;
         // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster
         // could not continue.
-        if self.voters().iter().map(|m| m.id).eq([id]) {
+        if self.voters().iter().map(|m| MemberId(m.id)).eq([id]) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
         Ok((ChangeKind::Remove, change(ConfChangeKind::RemoveNode, id, String::new())))
@@ -291,11 +295,11 @@ impl<T> Member<T> {
         &self,
         r: &pb::MemberUpdateRequest,
     ) -> Result<(ChangeKind, ConfChange), api::Error> {
-        let context = store::Member { id: r.id, ..with_urls(&r.peer_ur_ls) };
-        Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, r.id, context.json())))
+        let context = store::Member { id: MemberId(r.id), ..with_urls(&r.peer_ur_ls) };
+        Ok((ChangeKind::Update, change(ConfChangeKind::UpdateNode, MemberId(r.id), context.json())))
     }
 
-    fn plan_promote(&self, id: u64) -> Result<(ChangeKind, ConfChange), api::Error> {
+    fn plan_promote(&self, id: MemberId) -> Result<(ChangeKind, ConfChange), api::Error> {
         self.check_learner_ready(id)?;
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
@@ -319,12 +323,14 @@ impl<T> Member<T> {
     pub(super) fn count_connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
         members
             .iter()
-            .filter(|m| m.id == self.member_id || self.is_connected(m.id, since_ms))
+            .filter(|m| {
+                MemberId(m.id) == self.member_id || self.is_connected(MemberId(m.id), since_ms)
+            })
             .count()
     }
 
     /// Returns whether `peer` has been connected continuously since `since_ms`.
-    pub(super) fn is_connected(&self, peer: u64, since_ms: u64) -> bool {
+    pub(super) fn is_connected(&self, peer: MemberId, since_ms: u64) -> bool {
         self.membership.active_since.get(&peer).is_some_and(|active_ms| *active_ms <= since_ms)
     }
 
@@ -346,12 +352,12 @@ impl<T> Member<T> {
         }
     }
 
-    fn check_remove(&self, id: u64) -> Result<(), api::Error> {
+    fn check_remove(&self, id: MemberId) -> Result<(), api::Error> {
         let voters = self.voters();
-        if !self.config.strict_reconfig_check || !voters.iter().any(|m| m.id == id) {
+        if !self.config.strict_reconfig_check || !voters.iter().any(|m| MemberId(m.id) == id) {
             return Ok(());
         }
-        let rest: Vec<_> = voters.iter().filter(|m| m.id != id).collect();
+        let rest: Vec<_> = voters.iter().filter(|m| MemberId(m.id) != id).collect();
         if rest.iter().filter(|m| !m.name.is_empty()).count() < quorum(rest.len()) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
@@ -367,13 +373,13 @@ impl<T> Member<T> {
 
     /// Checks that the learner has caught up enough to be promoted. Only the leader has this
     /// information.
-    fn check_learner_ready(&self, id: u64) -> Result<(), api::Error> {
-        let matched = |peer: u64| {
+    fn check_learner_ready(&self, id: MemberId) -> Result<(), api::Error> {
+        let matched = |peer: MemberId| {
             self.raft.progress().find(|(id, _)| *id == peer).map(|(_, p)| p.match_index)
         };
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
-        let leader = matched(self.member_id).unwrap_or(0);
-        match u128::from(learner) * 100 < u128::from(leader) * u128::from(READY_PERCENT) {
+        let leader = matched(self.member_id).unwrap_or(LogIndex(0));
+        match u128::from(learner.0) * 100 < u128::from(leader.0) * u128::from(READY_PERCENT) {
             true => Err(api::Error::LearnerNotReady),
             false => Ok(()),
         }
@@ -409,7 +415,7 @@ impl<T> Member<T> {
         let members = self.applied.members();
         match kind {
             ChangeKind::Add(id) => {
-                let member = members.iter().find(|m| m.id == id).cloned();
+                let member = members.iter().find(|m| MemberId(m.id) == id).cloned();
                 Response::MemberAdd(pb::MemberAddResponse { header, member, members })
             }
             ChangeKind::Remove => {
@@ -446,11 +452,15 @@ impl<T> Member<T> {
 
     /// Starts a leadership transfer to the voter `target`. The response is sent once it is the
     /// leader.
-    pub(super) fn move_leader(&mut self, responder: T, target: u64) -> Result<(), Rejected<T>> {
+    pub(super) fn move_leader(
+        &mut self,
+        responder: T,
+        target: MemberId,
+    ) -> Result<(), Rejected<T>> {
         if self.raft.leader() != self.member_id {
             return Err((responder, api::Error::NotLeader));
         }
-        if !self.voters().iter().any(|m| m.id == target) {
+        if !self.voters().iter().any(|m| MemberId(m.id) == target) {
             return Err((responder, api::Error::BadLeaderTransferee));
         }
         self.log_transfer_started(target);
@@ -481,7 +491,7 @@ impl<T> Member<T> {
     }
 }
 
-fn change(kind: ConfChangeKind, node_id: u64, context: String) -> ConfChange {
+fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
     ConfChange { id: 0, kind, node_id, context: context.into() }
 }
 

@@ -54,6 +54,7 @@ pub use verify::Verify;
 
 use crate::autocompact::Policy;
 use crate::{IdGenerator, Principal, Request, WalTask};
+use api::{ClusterId, Identity, LogIndex, MemberId, Term};
 use flush::FlushState;
 use proposals::{Internal, Proposals, Waiter};
 use raft::RawNode;
@@ -177,8 +178,8 @@ fn request_timeout_ms(config: &Config) -> u64 {
 /// a response to its caller.
 pub struct Member<T> {
     config: Config,
-    member_id: u64,
-    cluster_id: u64,
+    member_id: MemberId,
+    cluster_id: ClusterId,
     files: install::Files,
     phase: lifecycle::Phase,
     now_ms: u64,
@@ -190,10 +191,10 @@ pub struct Member<T> {
     raft: RawNode,
     /// The term in which this member is the leader, as of the last `update_leadership` call; `None`
     /// if it is not the leader.
-    leader_term: Option<u64>,
+    leader_term: Option<Term>,
     /// A commit index from the leader that is beyond the local log, which means that acknowledged
     /// entries were lost.
-    lost_commit: Option<u64>,
+    lost_commit: Option<LogIndex>,
     leadership: leadership::Leadership,
     membership: membership::Membership<T>,
     versions: versions::Versions,
@@ -299,8 +300,8 @@ impl<T> Member<T> {
         &self.raft
     }
 
-    /// Returns the leader's ID, or 0 if no leader is known.
-    pub fn leader(&self) -> u64 {
+    /// Returns the leader's ID, or `MemberId::NONE` if no leader is known.
+    pub fn leader(&self) -> MemberId {
         self.raft.leader()
     }
 
@@ -311,8 +312,8 @@ impl<T> Member<T> {
     }
 
     /// Returns the member ID and the cluster ID.
-    pub fn identity(&self) -> (u64, u64) {
-        (self.member_id, self.cluster_id)
+    pub fn identity(&self) -> Identity {
+        Identity { member_id: self.member_id, cluster_id: self.cluster_id }
     }
 
     /// Returns the number of pending proposals and queued linearizable reads.

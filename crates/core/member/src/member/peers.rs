@@ -10,6 +10,7 @@ use super::{Member, Output};
 use crate::wal_writer;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::wire;
+use api::{LogIndex, MemberId};
 use store::validate;
 
 /// State for detecting and reacting to a stalled or full disk.
@@ -17,15 +18,15 @@ use store::validate;
 pub struct DiskMonitor {
     /// Index of the last locally durable entry, as of `since_ms`. The WAL counts as stalled while
     /// this index does not advance and is below `awaited`, the last log index at that time.
-    durable: u64,
-    awaited: u64,
+    durable: LogIndex,
+    awaited: LogIndex,
     since_ms: u64,
     /// Earliest time at which a leader with a full disk may try another leadership transfer.
     next_transfer_ms: u64,
     /// Whether a `.snap` file has been forced in order to release WAL segments.
     snapshot_forced: bool,
     /// Target of the last leadership transfer attempt.
-    target: u64,
+    target: MemberId,
 }
 
 /// Size limit, in bytes, below which a forwarded proposal that publishes a member's name and client
@@ -90,7 +91,7 @@ impl<T> Member<T> {
         if message.to == self.member_id {
             // Errors such as stale storage responses and dropped proposals are normal in raft.
             let _refused = self.raft.step(message);
-        } else if message.to != 0 && !self.applied.is_removed(message.to) {
+        } else if message.to != MemberId::NONE && !self.applied.is_removed(message.to) {
             match message.kind {
                 MessageType::MsgSnap => self.queue_snapshot(message),
                 _ => self.out.messages.push(message),
@@ -135,7 +136,7 @@ impl<T> Member<T> {
 
         // Reject sender ID 0 and the IDs reserved for raft's local storage threads, because raft
         // trusts messages from those threads.
-        let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD).contains(&message.from);
+        let from_reserved_id = !(1..raft::LOCAL_APPLY_THREAD.0).contains(&message.from.0);
 
         let mut misaddressed = message.to != self.member_id;
         if failpoint::mutant!("strayMessageTaken") {
@@ -213,7 +214,7 @@ impl<T> Member<T> {
     }
 
     /// Reports whether the database snapshot sent to `peer` was delivered.
-    pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
+    pub fn report_snapshot(&mut self, peer: MemberId, arrived: bool) {
         self.snapshot_sent(peer, arrived);
         self.raft.report_snapshot(peer, arrived);
     }
@@ -222,7 +223,7 @@ impl<T> Member<T> {
     /// the first election after startup once peers are connected. Does nothing if a leader is
     /// known.
     pub fn advance_election_ticks(&mut self) {
-        if self.raft.leader() != 0 {
+        if self.raft.leader() != MemberId::NONE {
             return;
         }
         for _ in 2..self.config.election_ticks {
@@ -270,7 +271,8 @@ impl<T> Member<T> {
     /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
         let timeout_ms = self.config.tick_ms * self.config.election_ticks;
-        self.raft.leader() == 0 && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
+        self.raft.leader() == MemberId::NONE
+            && self.leadership.leaderless_ms(self.now_ms) >= timeout_ms
     }
 
     /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
@@ -291,7 +293,7 @@ impl<T> Member<T> {
             return api::Error::TimeoutDueToLeaderFail;
         }
         let connected = match self.raft.leader() {
-            0 => true,
+            MemberId::NONE => true,
             local_id if local_id == self.member_id => {
                 let members = self.applied.members();
                 self.count_connected(&members, since_ms) > members.len() / 2
@@ -306,7 +308,7 @@ impl<T> Member<T> {
     pub(super) fn tick_stall(&mut self) {
         self.tick_disk_space();
         if self.leader_term.is_none() {
-            self.stall.target = 0;
+            self.stall.target = MemberId::NONE;
         }
         let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
         // Restart the stall timer if the WAL advanced, or if nothing was pending at the previous

@@ -13,6 +13,7 @@
 
 use crate::{Principal, Response};
 use api::raft::{ConfChange, Message};
+use api::{LeaseId, Revision};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -55,7 +56,7 @@ pub enum Waiter<T> {
     /// A client whose write exceeded the quota. It gets the error once the NOSPACE alarm is active.
     NoSpace(T),
     /// A keepalive waits for its lease's checkpoint to be cleared, then renews.
-    Renew(T, Principal, i64),
+    Renew(T, Principal, LeaseId),
     /// An internal proposal, which has no client.
     Internal(Internal),
 }
@@ -65,9 +66,9 @@ pub enum Waiter<T> {
 pub enum Internal {
     Publish,
     ClusterVersion,
-    Revoke(i64),
+    Revoke(LeaseId),
     LeaseCheckpoint,
-    Compaction(i64),
+    Compaction(Revision),
     Alarm,
 }
 

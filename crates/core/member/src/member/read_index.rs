@@ -6,6 +6,7 @@
 
 use super::events::duration_text;
 use crate::{IdGenerator, Principal, Request};
+use api::LogIndex;
 use std::collections::VecDeque;
 
 /// Time after which a ReadIndex request without a response is retried (etcd `readIndexRetryTime`).
@@ -33,7 +34,7 @@ pub struct ReadIndexQueue<T> {
     inflight: VecDeque<ReadBatch<T>>,
     /// Batches of reads whose read index a quorum has confirmed, each paired with that index. They
     /// wait for it to be applied.
-    confirmed: Vec<(u64, Vec<PendingRead<T>>)>,
+    confirmed: Vec<(LogIndex, Vec<PendingRead<T>>)>,
     /// Number of ReadIndex requests so far that were retried or got a late response.
     slow: u64,
 }
@@ -84,7 +85,7 @@ impl<T> ReadIndexQueue<T> {
 
     /// Assigns a confirmed read index to the batch with this context and to all earlier batches.
     /// The index is not valid for later batches.
-    pub fn confirm(&mut self, now_ms: u64, index: u64, context: &[u8]) {
+    pub fn confirm(&mut self, now_ms: u64, index: LogIndex, context: &[u8]) {
         let position =
             self.inflight.iter().position(|batch| batch.context.to_be_bytes() == context);
         let Some(position) = position else { return };
@@ -102,10 +103,11 @@ impl<T> ReadIndexQueue<T> {
     /// Removes the confirmed reads whose index is at most `applied`, or that `skips_apply` selects.
     pub fn take_ready(
         &mut self,
-        applied: u64,
+        applied: LogIndex,
         skips_apply: impl Fn(&Request) -> bool,
     ) -> Vec<PendingRead<T>> {
-        let applied = if failpoint::mutant!("readsReleasedEarly") { u64::MAX } else { applied };
+        let applied =
+            if failpoint::mutant!("readsReleasedEarly") { LogIndex::MAX } else { applied };
         let mut ready = Vec::new();
         self.confirmed.retain_mut(|(index, reads)| {
             match *index <= applied {

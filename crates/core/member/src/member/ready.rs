@@ -10,6 +10,7 @@ use super::read_index::PendingRead;
 use super::{Member, Output};
 use crate::{Fatal, Request, TokenChange, WalSynced, WalTask, WalWriter, wal_writer};
 use api::raft::{Entry, EntryKind, MessageType};
+use api::{LeaseId, MemberId};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 use std::sync::Arc;
@@ -68,7 +69,7 @@ impl<T> Member<T> {
         }
         self.propose_revocations();
         self.submit_held();
-        if self.raft.leader() != 0
+        if self.raft.leader() != MemberId::NONE
             && let Some(context) = self.reads.next_request(self.now_ms, &mut self.ids)
         {
             self.raft.read_index(Bytes::copy_from_slice(&context.to_be_bytes()));
@@ -171,14 +172,14 @@ impl<T> Member<T> {
         // unknown lease must still wait, because the grant may be unapplied.
         let skips_apply = |request: &Request| match request {
             Request::LeaseKeepAlive(r) if self.config.tuning.fast_lease_keep_alive => {
-                self.leases.lessor.time_to_live(r.id, self.now_ms).is_some()
+                self.leases.lessor.time_to_live(LeaseId(r.id), self.now_ms).is_some()
             }
             _ => false,
         };
         for read in self.reads.take_ready(self.applied.index(), skips_apply) {
             let PendingRead { responder, principal, request, .. } = read;
             match request {
-                Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, r.id),
+                Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, LeaseId(r.id)),
                 Request::LeaseTimeToLive(r) => self.time_to_live(responder, &principal, &r),
                 Request::Downgrade(r) => self.process_downgrade(responder, &principal, &r),
                 request => self.out.push(Output::Read { responder, principal, request }),

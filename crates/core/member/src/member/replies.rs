@@ -6,6 +6,7 @@ use super::{Internal, Member, Waiter, events};
 use crate::Response;
 use api::pb::etcdserverpb as pb;
 use api::version::Version;
+use api::{MemberId, Revision, Term};
 use store::{ApplyResult, Effect, Reply};
 
 impl<T> Member<T> {
@@ -42,7 +43,7 @@ impl<T> Member<T> {
     fn raise_nospace(&mut self, responder: Option<T>) {
         match responder {
             Some(responder) => self.reject_over_quota(responder),
-            None if self.raft.leader() == 0 => {}
+            None if self.raft.leader() == MemberId::NONE => {}
             None => {
                 self.log_quota_exceeded();
                 let alarm = self.nospace_alarm();
@@ -53,7 +54,12 @@ impl<T> Member<T> {
 
     /// Responds to a physical Compact request once the deletions are durable, even if the result is
     /// `Compacted`.
-    fn respond_physical(&mut self, responder: T, revision: i64, reply: Result<Reply, api::Error>) {
+    fn respond_physical(
+        &mut self,
+        responder: T,
+        revision: Revision,
+        reply: Result<Reply, api::Error>,
+    ) {
         match reply {
             Ok(Reply::Compact { response, .. }) => {
                 self.compaction.wait_for(revision, responder, Ok(response))
@@ -165,7 +171,7 @@ impl<T> Member<T> {
     ///
     /// Later empty entries of the same term must not restart them. A client could otherwise renew a
     /// lease whose revocation is already proposed, and lose it immediately.
-    fn on_empty_entry(&mut self, term: u64) {
+    fn on_empty_entry(&mut self, term: Term) {
         self.update_leadership();
         if self.leader_term == Some(term) && !self.leases.lessor.is_primary() {
             self.leases
@@ -179,7 +185,7 @@ impl<T> Member<T> {
         let Some(compactor) = &mut self.compaction.auto else { return };
         if let Some(target) = compactor.poll(self.now_ms, revision, self.leader_term.is_some()) {
             self.log_auto_compaction_started(target);
-            let request = pb::CompactionRequest { revision: target, physical: false };
+            let request = pb::CompactionRequest { revision: target.0, physical: false };
             self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));
         }
     }

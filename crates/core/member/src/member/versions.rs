@@ -4,6 +4,7 @@
 use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
 use crate::{Principal, Request, Response};
+use api::MemberId;
 use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use api::pb::{etcdserverpb as pb, membershippb};
 use api::version::{self, Version};
@@ -32,7 +33,7 @@ pub struct Versions {
 
 impl<T> Member<T> {
     pub(super) fn tick_versions(&mut self) {
-        if self.raft.leader() == 0 {
+        if self.raft.leader() == MemberId::NONE {
             return;
         }
         if !self.versions.published && self.now_ms >= self.versions.next_publish_ms {
@@ -73,7 +74,7 @@ impl<T> Member<T> {
             client_urls: self.config.client_urls.clone(),
         };
         let request = membershippb::ClusterMemberAttrSetRequest {
-            member_id: self.member_id,
+            member_id: self.member_id.0,
             member_attributes: Some(attributes),
         };
         self.propose_internal(Internal::Publish, |q| q.cluster_member_attr_set = Some(request));
@@ -89,11 +90,13 @@ impl<T> Member<T> {
 
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did
     /// not respond maps to `None`.
-    pub fn peer_versions(&mut self, versions: &BTreeMap<u64, Option<String>>) {
-        let others = self.applied.members().into_iter().filter(|m| m.id != self.member_id);
-        let known =
-            |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch);
-        let all: Option<Vec<Version>> = others.map(|m| known(m.id)).collect();
+    pub fn peer_versions(&mut self, versions: &BTreeMap<MemberId, Option<String>>) {
+        let others =
+            self.applied.members().into_iter().filter(|m| MemberId(m.id) != self.member_id);
+        let known = |id: MemberId| {
+            versions.get(&id)?.as_deref().and_then(Version::parse).map(without_patch)
+        };
+        let all: Option<Vec<Version>> = others.map(|m| known(MemberId(m.id))).collect();
         let all = all.map(|others| others.into_iter().chain([own_version()]).collect::<Vec<_>>());
         if self.leader_term.is_none() {
             return;

@@ -2,6 +2,7 @@
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
+use api::{ClusterId, Identity, LogIndex, MemberId, Revision, Term};
 use disk::{Crash, OpenOptions, SimDisk, SimOptions};
 use member::PeerMessage;
 use member::{
@@ -77,11 +78,15 @@ fn disk() -> SimDisk {
 
 fn initial_cluster(ids: &[u64]) -> InitialCluster {
     let initial_member = |id: &u64| InitialMember {
-        id: *id,
+        id: MemberId(*id),
         name: format!("m{id}"),
         peer_urls: vec![format!("http://10.0.0.{id}:1")],
     };
-    InitialCluster { cluster_id: 7, id: 1, members: ids.iter().map(initial_member).collect() }
+    InitialCluster {
+        cluster_id: ClusterId(7),
+        id: MemberId(1),
+        members: ids.iter().map(initial_member).collect(),
+    }
 }
 
 /// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count`
@@ -89,12 +94,12 @@ fn initial_cluster(ids: &[u64]) -> InitialCluster {
 fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
     Message {
         kind: MessageType::MsgApp,
-        from: 2,
-        to: 1,
-        term: 2,
-        log_term: 1,
-        index: count,
-        commit: count,
+        from: MemberId(2),
+        to: MemberId(1),
+        term: Term(2),
+        log_term: Term(1),
+        index: LogIndex(count),
+        commit: LogIndex(count),
         entries,
         ..Message::default()
     }
@@ -103,13 +108,16 @@ fn append_after_bootstrap(count: u64, entries: Vec<Entry>) -> Message {
 #[test]
 fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
     let disk = disk();
-    let (member, _wal_writer) =
-        boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
-    assert_eq!(member.identity(), (5, 7));
+    let (member, _wal_writer) = boot(
+        &disk,
+        InitialCluster { cluster_id: ClusterId(7), id: MemberId(5), members: Vec::new() },
+        false,
+    );
+    assert_eq!(member.identity(), identity(5));
     drop(member);
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
-    assert_eq!((member.identity(), member.leader()), ((5, 7), 0));
+    assert_eq!((member.identity(), member.leader()), (identity(5), MemberId::NONE));
 }
 
 #[test]
@@ -122,10 +130,12 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
         let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
         assert_eq!(
             (member.identity(), member.leader(), members),
-            ((1, 7), 1, vec![1]),
+            (identity(1), MemberId(1), vec![1]),
             "force {force}"
         );
-        assert!(member.applied().is_removed(2) && member.applied().is_removed(3));
+        assert!(
+            member.applied().is_removed(MemberId(2)) && member.applied().is_removed(MemberId(3))
+        );
     }
 }
 
@@ -135,12 +145,16 @@ fn force_new_cluster_keeps_ids_and_survives_crashes() {
 fn force_new_cluster_keeps_uncommitted_entries() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2]), false);
-    let context = store::member_json(9, &["http://10.0.0.9:1".into()], "m9");
-    let change =
-        ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: 9, context: context.into() };
+    let context = store::member_json(MemberId(9), &["http://10.0.0.9:1".into()], "m9");
+    let change = ConfChange {
+        id: 0,
+        kind: ConfChangeKind::AddNode,
+        node_id: MemberId(9),
+        context: context.into(),
+    };
     let entry = api::raft::Entry {
-        term: 2,
-        index: 3,
+        term: Term(2),
+        index: LogIndex(3),
         kind: api::raft::EntryKind::ConfChange,
         data: change.encode().into(),
     };
@@ -150,8 +164,11 @@ fn force_new_cluster_keeps_uncommitted_entries() {
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, initial_cluster(&[1, 2]), true);
     let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
-    assert_eq!((member.leader(), members), (1, vec![1]));
-    assert!(member.applied().is_removed(9), "member 9 should have been added and then removed");
+    assert_eq!((member.leader(), members), (MemberId(1), vec![1]));
+    assert!(
+        member.applied().is_removed(MemberId(9)),
+        "member 9 should have been added and then removed"
+    );
 }
 
 /// Simulates a torn write by zeroing one WAL sector inside the first test value (a run of 0x07
@@ -174,7 +191,7 @@ fn torn_write_of_single_3_5_member_is_truncated() {
     let (member, _wal_writer) =
         try_boot(&disk_with_torn_committed_write("3.5.0"), InitialCluster::default(), false)
             .unwrap();
-    assert_eq!((member.leader(), member.applied().revision()), (1, 1));
+    assert_eq!((member.leader(), member.applied().revision()), (MemberId(1), Revision(1)));
     let error =
         try_boot(&disk_with_torn_committed_write("3.6.0"), InitialCluster::default(), false)
             .err()
@@ -218,12 +235,19 @@ fn disk_with_torn_committed_write(cluster_version: &'static str) -> SimDisk {
 #[test]
 fn learner_torn_write_is_truncated_despite_commit_index() {
     let disk = disk();
-    let (mut member, mut wal_writer) =
-        boot(&disk, InitialCluster { cluster_id: 7, id: 5, members: Vec::new() }, false);
+    let (mut member, mut wal_writer) = boot(
+        &disk,
+        InitialCluster { cluster_id: ClusterId(7), id: MemberId(5), members: Vec::new() },
+        false,
+    );
     let change = |index, kind, node_id: u64| {
-        let context = store::member_json(node_id, &[format!("http://10.0.0.{node_id}:1")], "");
-        let data = ConfChange { id: index, kind, node_id, context: context.into() }.encode().into();
-        Entry { term: 1, index, kind: EntryKind::ConfChange, data }
+        let context =
+            store::member_json(MemberId(node_id), &[format!("http://10.0.0.{node_id}:1")], "");
+        let data =
+            ConfChange { id: index, kind, node_id: MemberId(node_id), context: context.into() }
+                .encode()
+                .into();
+        Entry { term: Term(1), index: LogIndex(index), kind: EntryKind::ConfChange, data }
     };
     let request = pb::InternalRaftRequest {
         header: Some(pb::RequestHeader { id: 9, ..Default::default() }),
@@ -235,21 +259,21 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
         ..Default::default()
     };
     let put = |index| Entry {
-        term: 1,
+        term: Term(1),
         index,
         kind: EntryKind::Normal,
         data: request.encode_to_vec().into(),
     };
-    let mut append = |index, entries: Vec<Entry>, now_ms| {
+    let mut append = |index: LogIndex, entries: Vec<Entry>, now_ms| {
         let commit = index + entries.len() as u64;
-        let (from, to, term, log_term) = (1, 5, 1, u64::from(index > 0));
+        let (from, to, term, log_term) = (1, 5, 1, u64::from(index.0 > 0));
         let kind = MessageType::MsgApp;
         member.receive(PeerMessage::new(Message {
             kind,
-            from,
-            to,
-            term,
-            log_term,
+            from: MemberId(from),
+            to: MemberId(to),
+            term: Term(term),
+            log_term: Term(log_term),
             index,
             commit,
             entries,
@@ -267,17 +291,17 @@ fn learner_torn_write_is_truncated_despite_commit_index() {
     };
     // Flush the membership to the backend. The later puts are only in the WAL.
     append(
-        0,
+        LogIndex(0),
         vec![change(1, ConfChangeKind::AddNode, 1), change(2, ConfChangeKind::AddLearnerNode, 5)],
         100,
     );
-    append(2, Vec::new(), 6000);
-    append(2, vec![put(3), put(4)], 6100);
+    append(LogIndex(2), Vec::new(), 6000);
+    append(LogIndex(2), vec![put(LogIndex(3)), put(LogIndex(4))], 6100);
     drop((member, wal_writer));
     crash(&disk);
     zero_wal_sector(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
-    assert_eq!((member.identity(), member.applied().revision()), ((5, 7), 1));
+    assert_eq!((member.identity(), member.applied().revision()), (identity(5), Revision(1)));
 }
 
 /// The backend can be ahead of the newest `.snap` file, and raft redelivers the entries in between
@@ -316,7 +340,7 @@ fn startup_replays_long_wal_before_log_compaction() {
     for _ in 0..100 {
         tick(&mut member, &mut wal_writer);
     }
-    assert_eq!((member.leader(), member.applied().revision()), (1, revision));
+    assert_eq!((member.leader(), member.applied().revision()), (MemberId(1), revision));
 }
 
 /// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and
@@ -332,7 +356,7 @@ fn wal_membership_overrides_stale_members_bucket() {
             .unwrap();
     let mut tx = db.begin().unwrap();
     for id in [2, 3, 9] {
-        let json = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "")
+        let json = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "")
             .replace("]", r#"],"isLearner":true"#);
         tx.put(b"members", format!("{id:x}").into(), json.into(), bolt::Fill::Half).unwrap();
     }
@@ -344,9 +368,9 @@ fn wal_membership_overrides_stale_members_bucket() {
         let conf = applied.conf_state();
         assert_eq!(
             (conf.voters.as_slice(), conf.learners.as_slice(), member.leader()),
-            (&[1, 2, 3][..], &[][..], 0)
+            (&[1, 2, 3].map(MemberId)[..], &[][..], MemberId::NONE)
         );
-        assert!(applied.is_removed(9));
+        assert!(applied.is_removed(MemberId(9)));
         // Restart, so that the second iteration checks that the corrected membership persists.
         member.stop(wal_writer, &mut Vec::new()).unwrap();
         (member, wal_writer) = boot(&disk, InitialCluster::default(), false);
@@ -361,23 +385,30 @@ fn later_conf_change_implies_earlier_one_is_committed() {
     let disk = disk();
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     let change = |id: u64| {
-        let context = store::member_json(id, &[format!("http://10.0.0.{id}:1")], "");
-        ConfChange { id: 0, kind: ConfChangeKind::AddNode, node_id: id, context: context.into() }
-            .encode()
+        let context = store::member_json(MemberId(id), &[format!("http://10.0.0.{id}:1")], "");
+        ConfChange {
+            id: 0,
+            kind: ConfChangeKind::AddNode,
+            node_id: MemberId(id),
+            context: context.into(),
+        }
+        .encode()
     };
     let entry = |(index, id)| Entry {
-        term: 2,
+        term: Term(2),
         index,
         kind: EntryKind::ConfChange,
         data: change(id).into(),
     };
-    member
-        .receive(PeerMessage::new(append_after_bootstrap(3, [(4, 4), (5, 5)].map(entry).to_vec())));
+    member.receive(PeerMessage::new(append_after_bootstrap(
+        3,
+        [(LogIndex(4), 4), (LogIndex(5), 5)].map(entry).to_vec(),
+    )));
     member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
-    assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4]);
+    assert_eq!(member.applied().conf_state().voters, [1, 2, 3, 4].map(MemberId));
 }
 
 #[test]
@@ -386,19 +417,23 @@ fn peer_cannot_mark_entries_as_durable() {
     let (mut member, mut wal_writer) = boot(&disk, initial_cluster(&[1, 2, 3]), false);
     member.receive(PeerMessage::new(append_after_bootstrap(
         3,
-        vec![Entry { term: 2, index: 4, ..Entry::default() }],
+        vec![Entry { term: Term(2), index: LogIndex(4), ..Entry::default() }],
     )));
     member.receive(PeerMessage::new(Message {
         kind: MessageType::MsgStorageAppendResp,
         from: raft::LOCAL_APPEND_THREAD,
-        to: 1,
-        term: 2,
-        index: 4,
-        log_term: 2,
+        to: MemberId(1),
+        term: Term(2),
+        index: LogIndex(4),
+        log_term: Term(2),
         ..Message::default()
     }));
     member.advance_with(&mut wal_writer).unwrap();
     drop((member, wal_writer));
     crash(&disk);
-    assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), 4);
+    assert_eq!(boot(&disk, InitialCluster::default(), false).0.raft().last_index(), LogIndex(4));
+}
+
+fn identity(member_id: u64) -> Identity {
+    Identity { member_id: MemberId(member_id), cluster_id: ClusterId(7) }
 }

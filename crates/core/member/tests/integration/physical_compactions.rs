@@ -2,6 +2,7 @@
 //! backend.
 
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
 use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
@@ -58,10 +59,10 @@ fn boot(disk: SharedDisk) -> BootConfig {
         store: store::Options::default(),
         member,
         initial: Ok(InitialCluster {
-            cluster_id: 1,
-            id: 2,
+            cluster_id: ClusterId(1),
+            id: MemberId(2),
             members: vec![InitialMember {
-                id: 2,
+                id: MemberId(2),
                 name: "m1".into(),
                 peer_urls: vec!["http://127.0.0.1:2380".into()],
             }],
@@ -78,7 +79,7 @@ impl Harness {
         let (member, wal, _) = Member::boot(boot(disk)).unwrap();
         let mut harness =
             Harness { member, wal, now_ms: 0, jobs: Vec::new(), responses: Vec::new() };
-        while harness.member.leader() == 0 {
+        while harness.member.leader() == MemberId::NONE {
             harness.advance(100);
         }
         harness.advance(100);

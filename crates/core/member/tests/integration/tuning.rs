@@ -1,6 +1,7 @@
 //! Tests the effect of each setting in `member::Tuning`.
 
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, LogIndex, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
 use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
@@ -61,7 +62,7 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
         max_unwritten_bytes: usize::MAX,
     };
     let initial_members = vec![InitialMember {
-        id: 1,
+        id: MemberId(1),
         name: "m1".into(),
         peer_urls: vec!["http://127.0.0.1:2380".into()],
     }];
@@ -72,7 +73,11 @@ fn boot(disk: SharedDisk, tuning: Tuning) -> BootConfig {
         wal: wal::WalOptions::default(),
         store: store::Options::default(),
         member,
-        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: initial_members }),
+        initial: Ok(InitialCluster {
+            cluster_id: ClusterId(7),
+            id: MemberId(1),
+            members: initial_members,
+        }),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
@@ -103,7 +108,7 @@ impl Harness {
         for _ in 0..100 {
             harness.tick();
         }
-        assert_eq!(harness.member.leader(), 1);
+        assert_eq!(harness.member.leader(), MemberId(1));
         harness
     }
 
@@ -313,7 +318,7 @@ fn snapshot_count_alone_triggers_snapshots() {
     let mut config = boot(disk.clone(), Tuning::default());
     config.member.snapshot_count = 10;
     let mut harness = Harness::with_config(config);
-    while harness.member.applied().index() < 35 {
+    while harness.member.applied().index() < LogIndex(35) {
         harness.finish_jobs();
         harness.submit("put", put(1));
     }
@@ -347,7 +352,7 @@ fn purge_honors_max_snapshots_and_max_wals() {
         harness.submit("snapshot", Request::Snapshot(pb::SnapshotRequest {}));
         harness.finish_jobs();
         harness.tick();
-        assert!(harness.member.leader() == 1 || round < 12);
+        assert!(harness.member.leader() == MemberId(1) || round < 12);
     }
     let before = (count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal"));
     assert!(before.0 > 3 && before.1 > 4, "{before:?}");
@@ -368,7 +373,10 @@ fn bloated() -> SharedDisk {
     harness.submit("defragment", Request::Defragment(pb::DefragmentRequest {}));
     harness.finish_jobs();
     let revision = harness.member.applied().revision();
-    harness.submit("compact", Request::Compact(pb::CompactionRequest { revision, physical: true }));
+    harness.submit(
+        "compact",
+        Request::Compact(pb::CompactionRequest { revision: revision.0, physical: true }),
+    );
     for _ in 0..10 {
         harness.tick();
         harness.finish_jobs();
@@ -478,7 +486,7 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
     };
     assert_eq!(
         (deleted.deleted, deleted.prev_kvs.len(), deleted.header.unwrap().revision),
-        (70, 70, before + 2)
+        (70, 70, (before + 2).0)
     );
     harness.step();
     assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));

@@ -1,6 +1,7 @@
 //! Tests that each `ETCD_VERIFY` check runs when it is enabled, and only then.
 
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId};
 use disk::{Crash, SimDisk, SimOptions};
 use member::{
     BootConfig, Config, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES, Tuning,
@@ -12,8 +13,11 @@ use std::path::Path;
 const ALL: Verify = Verify { files: true, state: true };
 
 fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
-    let initial_member =
-        InitialMember { id: 1, name: "m1".into(), peer_urls: vec!["http://10.0.0.1:1".into()] };
+    let initial_member = InitialMember {
+        id: MemberId(1),
+        name: "m1".into(),
+        peer_urls: vec!["http://10.0.0.1:1".into()],
+    };
     let boot = BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
@@ -46,7 +50,11 @@ fn boot(disk: &SimDisk) -> (Member<u32>, WalWriter) {
             flush_interval_ms: 5000,
             max_unwritten_bytes: usize::MAX,
         },
-        initial: Ok(InitialCluster { cluster_id: 7, id: 1, members: vec![initial_member] }),
+        initial: Ok(InitialCluster {
+            cluster_id: ClusterId(7),
+            id: MemberId(1),
+            members: vec![initial_member],
+        }),
         force_new_cluster: None,
         now_ms: 0,
         wall_ms: 1_700_000_000_000,

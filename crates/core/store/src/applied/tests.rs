@@ -4,6 +4,7 @@ use super::*;
 use crate::index::Rev;
 use crate::tree::floor_steps;
 use crate::{Options, Store};
+use api::Revision;
 use disk::{SimDisk, SimOptions};
 use std::path::Path;
 
@@ -16,8 +17,11 @@ fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
     for main in 2..2 + KEYS * ROUNDS {
-        store.state.keys.put(format!("{:03}", main % KEYS).as_bytes(), Rev { main, sub: 0 });
-        store.state.revision = main;
+        store
+            .state
+            .keys
+            .put(format!("{:03}", main % KEYS).as_bytes(), Rev { main: Revision(main), sub: 0 });
+        store.state.revision = Revision(main);
     }
     store.publish().0
 }

@@ -7,6 +7,7 @@ use super::{Claim, ENABLED, FIRST_REVISION, REVISION, ROOT_ROLE, ROOT_USER, has_
 use crate::apply::{Effect, Reply};
 use crate::store::Store;
 use crate::{Error, schema, validate};
+use api::LogIndex;
 use api::pb::authpb::{Permission, Role, User, permission::Type};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -50,7 +51,7 @@ impl Store {
         &mut self,
         r: pb::InternalRaftRequest,
         claim: &Claim,
-        index: u64,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> Option<AuthResult> {
         Some(if let Some(r) = r.authenticate {
@@ -109,7 +110,7 @@ impl Store {
     fn authenticate(
         &mut self,
         r: &pb::InternalAuthenticateRequest,
-        index: u64,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> AuthResult {
         if !self.state.auth.enabled {
@@ -167,7 +168,7 @@ impl Store {
         })
     }
 
-    fn add_user(&mut self, r: pb::AuthUserAddRequest, index: u64) -> AuthResult {
+    fn add_user(&mut self, r: pb::AuthUserAddRequest, index: LogIndex) -> AuthResult {
         if r.name.is_empty() {
             return Err(api::Error::UserEmpty);
         }
@@ -207,7 +208,7 @@ impl Store {
     fn change_password(
         &mut self,
         r: &pb::AuthUserChangePasswordRequest,
-        index: u64,
+        index: LogIndex,
         effects: &mut Vec<Effect>,
     ) -> AuthResult {
         let mut user = self.known_user(&r.name)?;

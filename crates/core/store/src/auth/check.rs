@@ -4,6 +4,7 @@
 
 use super::{AccessType, Auth, Claim};
 use crate::applied::Applied;
+use api::LeaseId;
 use api::pb::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use std::collections::BTreeSet;
@@ -40,12 +41,12 @@ impl Applied {
         &self,
         claim: &Claim,
         r: &pb::PutRequest,
-        checked_leases: &mut BTreeSet<i64>,
+        checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
         self.auth.check(claim, &r.key, &[], AccessType::Write)?;
-        if !checked_leases.contains(&r.lease) {
-            self.check_lease(claim, r.lease, AccessType::Write)?;
-            checked_leases.insert(r.lease);
+        if !checked_leases.contains(&LeaseId(r.lease)) {
+            self.check_lease(claim, LeaseId(r.lease), AccessType::Write)?;
+            checked_leases.insert(LeaseId(r.lease));
         }
         match r.prev_kv {
             true => self.auth.check(claim, &r.key, &[], AccessType::Read),
@@ -80,7 +81,7 @@ impl Applied {
         &self,
         claim: &Claim,
         r: &pb::TxnRequest,
-        checked_leases: &mut BTreeSet<i64>,
+        checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
         // Skip the recursive walk when authentication is disabled.
         if !self.auth.is_enabled() {
@@ -99,7 +100,7 @@ impl Applied {
         &self,
         claim: &Claim,
         op: &pb::RequestOp,
-        checked_leases: &mut BTreeSet<i64>,
+        checked_leases: &mut BTreeSet<LeaseId>,
     ) -> CheckResult {
         match &op.request {
             Some(Op::RequestRange(r)) => self.check_range(claim, r),
@@ -116,7 +117,7 @@ impl Applied {
     ///
     /// # Errors
     /// Same as [`Auth::check`].
-    pub fn check_lease(&self, claim: &Claim, id: i64, access: AccessType) -> CheckResult {
+    pub fn check_lease(&self, claim: &Claim, id: LeaseId, access: AccessType) -> CheckResult {
         if self.auth.check_admin(claim).is_ok() {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 //! password before.
 
 use super::Claim;
+use api::LogIndex;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -19,7 +20,7 @@ pub fn password_hash(
     name: &str,
     password: &str,
     hashed: &str,
-    index: u64,
+    index: LogIndex,
 ) -> Result<Bytes, api::Error> {
     if !password.is_empty() && hashed.is_empty() {
         return hash(name, password, index);
@@ -29,11 +30,11 @@ pub fn password_hash(
 
 /// Hashes a plaintext password with a salt derived from the entry, so that applying it is
 /// deterministic. Go etcd uses a random salt, so each member stores a different hash.
-fn hash(name: &str, password: &str, index: u64) -> Result<Bytes, api::Error> {
+fn hash(name: &str, password: &str, index: LogIndex) -> Result<Bytes, api::Error> {
     if password.len() > PASSWORD_MAX {
         return Err(no_password_user());
     }
-    let digest = Sha256::new().chain_update(index.to_be_bytes()).chain_update(name).finalize();
+    let digest = Sha256::new().chain_update(index.0.to_be_bytes()).chain_update(name).finalize();
     let mut salt = [0; 16];
     salt.copy_from_slice(&digest[..16]);
     let hashed = bcrypt::hash_with_salt(password, COST, salt).map_err(|_| no_password_user())?;
@@ -101,9 +102,9 @@ mod tests {
 
     #[test]
     fn plaintext_password_is_hashed_deterministically() {
-        let hash = password_hash("alice", "secret", "", 7).unwrap();
-        assert_eq!(password_hash("alice", "secret", "", 7).unwrap(), hash);
-        assert_ne!(password_hash("alice", "secret", "", 8).unwrap(), hash);
+        let hash = password_hash("alice", "secret", "", LogIndex(7)).unwrap();
+        assert_eq!(password_hash("alice", "secret", "", LogIndex(7)).unwrap(), hash);
+        assert_ne!(password_hash("alice", "secret", "", LogIndex(8)).unwrap(), hash);
         let text = std::str::from_utf8(&hash).unwrap();
         assert!(text.starts_with("$2a$10$") && bcrypt::verify("secret", text).unwrap());
     }

@@ -5,6 +5,7 @@ use super::hub::WatcherId;
 use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
 use crate::{Change, Error, Event, History, Prev, YieldHook};
+use api::Revision;
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ const MIN_SPEEDUP_MIXED: i64 = 16;
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistoryJob {
     pub(super) watchers: Vec<WatcherId>,
-    pub(super) from: i64,
+    pub(super) from: Revision,
     /// Whether any of the watchers requested previous values.
     pub(super) prev: bool,
     /// The filter of the first of `watchers`. The job encodes only the events that match it. The
@@ -50,11 +51,11 @@ pub struct HistoryResult {
     pub(super) events: Arc<Events>,
     pub(super) filter: WatchFilter,
     /// Last revision that the read covers completely.
-    pub(super) covered: i64,
+    pub(super) covered: Revision,
     /// The store's revision at the time of the read.
-    pub(super) revision: i64,
-    pub(super) compact_revision: i64,
-    throttle_until: i64,
+    pub(super) revision: Revision,
+    pub(super) compact_revision: Revision,
+    throttle_until: Revision,
 }
 
 impl HistoryResult {
@@ -62,7 +63,7 @@ impl HistoryResult {
     /// that the watchers do not fall further behind, or `i64::MAX` if they have caught up. It
     /// applies to the work between reads: after many writes, freeing the state that was read takes
     /// longer than the read.
-    pub fn throttle_until(&self) -> i64 {
+    pub fn throttle_until(&self) -> Revision {
         self.throttle_until
     }
 }
@@ -86,14 +87,15 @@ impl HistoryJob {
         self,
         history: &dyn History,
         yield_hook: YieldHook<'_>,
-        current_revision: &dyn Fn() -> i64,
+        current_revision: &dyn Fn() -> Revision,
     ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
         let (reached, speedup) =
             (Cell::new(from), if self.uniform { MIN_SPEEDUP } else { MIN_SPEEDUP_MIXED });
-        let until =
-            |reached: i64| revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS);
+        let until = |reached: Revision| {
+            revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS)
+        };
         let yield_hook: YieldHook<'_> = &|bytes| {
             if current_revision() <= until(reached.get()) {
                 yield_hook(bytes);
@@ -101,7 +103,7 @@ impl HistoryJob {
         };
         let (mut events, mut unfiltered) = (Encoder::default(), Vec::new());
         let mut visit = |event: Event| {
-            reached.set(event.kv().mod_revision);
+            reached.set(Revision(event.kv().mod_revision));
             yield_hook(event.kv().key.len() + event.kv().value.len());
             let is_match = self.filter.matches(&event);
             if self.uniform && !is_match {
@@ -125,7 +127,7 @@ impl HistoryJob {
         };
         let (changes, events) =
             (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
-        let throttle_until = if covered < revision { until(covered) } else { i64::MAX };
+        let throttle_until = if covered < revision { until(covered) } else { Revision::MAX };
         let HistoryJob { watchers, filter, .. } = self;
         Ok(HistoryResult {
             watchers,
@@ -154,7 +156,9 @@ fn with_prev(
     // deleted an earlier version.
     let prev = match created {
         true => Prev::None,
-        false => history.value_at(&kv.key, kv.mod_revision - 1)?.map_or(Prev::None, Prev::Some),
+        false => {
+            history.value_at(&kv.key, Revision(kv.mod_revision - 1))?.map_or(Prev::None, Prev::Some)
+        }
     };
     yield_hook(PREV_LOOKUP_COST);
     Ok(match event {

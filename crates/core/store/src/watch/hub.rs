@@ -7,6 +7,7 @@ use super::stream::{Stream, WatchFilter, Watcher};
 use super::unsynced::Unsynced;
 use crate::Change;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId, Revision, Term};
 use bytes::Bytes;
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +23,11 @@ pub(super) type WatcherId = (StreamId, i64);
 /// Configuration and initial state of the watch hub.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    pub member_id: u64,
-    pub cluster_id: u64,
+    pub member_id: MemberId,
+    pub cluster_id: ClusterId,
     /// The most recently published revision.
-    pub revision: i64,
-    pub term: u64,
+    pub revision: Revision,
+    pub term: Term,
     /// Maximum request size in bytes. Responses are fragmented at this size plus 512 KiB.
     pub max_request_bytes: usize,
     pub progress_interval_ms: u64,
@@ -55,14 +56,14 @@ pub enum Input {
     },
     /// A batch of entries was applied. `changes` contains all changes since the previous batch.
     Published {
-        revision: i64,
-        term: u64,
+        revision: Revision,
+        term: Term,
         changes: Vec<Change>,
     },
     /// Changes were dropped or the store was replaced, so all watchers must catch up from history.
     Resync {
-        revision: i64,
-        term: u64,
+        revision: Revision,
+        term: Term,
     },
     HistoryRead(HistoryResult),
     /// The transport took `n` responses out of the stream's outbox.
@@ -145,8 +146,8 @@ struct Delivery<'a> {
 #[derive(Debug)]
 pub struct Hub {
     config: Config,
-    pub(super) revision: i64,
-    term: u64,
+    pub(super) revision: Revision,
+    term: Term,
     streams: BTreeMap<StreamId, Stream>,
     /// All watchers, synced or not.
     index: Index,
@@ -177,7 +178,7 @@ impl Hub {
     }
 
     /// Returns the latest revision published to the hub.
-    pub fn revision(&self) -> i64 {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
 
@@ -257,9 +258,14 @@ impl Hub {
         }
     }
 
-    fn header(&self, revision: i64) -> pb::ResponseHeader {
+    fn header(&self, revision: Revision) -> pb::ResponseHeader {
         let Config { cluster_id, member_id, .. } = self.config;
-        pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.term }
+        pb::ResponseHeader {
+            cluster_id: cluster_id.0,
+            member_id: member_id.0,
+            revision: revision.0,
+            raft_term: self.term.0,
+        }
     }
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse, out: &mut Vec<Effect>) {
@@ -339,8 +345,8 @@ impl Hub {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
         let id = if r.watch_id == 0 { s.allocate_id() } else { r.watch_id };
-        let synced = r.start_revision == 0 || r.start_revision > revision;
-        let next = if r.start_revision == 0 { revision + 1 } else { r.start_revision };
+        let synced = r.start_revision == 0 || Revision(r.start_revision) > revision;
+        let next = if r.start_revision == 0 { revision + 1 } else { Revision(r.start_revision) };
         self.index.insert(&key, &end, (stream, id));
         self.watchers += 1;
         s.watchers.insert(id, Watcher::new(r, key, end, next, synced));
@@ -438,7 +444,13 @@ impl Hub {
 
     // ---- synced watchers ----
 
-    fn publish(&mut self, revision: i64, term: u64, changes: &[Change], out: &mut Vec<Effect>) {
+    fn publish(
+        &mut self,
+        revision: Revision,
+        term: Term,
+        changes: &[Change],
+        out: &mut Vec<Effect>,
+    ) {
         self.term = term;
         for change in changes {
             self.revision = self.revision.max(change.revision);
@@ -522,7 +534,7 @@ impl Hub {
         &mut self,
         (stream, watch_id): WatcherId,
         events: Vec<api::pb::mvccpb::Event>,
-        revision: i64,
+        revision: Revision,
         shared: bool,
         out: &mut Vec<Effect>,
     ) {
@@ -552,7 +564,7 @@ impl Hub {
 
     // ---- unsynced watchers ----
 
-    fn resync(&mut self, revision: i64, term: u64) {
+    fn resync(&mut self, revision: Revision, term: Term) {
         let before = self.revision;
         self.term = term;
         self.revision = self.revision.max(revision);
@@ -659,7 +671,7 @@ impl Hub {
         &mut self,
         (stream, id): WatcherId,
         events: Arc<Events>,
-        revision: i64,
+        revision: Revision,
         shared: bool,
         out: &mut Vec<Effect>,
     ) {
@@ -690,7 +702,7 @@ impl Hub {
     fn cancel_compacted(
         &mut self,
         (stream, id): WatcherId,
-        compact_revision: i64,
+        compact_revision: Revision,
         out: &mut Vec<Effect>,
     ) {
         self.remove(stream, id, out);
@@ -698,10 +710,10 @@ impl Hub {
             s.compacted.insert(id);
         }
         let response = pb::WatchResponse {
-            header: Some(self.header(0)),
+            header: Some(self.header(Revision(0))),
             watch_id: id,
             canceled: true,
-            compact_revision,
+            compact_revision: compact_revision.0,
             ..Default::default()
         };
         self.send(stream, response, out);

@@ -2,6 +2,7 @@
 
 use super::OUTBOX_BYTES;
 use crate::{Change, Event, Prev};
+use api::Revision;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
 use bytes::Bytes;
@@ -13,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(super) struct Watcher {
     pub filter: WatchFilter,
     /// The requested start revision, or 0 to watch from now on.
-    start: i64,
+    start: Revision,
     /// First revision that the watcher has not received.
-    pub next: i64,
+    pub next: Revision,
     pub synced: bool,
     /// Whether a history read for this watcher is in progress.
     pub reading: bool,
@@ -87,7 +88,7 @@ impl Watcher {
         r: &pb::WatchCreateRequest,
         key: Bytes,
         end: Bytes,
-        next: i64,
+        next: Revision,
         synced: bool,
     ) -> Watcher {
         use pb::watch_create_request::FilterType;
@@ -100,7 +101,7 @@ impl Watcher {
         };
         Watcher {
             filter,
-            start: r.start_revision,
+            start: Revision(r.start_revision),
             next,
             synced,
             reading: false,
@@ -113,7 +114,7 @@ impl Watcher {
     /// Returns whether it is safe to report progress at `revision`: the watcher has received all
     /// events up to it and none beyond. Returns `false` if its start revision is still in the
     /// future.
-    pub fn is_synced_at(&self, revision: i64) -> bool {
+    pub fn is_synced_at(&self, revision: Revision) -> bool {
         let in_range = self.start <= revision && self.next <= revision + 1;
         if failpoint::mutant!("progressEarly") {
             return in_range;
@@ -251,7 +252,7 @@ impl Stream {
 
     /// Advances the progress timer and returns the watchers to notify now, limited by the free
     /// outbox slots. Later calls return the rest.
-    pub fn tick(&mut self, now_ms: u64, revision: i64) -> Vec<i64> {
+    pub fn tick(&mut self, now_ms: u64, revision: Revision) -> Vec<i64> {
         if now_ms >= self.tick_ms {
             self.tick_ms = now_ms.saturating_add(self.interval_ms);
             for (id, w) in &mut self.watchers {

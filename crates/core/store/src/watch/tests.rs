@@ -4,6 +4,7 @@ use super::*;
 use crate::{Change, Event, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
+use api::{ClusterId, MemberId, Revision, Term};
 use pb::watch_request::RequestUnion;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +27,7 @@ impl FakeHistory {
             ..Default::default()
         };
         let change = Change {
-            revision,
+            revision: Revision(revision),
             events: vec![Event::Put { kv: Arc::new(kv), prev: Prev::Unknown }].into(),
         };
         self.changes.push(change.clone());
@@ -43,29 +44,33 @@ pub(super) fn scan(
     visit: crate::EventVisitor<'_>,
 ) -> Result<i64, crate::Error> {
     let found: Vec<_> =
-        changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
+        changes.iter().filter(|c| (from..=to).contains(&c.revision.0)).take(7).collect();
     found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
-    Ok(found.get(6).map_or(to, |last| last.revision))
+    Ok(found.get(6).map_or(to, |last| last.revision.0))
 }
 
 impl History for FakeHistory {
-    fn revision(&self) -> i64 {
-        self.changes.len() as i64 + 1
+    fn revision(&self) -> Revision {
+        Revision(self.changes.len() as i64 + 1)
     }
-    fn compact_revision(&self) -> i64 {
-        self.compacted
+    fn compact_revision(&self) -> Revision {
+        Revision(self.compacted)
     }
     fn scan(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         _: usize,
         _: usize,
         visit: crate::EventVisitor<'_>,
-    ) -> Result<i64, crate::Error> {
-        scan(&self.changes, from, to, visit)
+    ) -> Result<Revision, crate::Error> {
+        scan(&self.changes, from.0, to.0, visit).map(Revision)
     }
-    fn value_at(&self, _key: &[u8], _revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
+    fn value_at(
+        &self,
+        _key: &[u8],
+        _revision: Revision,
+    ) -> Result<Option<Arc<KeyValue>>, crate::Error> {
         self.looked_up.fetch_add(1, Ordering::Relaxed);
         Ok(None)
     }
@@ -76,10 +81,10 @@ const S: StreamId = StreamId(1);
 
 fn hub(revision: i64) -> Hub {
     let mut hub = Hub::new(Config {
-        member_id: 1,
-        cluster_id: 2,
-        revision,
-        term: 3,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(2),
+        revision: Revision(revision),
+        term: Term(3),
         max_request_bytes: 1 << 20,
         progress_interval_ms: 1000,
         outbox_max: OUTBOX_MAX,
@@ -144,7 +149,7 @@ fn future_watcher_receives_nothing_before_start_revision() {
     for _ in 0..4 {
         let change = history.put("a");
         h.handle(
-            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            Input::Published { revision: change.revision, term: Term(3), changes: vec![change] },
             &mut out,
         );
     }
@@ -158,7 +163,7 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
     let mut history = FakeHistory::default();
     (0..9).for_each(|_| drop(history.put("a")));
     history.compacted = 5;
-    h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
+    h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [4, 5] {
         let request = pb::WatchRequest {
@@ -184,7 +189,7 @@ fn watch_from_compacted_revision_is_created_then_canceled() {
 fn single_watcher_history_read_loads_only_matching_previous_values() {
     let mut history = FakeHistory::default();
     ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(history.put(key)));
-    let (mut h, mut out) = (hub(history.revision()), Vec::new());
+    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
     let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
     let request =
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
@@ -209,7 +214,7 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
 fn history_read_yields_only_while_outpacing_writes() {
     let mut history = FakeHistory::default();
     (0..7).for_each(|_| drop(history.put("a")));
-    let (mut h, mut out) = (hub(history.revision()), Vec::new());
+    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
     let request =
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
@@ -243,7 +248,7 @@ fn throttling_after_history_read_is_bounded_until_caught_up() {
     for (behind, gained) in [(7, None), (8, Some(11))] {
         let mut history = FakeHistory::default();
         (0..behind).for_each(|_| drop(history.put("a")));
-        let (mut h, mut out) = (hub(history.revision()), Vec::new());
+        let (mut h, mut out) = (hub(history.revision().0), Vec::new());
         let request = pb::WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))),
         };
@@ -251,10 +256,10 @@ fn throttling_after_history_read_is_bounded_until_caught_up() {
         let Some(Effect::ReadHistory { job }) = out.pop() else {
             unreachable!("an unsynced watcher must trigger a history read")
         };
-        let expected = gained.map_or(i64::MAX, |gained| history.revision() + gained);
+        let expected = gained.map_or(i64::MAX, |gained| (history.revision() + gained).0);
         assert_eq!(
             job.run(&history).unwrap().throttle_until(),
-            expected,
+            Revision(expected),
             "{behind} revisions behind"
         );
     }
@@ -324,7 +329,8 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
         ..Default::default()
     };
     let event = Event::Put { kv: Arc::new(big), prev: Prev::None };
-    let change = Change { revision: 2, events: vec![event.clone(), event.clone(), event].into() };
+    let change =
+        Change { revision: Revision(2), events: vec![event.clone(), event.clone(), event].into() };
     let mut h = hub(1);
     send_request(
         &mut h,
@@ -334,7 +340,10 @@ fn fragments_keep_events_whole_and_mark_all_but_the_last() {
         }),
     );
     let mut out = Vec::new();
-    h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
+    h.handle(
+        Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
+        &mut out,
+    );
     let shape: Vec<(usize, bool)> =
         sent(out).iter().map(|r| (r.events.len(), r.fragment)).collect();
     assert_eq!(shape, [(1, true), (1, true), (1, false)]);
@@ -356,7 +365,7 @@ fn event_matching_cost_is_logarithmic_in_range_watchers() {
         let (before, mut out) = (h.counts(), Vec::new());
         let change = history.put(key);
         h.handle(
-            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            Input::Published { revision: change.revision, term: Term(3), changes: vec![change] },
             &mut out,
         );
         assert_eq!(out.len(), hits, "{key:?}");
@@ -372,7 +381,7 @@ fn events_of(keys: &[(&str, usize)], revision: i64) -> Change {
             prev: Prev::None,
         }
     };
-    Change { revision, events: keys.iter().map(event).collect() }
+    Change { revision: Revision(revision), events: keys.iter().map(event).collect() }
 }
 
 #[test]
@@ -383,7 +392,10 @@ fn each_revision_yields_one_ordered_response_per_watcher() {
     }
     let mut out = Vec::new();
     let change = events_of(&[("c", 1), ("b", 1), ("a", 1), ("bb", 1), ("d", 1)], 2);
-    h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
+    h.handle(
+        Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
+        &mut out,
+    );
     let keys = |r: &pb::WatchResponse| {
         r.events
             .iter()
@@ -411,7 +423,11 @@ fn progress_is_never_reported_below_a_watchers_start() {
         send_request(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty()
     );
     h.handle(
-        Input::Published { revision: 4, term: 3, changes: vec![events_of(&[("b", 1)], 4)] },
+        Input::Published {
+            revision: Revision(4),
+            term: Term(3),
+            changes: vec![events_of(&[("b", 1)], 4)],
+        },
         &mut out,
     );
     h.handle(Input::Tick { now_ms: 2000 }, &mut out);
@@ -435,7 +451,10 @@ fn fragments_of_small_events_stay_below_limit() {
     );
     let mut out = Vec::new();
     let change = events_of(&[("a", 1); 200_000], 2);
-    h.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
+    h.handle(
+        Input::Published { revision: Revision(2), term: Term(3), changes: vec![change] },
+        &mut out,
+    );
     let parts = sent(out);
     assert!(parts.len() > 1 && parts.iter().all(|p| p.encoded_len() < (1 << 20) + (512 << 10)));
     assert_eq!(parts.iter().map(|p| p.events.len()).sum::<usize>(), 200_000);
@@ -457,7 +476,10 @@ fn fragmenting_watchers_respect_outbox_limit() {
     h.handle(Input::Credit { stream: S, n: watchers }, &mut Vec::new());
     let mut history = FakeHistory::default();
     let (mut out, mut seen, mut rounds) = (Vec::new(), 0, 0);
-    h.handle(Input::Published { revision: 2, term: 3, changes: vec![history.put("a")] }, &mut out);
+    h.handle(
+        Input::Published { revision: Revision(2), term: Term(3), changes: vec![history.put("a")] },
+        &mut out,
+    );
     assert_eq!(h.counts().slow, watchers - OUTBOX_MAX);
     while seen < watchers {
         let responses = run(&mut h, &history, std::mem::take(&mut out));
@@ -479,7 +501,7 @@ fn burst_holds_one_slot_until_fully_read() {
         let (change, mut out) = (history.put("a"), Vec::new());
         h.handle(Input::Credit { stream: S, n: taken }, &mut out);
         h.handle(
-            Input::Published { revision: change.revision, term: 3, changes: vec![change] },
+            Input::Published { revision: change.revision, term: Term(3), changes: vec![change] },
             &mut out,
         );
         sent(out).len()
@@ -599,12 +621,12 @@ fn events_are_not_lost_duplicated_or_reordered() {
             let mut out = Vec::new();
             match draw(10) {
                 0 if starts.len() < 12 && step < 400 => {
-                    let start = draw(history.revision() as u64 + 4) as i64;
+                    let start = draw(history.revision().0 as u64 + 4) as i64;
                     let (key, end) = [("a", ""), ("a", "c"), ("b", "\0")][draw(3) as usize];
                     let r = RequestUnion::CreateRequest(create(key, end, start));
                     let request = pb::WatchRequest { request_union: Some(r) };
-                    let from = if start == 0 { h.revision() + 1 } else { start };
-                    starts.push((from, key.into(), end.into()));
+                    let from = if start == 0 { h.revision() + 1 } else { Revision(start) };
+                    starts.push((from.0, key.into(), end.into()));
                     got.push(Vec::new());
                     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
                 }
@@ -613,10 +635,17 @@ fn events_are_not_lost_duplicated_or_reordered() {
                         .map(|_| history.put(["a", "b", "c"][draw(3) as usize]))
                         .collect();
                     if draw(12) == 0 {
-                        h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut out);
+                        h.handle(
+                            Input::Resync { revision: history.revision(), term: Term(3) },
+                            &mut out,
+                        );
                     } else {
                         h.handle(
-                            Input::Published { revision: history.revision(), term: 3, changes },
+                            Input::Published {
+                                revision: history.revision(),
+                                term: Term(3),
+                                changes,
+                            },
                             &mut out,
                         );
                     }
@@ -652,8 +681,9 @@ fn events_are_not_lost_duplicated_or_reordered() {
             let expected: Vec<i64> = history
                 .changes
                 .iter()
-                .filter(|c| c.revision >= *start && inside(&c.events[0].kv().key))
+                .filter(|c| c.revision >= Revision(*start) && inside(&c.events[0].kv().key))
                 .map(|c| c.revision)
+                .map(i64::from)
                 .collect();
             assert_eq!(*got, expected, "seed {seed}, watcher of {key:?} {end:?} from {start}");
         }
@@ -687,7 +717,7 @@ fn progress_is_reported_after_compaction_cancels_a_watcher() {
     let mut history = FakeHistory::default();
     (0..9).for_each(|_| drop(history.put("a")));
     history.compacted = 5;
-    h.handle(Input::Resync { revision: history.revision(), term: 3 }, &mut Vec::new());
+    h.handle(Input::Resync { revision: history.revision(), term: Term(3) }, &mut Vec::new());
     let mut out = Vec::new();
     for start in [3, 0] {
         let request = pb::WatchRequest {
@@ -707,7 +737,7 @@ fn watchers_catching_up_together_share_event_list() {
     const STREAMS: u64 = 100;
     let mut history = FakeHistory::default();
     (0..6).for_each(|_| drop(history.put("a")));
-    let (mut h, mut out) = (hub(history.revision()), Vec::new());
+    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
     for stream in (0..STREAMS).map(StreamId) {
         h.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);
         let request = pb::WatchRequest {

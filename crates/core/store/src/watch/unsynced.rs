@@ -15,17 +15,18 @@
 
 use super::hub::WatcherId;
 use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
+use api::Revision;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 /// An unsynced watcher: the first revision that it has not received, and its ID.
-pub(super) type UnsyncedWatcher = (i64, WatcherId);
+pub(super) type UnsyncedWatcher = (Revision, WatcherId);
 
 /// The unsynced watchers of one stream, each as `(next revision, watch ID)`.
 #[derive(Debug, Default)]
 struct StreamQueue {
-    by_next: BTreeMap<(i64, i64), u64>,
-    by_age: BTreeMap<u64, (i64, i64)>,
+    by_next: BTreeMap<(Revision, i64), u64>,
+    by_age: BTreeMap<u64, (Revision, i64)>,
 }
 
 /// The set of all unsynced watchers.
@@ -92,7 +93,7 @@ impl Unsynced {
 
     /// Selects the watchers for the next history read, ordered by next revision. `revision` is the
     /// current revision.
-    pub fn choose(&mut self, revision: i64) -> Vec<UnsyncedWatcher> {
+    pub fn choose(&mut self, revision: Revision) -> Vec<UnsyncedWatcher> {
         if std::mem::take(&mut self.near) {
             let chosen =
                 self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
@@ -126,7 +127,7 @@ impl Unsynced {
 
     /// Returns up to `limit` unsynced watchers whose next revision is at least `from`, lowest
     /// revision first. Skips streams whose outbox is full.
-    fn above(&self, from: i64, limit: usize) -> Vec<UnsyncedWatcher> {
+    fn above(&self, from: Revision, limit: usize) -> Vec<UnsyncedWatcher> {
         let mut queues: Vec<_> = self
             .ready()
             .map(|(stream, queue)| (stream, queue.by_next.range((from, i64::MIN)..)))
@@ -153,7 +154,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn at(next: i64, stream: u64, id: i64) -> UnsyncedWatcher {
-        (next, (StreamId(stream), id))
+        (Revision(next), (StreamId(stream), id))
     }
 
     proptest! {
@@ -184,12 +185,12 @@ mod tests {
                     }
                     _ => {
                         let mut open: Vec<_> = model.iter().filter(|l: &&UnsyncedWatcher| !full.contains(&l.1.0.0)).copied().collect();
-                        let from = open.first().map_or(0, |l| l.0);
+                        let from = open.first().map_or(Revision(0), |l| l.0);
                         open.retain(|l| l.0 >= from);
                         open.sort_unstable();
                         prop_assert_eq!(unsynced.above(from, 3), &open[..open.len().min(3)]);
                         unsynced.near = false;
-                        prop_assert_eq!(unsynced.choose(1_000_000), open);
+                        prop_assert_eq!(unsynced.choose(Revision(1_000_000)), open);
                     }
                 }
                 prop_assert_eq!(unsynced.len(), model.len());
@@ -210,7 +211,7 @@ mod tests {
                 unsynced.insert(middle);
                 unsynced.insert(near);
             }
-            let chosen = unsynced.choose(100_000);
+            let chosen = unsynced.choose(Revision(100_000));
             let covered = chosen[0].0 + 1_000;
             for entry in chosen.into_iter().filter(|(next, _)| *next <= covered) {
                 unsynced.remove(entry);

@@ -8,6 +8,7 @@ use super::*;
 use crate::{Change, Event, History, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{self, KeyValue};
+use api::{ClusterId, MemberId, Revision, Term};
 use pb::watch_request::RequestUnion;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ impl ModelHistory {
                 events.push(Event::Put { kv, prev });
             }
         }
-        self.changes.push(Change { revision, events: events.into() });
+        self.changes.push(Change { revision: Revision(revision), events: events.into() });
         without_prev(&self.changes[self.changes.len() - 1], random.draw(2) == 0)
     }
 }
@@ -69,26 +70,32 @@ fn without_prev(change: &Change, unknown: bool) -> Change {
 }
 
 impl History for ModelHistory {
-    fn revision(&self) -> i64 {
-        self.changes.len() as i64 + 1
+    fn revision(&self) -> Revision {
+        Revision(self.changes.len() as i64 + 1)
     }
-    fn compact_revision(&self) -> i64 {
-        self.compacted
+    fn compact_revision(&self) -> Revision {
+        Revision(self.compacted)
     }
     fn scan(
         &self,
-        from: i64,
-        to: i64,
+        from: Revision,
+        to: Revision,
         _: usize,
         _: usize,
         visit: crate::EventVisitor<'_>,
-    ) -> Result<i64, crate::Error> {
+    ) -> Result<Revision, crate::Error> {
         let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
-        super::tests::scan(&stored, from, to, visit)
+        super::tests::scan(&stored, from.0, to.0, visit).map(Revision)
     }
-    fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
-        let changes =
-            self.changes.iter().filter(|c| c.revision <= revision && revision >= self.compacted);
+    fn value_at(
+        &self,
+        key: &[u8],
+        revision: Revision,
+    ) -> Result<Option<Arc<KeyValue>>, crate::Error> {
+        let changes = self
+            .changes
+            .iter()
+            .filter(|c| c.revision <= revision && revision >= Revision(self.compacted));
         Ok(changes.flat_map(|c| c.events.iter()).rfind(|e| e.kv().key == key).and_then(
             |e| match e {
                 Event::Put { kv, .. } => Some(Arc::clone(kv)),
@@ -117,7 +124,7 @@ impl Client {
             [0] => k >= key.as_ref(),
             end => k >= key.as_ref() && k < end,
         };
-        let changes = history.changes.iter().filter(|c| c.revision >= self.from);
+        let changes = history.changes.iter().filter(|c| c.revision >= Revision(self.from));
         changes.flat_map(|c| c.events.iter()).filter(move |e| {
             let filter = i32::from(matches!(e, Event::Delete { .. }));
             inside(&e.kv().key) && !self.request.filters.contains(&filter)
@@ -194,10 +201,10 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let config = Config {
-            member_id: 1,
-            cluster_id: 2,
-            revision: 1,
-            term: 3,
+            member_id: MemberId(1),
+            cluster_id: ClusterId(2),
+            revision: Revision(1),
+            term: Term(3),
             max_request_bytes: 1 << 20,
             progress_interval_ms: 5,
             outbox_max: OUTBOX_MAX,
@@ -346,12 +353,16 @@ impl World {
         let random = &mut self.random;
         let changes: Vec<Change> =
             (0..1 + random.draw(4)).map(|_| self.past.write(random)).collect();
-        self.published = self.past.revision();
+        self.published = self.past.revision().0;
         let (revision, term) = (self.published, 3);
         if self.random.draw(12) == 0 {
-            self.handle(Input::Resync { revision, term });
+            self.handle(Input::Resync { revision: Revision(revision), term: Term(term) });
         } else {
-            self.handle(Input::Published { revision, term, changes });
+            self.handle(Input::Published {
+                revision: Revision(revision),
+                term: Term(term),
+                changes,
+            });
         }
     }
 

@@ -1,6 +1,7 @@
 //! Tests compaction through the store's public API.
 
 use crate::world::World;
+use api::Revision;
 use api::pb::etcdserverpb as pb;
 use store::{CompactionPhase, History as _, Options, SweepLimit};
 
@@ -71,8 +72,8 @@ fn recreating_key_during_compaction_keeps_no_old_records() {
     world.compaction_step(1000);
     world.put("k", "v").unwrap();
     while !world.compaction_step(1000) {}
-    let changes = world.publish().0.changes_since(1).unwrap();
-    assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [4, 5]);
+    let changes = world.publish().0.changes_since(Revision(1)).unwrap();
+    assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [Revision(4), Revision(5)]);
 }
 
 /// The expected hash comes from Go etcd 3.7.1.
@@ -167,7 +168,7 @@ fn compaction_removes_only_overwritten_records_of_a_txn() {
     world.txn((0..200).map(|n| crate::world::put(&format!("k{n}"), "old")).collect()).unwrap();
     world.txn([0, 1, 64, 130].map(|n| crate::world::put(&format!("k{n}"), "new")).into()).unwrap();
     world.compact(3);
-    let changes = world.publish().0.changes_since(1).unwrap();
+    let changes = world.publish().0.changes_since(Revision(1)).unwrap();
     let events: Vec<_> = changes.iter().map(|change| change.events.len()).collect();
     assert_eq!(events, [196, 4]);
     world.store.verify().unwrap();

@@ -2,6 +2,7 @@
 
 use crate::world::World;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId, Revision, Term};
 use std::path::Path;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
 use store::{Options, Store};
@@ -42,7 +43,7 @@ fn extreme_revisions_and_ttls_are_rejected_or_clamped() {
     let mut world = thirty_keys();
     for n in EXTREMES {
         assert!(world.schedule_compaction(n).is_err());
-        assert_eq!(world.publish().0.hash_kv(n, &|_| ()).is_ok(), n < 0);
+        assert_eq!(world.publish().0.hash_kv(Revision(n), &|_| ()).is_ok(), n < 0);
         let grant = world.apply(|r| r.lease_grant = Some(pb::LeaseGrantRequest { id: n, ttl: n }));
         assert_eq!(grant.is_ok(), n < 0);
     }
@@ -51,10 +52,10 @@ fn extreme_revisions_and_ttls_are_rejected_or_clamped() {
 #[test]
 fn watch_hub_accepts_extreme_settings_and_revisions() {
     let mut hub = Hub::new(Config {
-        member_id: 1,
-        cluster_id: 1,
-        revision: 1,
-        term: 1,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(1),
+        revision: Revision(1),
+        term: Term(1),
         max_request_bytes: usize::MAX,
         progress_interval_ms: u64::MAX,
         outbox_max: 16,
@@ -75,7 +76,7 @@ fn watch_hub_accepts_extreme_settings_and_revisions() {
     }
     out.clear();
     let (applied, changes) = thirty_keys().publish();
-    hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
+    hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
     assert!(matches!(&out[..], [Effect::Send { response, .. }] if response.watch_id == 2));
 }
 

@@ -1,6 +1,7 @@
 //! Tests for lease persistence and key attachment.
 
 use crate::world::{World, delete, nested};
+use api::LeaseId;
 use api::pb::etcdserverpb as pb;
 use disk::Fault;
 use pb::request_op::Request;
@@ -16,7 +17,7 @@ fn restart_raises_lease_ttls_to_new_minimum() {
     let mut world = world.restart(Options { min_lease_ttl: 5, ..Options::default() });
     let (applied, _) = world.publish();
     let ttls: Vec<_> = applied.leases().map(|(id, lease)| (id, lease.ttl())).collect();
-    assert_eq!(ttls, [(1, 5), (60, 60)]);
+    assert_eq!(ttls, [(LeaseId(1), 5), (LeaseId(60), 60)]);
 }
 
 /// The test sets no cluster version, so the store treats it as below 3.6.
@@ -52,7 +53,7 @@ fn attached(world: &mut World) -> Vec<(i64, String)> {
     let text = |keys: Vec<bytes::Bytes>| {
         keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect()
     };
-    applied.leases().map(|(id, lease)| (id, text(lease.keys()))).collect()
+    applied.leases().map(|(id, lease)| (id.0, text(lease.keys()))).collect()
 }
 
 /// Apply must not block on reading old values from disk. Like Go etcd, it determines a key's

@@ -5,6 +5,7 @@
 use crate::world::{World, delete, nested, put};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
+use api::{ClusterId, MemberId, Term};
 use pb::watch_request::RequestUnion;
 use std::sync::Arc;
 use store::watch::{Config, Effect, Hub, Input, StreamId};
@@ -14,10 +15,10 @@ const STREAM: StreamId = StreamId(1);
 
 fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
     let mut hub = Hub::new(Config {
-        member_id: 1,
-        cluster_id: 1,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(1),
         revision: applied.revision(),
-        term: 1,
+        term: Term(1),
         max_request_bytes: 1 << 20,
         progress_interval_ms: 1000,
         outbox_max: 128,
@@ -108,7 +109,7 @@ fn synced_watcher_gets_value_at_previous_revision() {
     change(&mut world);
     let (applied, changes) = world.publish();
     let mut out = Vec::new();
-    hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
+    hub.handle(Input::Published { revision: applied.revision(), term: Term(1), changes }, &mut out);
     assert!(
         out.iter().all(|e| matches!(e, Effect::SendBurst { .. })),
         "events must be sent without a history read"

@@ -255,7 +255,7 @@ fn range_stream_keeps_its_revision_until_compacted() {
     }
     let kvs = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
     assert_eq!(pb::RangeResponse { kvs, ..chunks.pop().unwrap() }, expected);
-    world.compact(applied.revision() + 1);
+    world.compact((applied.revision() + 1).0);
     let failed = overtaken.next_chunk(&world.publish().0, &|_| ());
     assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
 }

@@ -5,6 +5,7 @@
 
 use crate::world::World;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, MemberId, Term};
 use pb::watch_request::RequestUnion;
 use std::collections::BTreeMap;
 use store::Options;
@@ -82,10 +83,10 @@ fn slow_watchers_stay_within_memory_limit() {
     (0..PUTS / 2).for_each(|n| put(&mut world, n));
     let (applied, _) = world.publish();
     let mut hub = Hub::new(Config {
-        member_id: 1,
-        cluster_id: 2,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(2),
         revision: applied.revision(),
-        term: 1,
+        term: Term(1),
         max_request_bytes: 3 << 19,
         progress_interval_ms: 600_000,
         outbox_max: OUTBOX_MAX,
@@ -120,7 +121,10 @@ fn slow_watchers_stay_within_memory_limit() {
         put(&mut world, n);
         let (applied, changes) = world.publish();
         let mut out = Vec::new();
-        hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
+        hub.handle(
+            Input::Published { revision: applied.revision(), term: Term(1), changes },
+            &mut out,
+        );
         transport.run_effects(&mut hub, &mut world, out);
         if n % 250 == 0 {
             peak = peak.max(transport.held());
@@ -170,6 +174,6 @@ fn resume_reading(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
     for ((stream, watcher), (first, last)) in seen {
         let (n, current) = (watcher as u64 * STREAMS + stream.0, 2 + PUTS as i64 / 2);
         let start = if n < WATCHERS / 2 { 2 + watcher } else { current };
-        assert_eq!((first, last), (start, newest), "watcher {watcher} of {stream:?}");
+        assert_eq!((first, last), (start, newest.0), "watcher {watcher} of {stream:?}");
     }
 }

@@ -2,6 +2,7 @@
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, EntryKind};
+use api::{LogIndex, Revision, Term};
 use bytes::Bytes;
 use disk::{SharedDisk, SimDisk, SimOptions};
 use pb::request_op::Request;
@@ -52,7 +53,8 @@ impl World {
         let mut request = pb::InternalRaftRequest { header, ..Default::default() };
         fill(&mut request);
         let data = request.encode_to_vec().into();
-        let entry = Entry { term: 1, index: self.index, kind: EntryKind::Normal, data };
+        let entry =
+            Entry { term: Term(1), index: LogIndex(self.index), kind: EntryKind::Normal, data };
         self.store.apply(&entry).unwrap().reply
     }
 
@@ -119,8 +121,8 @@ impl World {
 
     /// Returns the HashKV hash and compaction revision at `revision`.
     pub fn hash_kv(&mut self, revision: i64) -> (u32, i64) {
-        let hash = self.publish().0.hash_kv(revision, &|_| ()).unwrap();
-        (hash.hash, hash.compact_revision)
+        let hash = self.publish().0.hash_kv(Revision(revision), &|_| ()).unwrap();
+        (hash.hash, hash.compact_revision.0)
     }
 }
 

@@ -8,6 +8,7 @@ use crate::methods::Access;
 use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::Services;
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, Identity, MemberId};
 use futures_util::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -136,8 +137,8 @@ impl MemberApi for FakeMember {
         Default::default()
     }
 
-    fn identity(&self) -> (u64, u64) {
-        (1, 2)
+    fn identity(&self) -> Identity {
+        Identity { member_id: MemberId(1), cluster_id: ClusterId(2) }
     }
 }
 

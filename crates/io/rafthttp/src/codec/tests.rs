@@ -1,19 +1,35 @@
 use super::*;
 use api::raft::{EntryKind, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use proptest::prelude::*;
 
 fn entry(term: u64, index: u64, data: &[u8]) -> Entry {
-    Entry { term, index, kind: EntryKind::Normal, data: Bytes::copy_from_slice(data) }
+    Entry {
+        term: Term(term),
+        index: LogIndex(index),
+        kind: EntryKind::Normal,
+        data: Bytes::copy_from_slice(data),
+    }
 }
 
 fn app(term: u64, log_term: u64, index: u64, entries: Vec<Entry>, commit: u64) -> Message {
     let kind = MessageType::MsgApp;
-    Message { kind, to: 1, from: 2, term, log_term, index, entries, commit, ..Message::default() }
+    Message {
+        kind,
+        to: MemberId(1),
+        from: MemberId(2),
+        term: Term(term),
+        log_term: Term(log_term),
+        index: LogIndex(index),
+        entries,
+        commit: LogIndex(commit),
+        ..Message::default()
+    }
 }
 
 /// Decodes all frames of a msgapp stream, feeding `bytes` in chunks of `size`.
 fn app_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, CodecError> {
-    let mut decoder = AppDecoder::new(1, 2);
+    let mut decoder = AppDecoder::new(MemberId(1), MemberId(2));
     let mut frames = Vec::new();
     for chunk in bytes.chunks(size) {
         decoder.push(Bytes::copy_from_slice(chunk));
@@ -63,16 +79,22 @@ fn link_heartbeats_of_older_versions_are_recognized() {
 #[test]
 fn message_encoding_matches_go_3_7() {
     use MessageType as T;
-    let from_to = |kind| Message { kind, to: 5, from: 6, term: 7, ..Message::default() };
+    let from_to = |kind| Message {
+        kind,
+        to: MemberId(5),
+        from: MemberId(6),
+        term: Term(7),
+        ..Message::default()
+    };
     for (message, bytes) in [
         (from_to(T::MsgPreVoteResp), &[8, 0x12, 0x10, 5, 0x18, 6, 0x20, 7][..]),
         (from_to(T::MsgVoteResp), &[8, 6, 0x10, 5, 0x18, 6, 0x20, 7]),
         (
-            Message { index: 9, ..from_to(T::MsgAppResp) },
+            Message { index: LogIndex(9), ..from_to(T::MsgAppResp) },
             &[8, 4, 0x10, 5, 0x18, 6, 0x20, 7, 0x30, 9],
         ),
         (
-            Message { commit: 9, ..from_to(T::MsgHeartbeat) },
+            Message { commit: LogIndex(9), ..from_to(T::MsgHeartbeat) },
             &[8, 8, 0x10, 5, 0x18, 6, 0x20, 7, 0x40, 9],
         ),
         (from_to(T::MsgHeartbeatResp), &[8, 9, 0x10, 5, 0x18, 6, 0x20, 7]),
@@ -124,7 +146,7 @@ fn term_zero_or_index_gap_forces_full_message() {
     let mut buffer = BytesMut::new();
     AppEncoder::default().put(&mut buffer, &app(0, 0, 0, vec![], 0));
     assert_eq!(buffer[0], 2);
-    let mut encoder = AppEncoder { term: 3, index: 10 };
+    let mut encoder = AppEncoder { term: Term(3), index: LogIndex(10) };
     buffer.clear();
     encoder.put(&mut buffer, &app(3, 3, 10, vec![entry(3, 13, b"")], 0));
     assert_eq!(buffer[0], 2);
@@ -155,13 +177,14 @@ fn entry_frames_decode_to_original_messages() {
 
 #[test]
 fn snapshot_body_is_message_followed_by_database() {
-    let metadata = SnapshotMetadata { index: 8, term: 2, ..SnapshotMetadata::default() };
+    let metadata =
+        SnapshotMetadata { index: LogIndex(8), term: Term(2), ..SnapshotMetadata::default() };
     let snapshot = Some(Snapshot { data: Bytes::from_static(b"{}"), metadata });
     let message = Message {
         kind: MessageType::MsgSnap,
-        to: 1,
-        from: 2,
-        term: 2,
+        to: MemberId(1),
+        from: MemberId(2),
+        term: Term(2),
         snapshot,
         ..Message::default()
     };
@@ -201,7 +224,7 @@ fn oversized_lengths_are_rejected_immediately() {
         Err(CodecError::TooLong { len: SNAPSHOT_MESSAGE_MAX + 1, max: SNAPSHOT_MESSAGE_MAX })
     );
 
-    let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
+    let mut decoder = AppDecoder { term: Term(1), ..AppDecoder::new(MemberId(1), MemberId(2)) };
     decoder.push([&[1][..], &be_u64(u64::MAX)].concat().into());
     assert_eq!(decoder.next(), Err(CodecError::TooManyEntries(u64::MAX)));
 }
@@ -212,7 +235,7 @@ fn declared_lengths_do_not_preallocate() {
     decoder.push([&be_u64(MESSAGE_MAX)[..], &[0; 100]].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     assert!(decoder.input.partial.capacity() <= GROWTH);
-    let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
+    let mut decoder = AppDecoder { term: Term(1), ..AppDecoder::new(MemberId(1), MemberId(2)) };
     decoder.push([&[1][..], &be_u64(ENTRIES_MAX)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     assert_eq!(decoder.entries.capacity(), 0);
@@ -220,7 +243,7 @@ fn declared_lengths_do_not_preallocate() {
 
 #[test]
 fn entries_of_one_frame_share_size_limit() {
-    let mut decoder = AppDecoder { term: 1, ..AppDecoder::new(1, 2) };
+    let mut decoder = AppDecoder { term: Term(1), ..AppDecoder::new(MemberId(1), MemberId(2)) };
     decoder.push([&[1][..], &be_u64(2)].concat().into());
     assert_eq!(decoder.next(), Ok(None));
     decoder.bytes = MESSAGE_MAX - 1;
@@ -263,7 +286,12 @@ fn max_index_does_not_overflow() {
 
 fn any_entry() -> impl Strategy<Value = Entry> {
     (0..4u64, 0..9u64, proptest::collection::vec(any::<u8>(), 0..40)).prop_map(
-        |(term, index, data)| Entry { term, index, kind: EntryKind::Normal, data: data.into() },
+        |(term, index, data)| Entry {
+            term: Term(term),
+            index: LogIndex(index),
+            kind: EntryKind::Normal,
+            data: data.into(),
+        },
     )
 }
 
@@ -274,7 +302,7 @@ fn any_app() -> impl Strategy<Value = Message> {
         |((term, log_term, index, commit), mut entries, is_contiguous)| {
             if is_contiguous {
                 for (n, e) in (1..).zip(&mut entries) {
-                    (e.term, e.index) = (term, index + n);
+                    (e.term, e.index) = (Term(term), LogIndex(index + n));
                 }
             }
             app(term, log_term, index, entries, commit)

@@ -2,6 +2,7 @@
 
 use crate::node::{Event, Node, cluster, wait_for_stream};
 use crate::raw;
+use api::MemberId;
 use api::raft::MessageType as T;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -48,7 +49,7 @@ fn malformed_streams_are_closed_and_redialed() {
     let node = Node::start(1);
     let peers: Vec<_> = GARBAGE.into_iter().map(malformed_peer).collect();
     for (id, (url, _)) in (10..).zip(&peers) {
-        node.transport.add_peer(id, std::slice::from_ref(url)).unwrap();
+        node.transport.add_peer(MemberId(id), std::slice::from_ref(url)).unwrap();
     }
     let all_redialed =
         || peers.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());

@@ -4,6 +4,7 @@
 use crate::node::{CLUSTER, Event, Node, cluster, wait_for_stream};
 use crate::raw;
 use api::raft::{Entry, EntryKind, Message, MessageType as T};
+use api::{LogIndex, MemberId, Term};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,20 +22,23 @@ fn messages_use_pipeline_until_streams_connect() {
     a.member.wait_for(&Event::Processed(b.message(T::MsgAppResp, 0xa, 7)));
     // B knows A only from A's requests, not as a peer, so it does not report A as active even after
     // a successful send.
-    assert_eq!(b.transport.active_since(0xa), None);
+    assert_eq!(b.transport.active_since(MemberId(0xa)), None);
 
     b.add_peer(&a);
     for kind in [T::MsgApp, T::MsgHeartbeat, T::MsgProp] {
         wait_for_stream(&a, &b, kind);
         wait_for_stream(&b, &a, kind);
     }
-    assert!(a.transport.active_since(0xb).is_some() && b.transport.active_since(0xa).is_some());
+    assert!(
+        a.transport.active_since(MemberId(0xb)).is_some()
+            && b.transport.active_since(MemberId(0xa)).is_some()
+    );
 }
 
 #[test]
 fn posts_in_flight_survive_when_a_remote_becomes_a_peer() {
     let (a, b) = (Node::start(0xa), Node::start(0xb));
-    b.transport.add_remote(0xa, &a.urls()).unwrap();
+    b.transport.add_remote(MemberId(0xa), &a.urls()).unwrap();
     (0..32).for_each(|n| b.send(b.message(T::MsgProp, 0xa, n)));
     b.add_peer(&a);
     (0..32).for_each(|n| a.member.wait_for(&Event::Processed(b.message(T::MsgProp, 0xa, n))));
@@ -45,16 +49,28 @@ fn message_contents_are_delivered_intact() {
     let nodes = cluster(&[1, 2]);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgApp);
     wait_for_stream(&nodes[0], &nodes[1], T::MsgHeartbeat);
-    let entry =
-        |index, len| Entry { term: 5, index, kind: EntryKind::Normal, data: vec![7; len].into() };
+    let entry = |index, len| Entry {
+        term: Term(5),
+        index,
+        kind: EntryKind::Normal,
+        data: vec![7; len].into(),
+    };
     let mut sent = Vec::new();
     for n in 0..2000 {
         let index = 10 + 3 * n;
-        let entries = vec![entry(index + 1, 10), entry(index + 2, 0), entry(index + 3, 400)];
-        sent.push(Message { entries, commit: index, ..nodes[0].message(T::MsgApp, 2, index) });
+        let entries = vec![
+            entry(LogIndex(index + 1), 10),
+            entry(LogIndex(index + 2), 0),
+            entry(LogIndex(index + 3), 400),
+        ];
+        sent.push(Message {
+            entries,
+            commit: LogIndex(index),
+            ..nodes[0].message(T::MsgApp, 2, index)
+        });
     }
     sent.push(Message {
-        entries: vec![entry(6011, 3 << 20)],
+        entries: vec![entry(LogIndex(6011), 3 << 20)],
         ..nodes[0].message(T::MsgApp, 2, 6010)
     });
     nodes[1].member.clear_events();
@@ -63,7 +79,9 @@ fn message_contents_are_delivered_intact() {
     nodes[1].member.wait("all appends", |event| {
         match event {
             // Ignore late messages from `wait_for_stream`, which have index 1.
-            Event::Received(m) if m.kind == T::MsgApp && m.index >= 10 => arrived.push(m.clone()),
+            Event::Received(m) if m.kind == T::MsgApp && m.index >= LogIndex(10) => {
+                arrived.push(m.clone())
+            }
             _ => {}
         }
         (arrived.len() == sent.len()).then_some(())
@@ -71,7 +89,7 @@ fn message_contents_are_delivered_intact() {
     assert!(arrived == sent);
     let beat = Message {
         context: vec![1, 2, 3].into(),
-        commit: 9,
+        commit: LogIndex(9),
         ..nodes[0].message(T::MsgHeartbeat, 2, 0)
     };
     nodes[0].send(beat.clone());
@@ -136,11 +154,11 @@ fn transport_connects_to_updated_peer_url() {
     drop(b);
     let b = Node::start(2);
     b.add_peer(&a);
-    a.transport.update_peer(2, &b.urls()).unwrap();
+    a.transport.update_peer(MemberId(2), &b.urls()).unwrap();
     wait_for_stream(&b, &a, T::MsgHeartbeat);
     wait_for_stream(&a, &b, T::MsgApp);
-    assert!(a.transport.update_peer(2, &[]).is_err());
-    assert!(a.transport.add_peer(3, &["nonsense".to_owned()]).is_err());
+    assert!(a.transport.update_peer(MemberId(2), &[]).is_err());
+    assert!(a.transport.add_peer(MemberId(3), &["nonsense".to_owned()]).is_err());
 }
 
 #[test]
@@ -148,7 +166,7 @@ fn transport_fails_over_to_working_url() {
     let (a, b) = (Node::start(1), Node::start(2));
     // Port 1 is closed, so the first URL fails.
     let urls = [vec!["http://127.0.0.1:1".to_owned()], b.urls()].concat();
-    a.transport.add_peer(2, &urls).unwrap();
+    a.transport.add_peer(MemberId(2), &urls).unwrap();
     b.add_peer(&a);
     wait_for_stream(&b, &a, T::MsgHeartbeat);
     wait_for_stream(&a, &b, T::MsgHeartbeat);
@@ -160,9 +178,9 @@ fn removed_peer_is_disconnected() {
     let [a, b] = &nodes[..] else { unreachable!() };
     wait_for_stream(a, b, T::MsgApp);
     wait_for_stream(b, a, T::MsgApp);
-    a.transport.remove_peer(2);
-    a.transport.remove_peer(2);
-    assert_eq!(a.transport.active_since(2), None);
+    a.transport.remove_peer(MemberId(2));
+    a.transport.remove_peer(MemberId(2));
+    assert_eq!(a.transport.active_since(MemberId(2)), None);
     b.member.clear_events();
     a.send(a.message(T::MsgApp, 2, 99));
     // B's stream ends. Reopening it returns 404 because A no longer knows B, which is not fatal for
@@ -174,7 +192,7 @@ fn removed_peer_is_disconnected() {
     wait_for_stream(a, b, T::MsgApp);
     assert!(!b.member.events().contains(&Event::Received(a.message(T::MsgApp, 2, 99))));
     a.transport.remove_all();
-    assert_eq!(a.transport.active_since(2), None);
+    assert_eq!(a.transport.active_since(MemberId(2)), None);
 }
 
 #[test]
@@ -187,7 +205,7 @@ fn messages_queued_before_peer_removal_are_delivered() {
     for kind in [T::MsgApp, T::MsgHeartbeat] {
         (100..200).for_each(|index| a.send(a.message(kind, 2, index)));
     }
-    a.transport.remove_peer(2);
+    a.transport.remove_peer(MemberId(2));
     for kind in [T::MsgApp, T::MsgHeartbeat] {
         (100..200).for_each(|index| b.member.wait_for(&Event::Received(a.message(kind, 2, index))));
     }
@@ -197,7 +215,7 @@ fn messages_queued_before_peer_removal_are_delivered() {
 fn idle_stream_sends_headers_and_heartbeats() {
     let node = Node::start(1);
     // The peer's own port is closed, so only the stream that it opens can reach it.
-    node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
+    node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     for (kind, beat) in [("msgapp", &[0][..]), ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])] {
         let (mut stream, head) = raw::open_stream(&node, 2, kind);
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
@@ -219,14 +237,14 @@ fn idle_stream_sends_headers_and_heartbeats() {
 #[test]
 fn msgapp_stream_uses_msgappv2_framing() {
     let node = Node::start(1);
-    node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
+    node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     let (mut stream, _) = raw::open_stream(&node, 2, "msgapp");
     node.send(node.message(T::MsgApp, 2, 7));
     assert_eq!(
         raw::read_chunk(&mut stream).unwrap(),
         [2, 0, 0, 0, 0, 0, 0, 0, 12, 8, 3, 0x10, 2, 0x18, 1, 0x20, 5, 0x28, 5, 0x30, 7]
     );
-    node.send(Message { commit: 7, ..node.message(T::MsgApp, 2, 7) });
+    node.send(Message { commit: LogIndex(7), ..node.message(T::MsgApp, 2, 7) });
     let commit_only = [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &7u64.to_be_bytes()].concat();
     assert_eq!(raw::read_chunk(&mut stream).unwrap(), commit_only);
     // A new connection starts with a full message again.
@@ -238,7 +256,7 @@ fn msgapp_stream_uses_msgappv2_framing() {
 #[test]
 fn new_stream_replaces_previous_one() {
     let node = Node::start(1);
-    node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
+    node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     let (mut first, _) = raw::open_stream(&node, 2, "message");
     let (mut second, _) = raw::open_stream(&node, 2, "message");
     // Read the first stream to its end, skipping any heartbeats.
@@ -253,7 +271,7 @@ fn full_pipeline_drops_and_reports_messages() {
     // This peer accepts connections but never responds.
     let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport
-        .add_peer(2, &[format!("http://{}", unresponsive.local_addr().unwrap())])
+        .add_peer(MemberId(2), &[format!("http://{}", unresponsive.local_addr().unwrap())])
         .unwrap();
     let mut reported = |event: &Event| (*event == Event::Unreachable(2)).then_some(());
     node.member.wait_with("report", &mut reported, || {
@@ -268,7 +286,9 @@ fn full_pipeline_drops_and_reports_messages() {
 fn stalled_reader_causes_drops_then_pipeline_fallback() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+    node.transport
+        .add_peer(MemberId(2), &[format!("http://{}", listener.local_addr().unwrap())])
+        .unwrap();
     let (stalled, _) = raw::open_stream(&node, 2, "message");
     let posted = Arc::new(AtomicBool::new(false));
     std::thread::spawn({
@@ -305,6 +325,6 @@ fn stop_closes_listener_and_later_calls_are_ignored() {
     nodes[0].transport.stop();
     nodes[0].send(nodes[0].message(T::MsgApp, 2, 1));
     nodes[0].add_peer(&nodes[1]);
-    nodes[0].transport.remove_peer(2);
+    nodes[0].transport.remove_peer(MemberId(2));
     assert!(std::net::TcpStream::connect(nodes[0].address).is_err());
 }

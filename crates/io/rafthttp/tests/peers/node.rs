@@ -1,10 +1,11 @@
 //! A fake member that records the calls from its transport.
 
 use api::raft::{Message, MessageType};
+use api::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 use parking_lot::{Condvar, Mutex};
 use rafthttp::{
-    Config, DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember,
-    MemberInfo, Plain, ReplyReceiver, Timeouts, Transport,
+    Config, DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo,
+    PeerIdentity, Plain, ReplyReceiver, Timeouts, Transport,
 };
 use std::collections::BTreeSet;
 use std::io;
@@ -34,7 +35,7 @@ pub enum Event {
 
 /// The fake member to which a transport delivers messages and reports.
 pub struct Member {
-    identity: Identity,
+    identity: PeerIdentity,
     events: Mutex<Vec<Event>>,
     changed: Condvar,
     pub removed: Mutex<BTreeSet<u64>>,
@@ -104,7 +105,7 @@ fn resolved<T>(value: T) -> ReplyReceiver<T> {
 }
 
 impl LocalMember for Member {
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> PeerIdentity {
         self.identity.clone()
     }
 
@@ -121,16 +122,16 @@ impl LocalMember for Member {
         resolved(Ok(()))
     }
 
-    fn report_unreachable(&self, id: u64) {
-        self.record(Event::Unreachable(id));
+    fn report_unreachable(&self, id: MemberId) {
+        self.record(Event::Unreachable(id.0));
     }
 
-    fn report_snapshot(&self, id: u64, arrived: bool) {
-        self.record(Event::Snapshot(id, arrived));
+    fn report_snapshot(&self, id: MemberId, arrived: bool) {
+        self.record(Event::Snapshot(id.0, arrived));
     }
 
-    fn is_removed(&self, id: u64) -> bool {
-        self.removed.lock().contains(&id)
+    fn is_removed(&self, id: MemberId) -> bool {
+        self.removed.lock().contains(&id.0)
     }
 
     fn on_removed(&self) {
@@ -147,7 +148,7 @@ impl LocalMember for Member {
                 ..MemberInfo::default()
             },
             MemberInfo {
-                id: u64::MAX,
+                id: MemberId(u64::MAX),
                 peer_urls: vec!["http://x:1".into()],
                 is_learner: true,
                 ..MemberInfo::default()
@@ -161,50 +162,50 @@ impl LocalMember for Member {
 
     fn promote(
         &self,
-        id: u64,
+        id: MemberId,
         token: Option<String>,
     ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         resolved(match (id, token.as_deref()) {
-            (1, _) => Err(api::Error::MemberNotFound),
-            (2, _) => Err(api::Error::MemberNotLearner),
-            (3, _) => Err(api::Error::LearnerNotReady),
-            (4, Some("token")) => Ok(self.members()),
+            (MemberId(1), _) => Err(api::Error::MemberNotFound),
+            (MemberId(2), _) => Err(api::Error::MemberNotLearner),
+            (MemberId(3), _) => Err(api::Error::LearnerNotReady),
+            (MemberId(4), Some("token")) => Ok(self.members()),
             _ => Err(api::Error::PermissionDenied),
         })
     }
 
-    fn hash_kv(&self, revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+    fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>> {
         resolved(match revision {
-            1 => Err(api::Error::Compacted),
-            2 => Err(api::Error::FutureRev),
+            Revision(1) => Err(api::Error::Compacted),
+            Revision(2) => Err(api::Error::FutureRev),
             n => Ok(HashKv {
-                revision: 9,
+                revision: Revision(9),
                 hash: 3_868_138_104,
-                compact_revision: -1,
+                compact_revision: Revision(-1),
                 hash_revision: n,
             }),
         })
     }
 
-    fn renew_lease(&self, id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+    fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         match id {
-            1 => resolved(Err(ForwardedLeaseError::NotFound)),
-            2 => resolved(Err(ForwardedLeaseError::NotPrimary)),
-            3 => resolved(Err(ForwardedLeaseError::NotCaughtUp)),
-            n => resolved(Ok(n * 10)),
+            LeaseId(1) => resolved(Err(ForwardedLeaseError::NotFound)),
+            LeaseId(2) => resolved(Err(ForwardedLeaseError::NotPrimary)),
+            LeaseId(3) => resolved(Err(ForwardedLeaseError::NotCaughtUp)),
+            n => resolved(Ok(n.0 * 10)),
         }
     }
 
     fn lease_time_to_live(
         &self,
-        id: i64,
+        id: LeaseId,
         keys: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         let keys = if keys { vec!["a".into(), "b".into()] } else { vec![] };
         match id {
-            1 => resolved(Err(ForwardedLeaseError::NotFound)),
-            2 => resolved(Err(ForwardedLeaseError::Demoted)),
-            n => resolved(Ok(LeaseInfo { ttl: n, granted_ttl: n * 2, keys })),
+            LeaseId(1) => resolved(Err(ForwardedLeaseError::NotFound)),
+            LeaseId(2) => resolved(Err(ForwardedLeaseError::Demoted)),
+            n => resolved(Ok(LeaseInfo { ttl: n.0, granted_ttl: n.0 * 2, keys })),
         }
     }
 
@@ -230,19 +231,19 @@ macro_rules! forwarded {
 
 impl LocalMember for Shared {
     forwarded! {
-        identity() -> Identity;
+        identity() -> PeerIdentity;
         receive(message: Message) -> bool;
         process(message: Message) -> ReplyReceiver<Result<(), String>>;
-        report_unreachable(id: u64) -> ();
-        report_snapshot(id: u64, arrived: bool) -> ();
-        is_removed(id: u64) -> bool;
+        report_unreachable(id: MemberId) -> ();
+        report_snapshot(id: MemberId, arrived: bool) -> ();
+        is_removed(id: MemberId) -> bool;
         on_removed() -> ();
         members() -> Vec<MemberInfo>;
         versions() -> (String, String);
-        promote(id: u64, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
-        hash_kv(revision: i64) -> ReplyReceiver<Result<HashKv, api::Error>>;
-        renew_lease(id: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
-        lease_time_to_live(id: i64, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
+        promote(id: MemberId, token: Option<String>) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>>;
+        hash_kv(revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>>;
+        renew_lease(id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>>;
+        lease_time_to_live(id: LeaseId, keys: bool) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>>;
         downgrade_enabled() -> ReplyReceiver<Result<bool, String>>;
     }
 
@@ -305,7 +306,11 @@ impl Node {
     fn with_config(id: u64, cluster: u64, listener: TcpListener, config: Config) -> Node {
         let address = listener.local_addr().unwrap();
         let member = Arc::new(Member {
-            identity: Identity { member: id, cluster, urls: vec![format!("http://{address}")] },
+            identity: PeerIdentity {
+                member: MemberId(id),
+                cluster: ClusterId(cluster),
+                urls: vec![format!("http://{address}")],
+            },
             events: Mutex::default(),
             changed: Condvar::new(),
             removed: Mutex::default(),
@@ -322,11 +327,19 @@ impl Node {
     }
 
     pub fn add_peer(&self, other: &Node) {
-        self.transport.add_peer(other.id, &other.urls()).unwrap();
+        self.transport.add_peer(MemberId(other.id), &other.urls()).unwrap();
     }
 
     pub fn message(&self, kind: MessageType, to: u64, index: u64) -> Message {
-        Message { kind, to, from: self.id, term: 5, log_term: 5, index, ..Message::default() }
+        Message {
+            kind,
+            to: MemberId(to),
+            from: MemberId(self.id),
+            term: Term(5),
+            log_term: Term(5),
+            index: LogIndex(index),
+            ..Message::default()
+        }
     }
 
     pub fn send(&self, message: Message) {
@@ -362,7 +375,7 @@ pub fn cluster(ids: &[u64]) -> Vec<Node> {
 /// stream.
 pub fn wait_for_stream(from: &Node, to: &Node, kind: MessageType) {
     let mut by_stream = |event: &Event| match event {
-        Event::Received(m) if m.kind == kind && m.from == from.id => Some(()),
+        Event::Received(m) if m.kind == kind && m.from == MemberId(from.id) => Some(()),
         _ => None,
     };
     to.member.wait_with("a message on a stream", &mut by_stream, || {

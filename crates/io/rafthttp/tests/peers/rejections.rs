@@ -3,6 +3,7 @@
 
 use crate::node::{CLUSTER, Event, Node, wait_for_stream};
 use crate::raw::{self, headers, round_trip};
+use api::MemberId;
 use api::raft::MessageType as T;
 use std::io::{Read, Write};
 use std::sync::atomic::Ordering;
@@ -41,7 +42,7 @@ fn routing_errors_match_go() {
 #[test]
 fn stream_rejections_match_go() {
     let node = Node::start(1);
-    node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
+    node.transport.add_peer(MemberId(2), &["http://127.0.0.1:9".to_owned()]).unwrap();
     node.member.removed.lock().insert(3);
     let ok = headers(2, "X-Raft-To: 1\r\n");
     let old = ok.replace("3.7.5", "2.3.0");
@@ -100,7 +101,7 @@ trait EncodeFrom {
 
 impl EncodeFrom for api::raft::Message {
     fn encode_from(self, from: u64) -> Vec<u8> {
-        api::raft::Message { from, ..self }.encode()
+        api::raft::Message { from: MemberId(from), ..self }.encode()
     }
 }
 
@@ -152,7 +153,7 @@ fn member_detects_its_removal_from_streams_and_posts() {
             b.member.removed.lock().clear();
             b.member.removed.lock().insert(3);
             a.add_peer(&b);
-            a.send(api::raft::Message { from: 3, ..a.message(T::MsgHeartbeat, 2, 1) });
+            a.send(api::raft::Message { from: MemberId(3), ..a.message(T::MsgHeartbeat, 2, 1) });
         } else {
             a.add_peer(&b);
         }
@@ -170,7 +171,7 @@ fn misaddressed_message_does_not_signal_removal() {
     let (a, b) = (Node::start(1), Node::start(2));
     a.add_peer(&b);
     let mut unreachable = |event: &Event| (*event == Event::Unreachable(3)).then_some(());
-    a.transport.add_peer(3, &b.urls()).unwrap();
+    a.transport.add_peer(MemberId(3), &b.urls()).unwrap();
     a.member.wait_with("an unreachable report", &mut unreachable, || {
         a.send(a.message(T::MsgHeartbeat, 3, 1))
     });
@@ -187,7 +188,7 @@ fn messages_from_other_clusters_are_rejected() {
     a.member.wait_with("an unreachable report", &mut unreachable, || {
         a.send(a.message(T::MsgHeartbeat, 2, 1))
     });
-    assert_eq!(a.transport.active_since(2), None);
+    assert_eq!(a.transport.active_since(MemberId(2)), None);
     assert!(!a.member.events().contains(&Event::WasRemoved));
     assert_eq!(b.member.events(), []);
 }
@@ -200,10 +201,13 @@ fn stream_drops_messages_from_removed_members() {
     wait_for_stream(&a, &b, T::MsgHeartbeat);
     b.member.removed.lock().insert(9);
     b.member.clear_events();
-    a.send(api::raft::Message { from: 9, ..a.message(T::MsgHeartbeat, 2, 1) });
+    a.send(api::raft::Message { from: MemberId(9), ..a.message(T::MsgHeartbeat, 2, 1) });
     a.send(a.message(T::MsgHeartbeatResp, 2, 1));
     b.member.wait_for(&Event::Received(a.message(T::MsgHeartbeatResp, 2, 1)));
     assert!(
-        !b.member.events().iter().any(|event| matches!(event, Event::Received(m) if m.from == 9))
+        !b.member
+            .events()
+            .iter()
+            .any(|event| matches!(event, Event::Received(m) if m.from == MemberId(9)))
     );
 }

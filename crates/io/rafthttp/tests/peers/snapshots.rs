@@ -3,6 +3,7 @@
 use crate::node::{Event, Node, TIMEOUT};
 use crate::raw;
 use api::raft::{ConfState, Message, MessageType as T, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use rafthttp::DbSnapshotSource;
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
@@ -40,10 +41,18 @@ impl DbSnapshotSource for TestDbSnapshot {
 }
 
 fn message(from: u64, to: u64, index: u64) -> Message {
-    let conf_state = ConfState { voters: vec![from, to], ..ConfState::default() };
-    let metadata = SnapshotMetadata { conf_state, index, term: 5 };
+    let conf_state =
+        ConfState { voters: vec![MemberId(from), MemberId(to)], ..ConfState::default() };
+    let metadata = SnapshotMetadata { conf_state, index: LogIndex(index), term: Term(5) };
     let snapshot = Some(Snapshot { data: vec![b'{'; 9000].into(), metadata });
-    Message { kind: T::MsgSnap, to, from, term: 5, snapshot, ..Message::default() }
+    Message {
+        kind: T::MsgSnap,
+        to: MemberId(to),
+        from: MemberId(from),
+        term: Term(5),
+        snapshot,
+        ..Message::default()
+    }
 }
 
 fn snapshot_report(event: &Event) -> Option<(u64, bool)> {
@@ -133,7 +142,9 @@ fn truncated_db_snapshot_is_discarded() {
 fn snapshot_request_matches_go() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+    node.transport
+        .add_peer(MemberId(2), &[format!("http://{}", listener.local_addr().unwrap())])
+        .unwrap();
     node.transport.send_snapshot(message(1, 2, 42), TestDbSnapshot::new(1000));
     // Skip the connections of stream readers and probes.
     let (mut stream, head) = loop {
@@ -172,7 +183,9 @@ fn snapshot_request_matches_go() {
 fn concurrent_db_snapshot_to_same_peer_is_rejected() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+    node.transport
+        .add_peer(MemberId(2), &[format!("http://{}", listener.local_addr().unwrap())])
+        .unwrap();
     node.transport.send_snapshot(message(1, 2, 42), TestDbSnapshot::new(1 << 20));
     node.transport.send_snapshot(message(1, 2, 43), TestDbSnapshot::new(1 << 20));
     assert_eq!(node.member.wait("report", snapshot_report), (2, false));
@@ -198,7 +211,9 @@ fn concurrent_db_snapshot_to_same_peer_is_rejected() {
 fn later_term_replaces_running_transfer() {
     let node = Node::start(1);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
+    node.transport
+        .add_peer(MemberId(2), &[format!("http://{}", listener.local_addr().unwrap())])
+        .unwrap();
     let posted = || loop {
         let (mut stream, _) = listener.accept().unwrap();
         if raw::read_head(&mut stream).starts_with("POST /raft/snapshot") {
@@ -211,7 +226,7 @@ fn later_term_replaces_running_transfer() {
     node.transport.send_snapshot(message(1, 2, 42), db.clone());
     let mut first = posted();
     node.transport
-        .send_snapshot(Message { term: 6, ..message(1, 2, 42) }, TestDbSnapshot::new(1000));
+        .send_snapshot(Message { term: Term(6), ..message(1, 2, 42) }, TestDbSnapshot::new(1000));
     assert_eq!(
         node.member.events().iter().find_map(snapshot_report),
         None,

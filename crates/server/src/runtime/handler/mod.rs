@@ -11,6 +11,7 @@ use super::responder::{Responder, WorkerId};
 use super::shared::Shared;
 use super::{hub, streams};
 use crate::config::Url;
+use api::Identity;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -38,7 +39,7 @@ pub struct Handler {
     pub readers: Readers,
     pub shared: Arc<Shared>,
     pub transport: Transport,
-    pub identity: (u64, u64),
+    pub identity: Identity,
     /// The network thread that this handler runs on.
     pub worker: WorkerId,
     /// Notifies [`Handler::wake_core`] that requests are queued while the core thread sleeps.
@@ -358,8 +359,8 @@ impl grpc::MemberApi for Handler {
             db_in_use: status.db_in_use,
             features: self.shared.features.clone(),
             alarms: alarms.map(|alarm| (alarm.member_id, alarm.alarm().as_str_name())).collect(),
-            revision: applied.revision(),
-            compact_revision: applied.compact_revision(),
+            revision: applied.revision().0,
+            compact_revision: applied.compact_revision().0,
             keys: applied.range(&all).map_or(0, |counted| counted.count),
             pending: status.pending as u64,
             raft: status.raft,
@@ -375,7 +376,7 @@ impl grpc::MemberApi for Handler {
         }
     }
 
-    fn identity(&self) -> (u64, u64) {
+    fn identity(&self) -> Identity {
         self.identity
     }
 }

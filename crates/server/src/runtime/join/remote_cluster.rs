@@ -4,6 +4,7 @@
 use super::super::join::url_strings;
 use crate::config::{self, Config, Url, UrlsMap};
 use api::identity::member_id;
+use api::{ClusterId, MemberId};
 use member::InitialCluster;
 use rafthttp::MemberInfo;
 use std::time::Instant;
@@ -11,7 +12,7 @@ use std::time::Instant;
 /// The cluster ID and membership that a peer reported.
 #[derive(Clone, Debug)]
 pub struct RemoteCluster {
-    pub id: u64,
+    pub id: ClusterId,
     /// The members, sorted by ID.
     pub members: Vec<MemberInfo>,
 }
@@ -72,7 +73,7 @@ impl RemoteCluster {
         )
     }
 
-    fn without(&self, id: u64) -> RemoteCluster {
+    fn without(&self, id: MemberId) -> RemoteCluster {
         let members = self.members.iter().filter(|m| m.id != id).cloned().collect();
         RemoteCluster { id: self.id, members }
     }
@@ -114,7 +115,7 @@ impl RemoteCluster {
     /// # Errors
     /// The configured members do not match the cluster. The message is Go etcd's, plus instructions
     /// for joining.
-    pub fn assign_ids(&self, config: &Config, urls_map: &UrlsMap) -> Result<u64, String> {
+    pub fn assign_ids(&self, config: &Config, urls_map: &UrlsMap) -> Result<MemberId, String> {
         let invalid = |reason: String| {
             format!(
                 "error validating peerURLs {self}: {reason}. To add this member to that cluster, \
@@ -225,7 +226,7 @@ mod tests {
     fn member(id: u64, name: &str, url: &str, client: &str) -> MemberInfo {
         let client_urls = if client.is_empty() { Vec::new() } else { vec![client.to_owned()] };
         MemberInfo {
-            id,
+            id: MemberId(id),
             name: name.into(),
             peer_urls: vec![url.into()],
             client_urls,
@@ -241,29 +242,40 @@ mod tests {
     #[test]
     fn bootstrapping_warns_of_another_cluster_and_refuses_a_known_member() {
         let a = member(0xa, "a", "http://127.0.0.1:1", "http://127.0.0.1:2");
-        let cluster = RemoteCluster { id: 7, members: vec![a.clone()] };
+        let cluster = RemoteCluster { id: ClusterId(7), members: vec![a.clone()] };
         let url = Url::parse("http://127.0.0.1:1").unwrap();
         let initial = |cluster_id, id| InitialCluster { cluster_id, id, members: Vec::new() };
-        let warning = cluster.check_bootstrap(&joiner(), &url, &initial(8, 0xb)).unwrap().unwrap();
+        let warning = cluster
+            .check_bootstrap(&joiner(), &url, &initial(ClusterId(8), MemberId(0xb)))
+            .unwrap()
+            .unwrap();
         let command = "`etcdctl --endpoints=http://127.0.0.1:2 member add new --peer-urls=http://127.0.0.1:9`, then start \
                        it with --initial-cluster-state=existing --initial-cluster=a=http://127.0.0.1:1,new=http://127.0.0.1:9";
         assert!(warning.ends_with(command), "{warning}");
         // The member has already been added, so the hint omits `member add`.
         let mut added = cluster.clone();
         added.members.push(member(0xb, "", "http://127.0.0.1:9", ""));
-        let warning = added.check_bootstrap(&joiner(), &url, &initial(8, 0xc)).unwrap().unwrap();
+        let warning = added
+            .check_bootstrap(&joiner(), &url, &initial(ClusterId(8), MemberId(0xc)))
+            .unwrap()
+            .unwrap();
         assert!(warning.contains(", and start it with"), "{warning}");
         // An initial member of the same cluster that starts late is accepted.
-        assert_eq!(added.check_bootstrap(&joiner(), &url, &initial(7, 0xb)), Ok(None));
+        assert_eq!(
+            added.check_bootstrap(&joiner(), &url, &initial(ClusterId(7), MemberId(0xb))),
+            Ok(None)
+        );
         // A member that has run before is rejected.
-        let error = cluster.check_bootstrap(&joiner(), &url, &initial(7, 0xa)).unwrap_err();
+        let error = cluster
+            .check_bootstrap(&joiner(), &url, &initial(ClusterId(7), MemberId(0xa)))
+            .unwrap_err();
         assert!(error.starts_with("member a has already been bootstrapped"), "{error}");
     }
 
     #[test]
     fn members_are_matched_by_peer_urls() {
         let cluster = RemoteCluster {
-            id: 7,
+            id: ClusterId(7),
             members: vec![
                 member(0xa, "a", "http://127.0.0.1:1", "http://127.0.0.1:2"),
                 member(0xb, "", "http://127.0.0.1:9", ""),
@@ -271,8 +283,8 @@ mod tests {
         };
         let ids =
             |text: &str| cluster.assign_ids(&joiner(), &config::parse_urls_map(text).unwrap());
-        assert_eq!(ids("other=http://127.0.0.1:1,new=http://127.0.0.1:9"), Ok(0xb));
-        assert_eq!(ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9"), Ok(0xa));
+        assert_eq!(ids("other=http://127.0.0.1:1,new=http://127.0.0.1:9"), Ok(MemberId(0xb)));
+        assert_eq!(ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9"), Ok(MemberId(0xa)));
         let error = ids("new=http://127.0.0.1:9").unwrap_err();
         assert!(error.contains("RemovedMemberIDs:[]}: member count is unequal"), "{error}");
         let error = ids("a=http://127.0.0.1:1,new=http://127.0.0.1:8").unwrap_err();

@@ -3,6 +3,7 @@
 
 use super::remote_cluster::RemoteCluster;
 use crate::config::{Config, Url, UrlsMap};
+use api::MemberId;
 use api::version::{self, Version};
 use member::InitialCluster;
 use rafthttp::{Connector, MemberInfo, PeerClient};
@@ -108,7 +109,7 @@ impl<'a> RemotePeers<'a> {
     ///
     /// # Errors
     /// The cluster version is unsupported or remains undecided.
-    pub fn check_versions(&self, cluster: &RemoteCluster, local: u64) -> Result<(), String> {
+    pub fn check_versions(&self, cluster: &RemoteCluster, local: MemberId) -> Result<(), String> {
         let timeout =
             Duration::from_secs(5) + 2 * Duration::from_millis(self.config.election_timeout);
         let client = self.client(timeout, timeout);
@@ -155,7 +156,7 @@ where
 }
 
 /// Returns the cluster version reported by each member that responds.
-async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(u64, String)> {
+async fn cluster_versions(client: &PeerClient, members: &[&MemberInfo]) -> Vec<(MemberId, String)> {
     let mut tasks = JoinSet::new();
     for member in members {
         let (client, member) = (client.clone(), (*member).clone());
@@ -208,7 +209,7 @@ enum Incompatible {
     Undecided,
     /// A member reported a cluster version that this server cannot join. Holds the member's ID,
     /// that version, and the lowest and highest supported versions.
-    OutOfRange(u64, String, Version, Version),
+    OutOfRange(MemberId, String, Version, Version),
 }
 
 impl Incompatible {
@@ -229,7 +230,7 @@ impl Incompatible {
 
 /// Checks the reported cluster versions against the supported range. During a downgrade, only a
 /// cluster that is one minor version above this server can be joined.
-fn compatible(reported: &[(u64, String)], downgrading: bool) -> Result<(), Incompatible> {
+fn compatible(reported: &[(MemberId, String)], downgrading: bool) -> Result<(), Incompatible> {
     let local = Version::parse(version::CLUSTER).expect("the cluster version constant is valid");
     let lowest =
         Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
@@ -247,10 +248,11 @@ fn compatible(reported: &[(u64, String)], downgrading: bool) -> Result<(), Incom
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::ClusterId;
     use std::io::{BufRead as _, BufReader, Write as _};
 
-    fn reports(versions: &[&str]) -> Vec<(u64, String)> {
-        (1..).zip(versions).map(|(id, v)| (id, (*v).to_owned())).collect()
+    fn reports(versions: &[&str]) -> Vec<(MemberId, String)> {
+        (1..).map(MemberId).zip(versions).map(|(id, v)| (id, (*v).to_owned())).collect()
     }
 
     #[test]
@@ -264,7 +266,7 @@ mod tests {
         {
             let result = compatible(&reports(versions), downgrading);
             assert!(
-                matches!(result, Err(Incompatible::OutOfRange(id, ..)) if id == expected_id),
+                matches!(result, Err(Incompatible::OutOfRange(id, ..)) if id == MemberId(expected_id)),
                 "{versions:?}: {result:?}"
             );
         }
@@ -288,7 +290,7 @@ mod tests {
     fn version_check_retries_until_the_cluster_version_is_decided() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let member = MemberInfo {
-            id: 2,
+            id: MemberId(2),
             peer_urls: vec![format!("http://{}", listener.local_addr().unwrap())],
             is_learner: false,
             name: "peer".into(),
@@ -297,7 +299,7 @@ mod tests {
         std::thread::spawn(move || serve_versions(&listener, &["not_decided", "3.7.0"]));
         let (config, urls) = (Config::default(), UrlsMap::new());
         let peers = RemotePeers::new(&config, &urls, Arc::new(rafthttp::Plain)).unwrap();
-        let cluster = RemoteCluster { id: 9, members: vec![member] };
-        assert_eq!(peers.check_versions(&cluster, 1), Ok(()));
+        let cluster = RemoteCluster { id: ClusterId(9), members: vec![member] };
+        assert_eq!(peers.check_versions(&cluster, MemberId(1)), Ok(()));
     }
 }

@@ -11,7 +11,9 @@ pub fn check(conf: &ConfState, members: &[pb::Member]) -> Result<(), String> {
     let ids = |learners: bool| {
         sorted(members.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect())
     };
-    match sorted(conf.voters.clone()) == ids(false) && sorted(conf.learners.clone()) == ids(true) {
+    match sorted(conf.voters.iter().copied().map(u64::from).collect()) == ids(false)
+        && sorted(conf.learners.iter().copied().map(u64::from).collect()) == ids(true)
+    {
         true => Ok(()),
         false => Err(format!("member list {members:?} does not match ConfState {conf:?}")),
     }

@@ -8,6 +8,7 @@ use crate::cluster::faults::DATABASE;
 use crate::cluster::world::World;
 use crate::model::Model;
 use crate::verify;
+use api::{MemberId, Revision};
 use bytes::Bytes;
 use disk::Crash;
 use member::corruption::{
@@ -32,7 +33,11 @@ pub struct MemberHashes {
 }
 
 fn peer_hash(hash: KvHash, revision: i64) -> PeerHash {
-    PeerHash { hash: hash.hash, compact_revision: hash.compact_revision, revision }
+    PeerHash {
+        hash: hash.hash,
+        compact_revision: hash.compact_revision,
+        revision: Revision(revision),
+    }
 }
 
 /// Runs the corruption checks of member `own`, first with the real peer hashes and then with the
@@ -40,13 +45,18 @@ fn peer_hash(hash: KvHash, revision: i64) -> PeerHash {
 ///
 /// # Errors
 /// Fails if a healthy member is reported as corrupt, or the altered one is not.
-pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Result<(), String> {
+pub fn check(
+    own: MemberId,
+    members: &BTreeMap<MemberId, MemberHashes>,
+    nth: usize,
+) -> Result<(), String> {
     let MemberHashes { revision, hash, compaction } = members[&own];
     let others = || members.iter().filter(|(id, _)| **id != own);
-    let mut peers: BTreeMap<u64, PeerHash> =
+    let mut peers: BTreeMap<MemberId, PeerHash> =
         others().map(|(id, h)| (*id, peer_hash(h.hash, h.revision))).collect();
-    let suspects = |peers: &BTreeMap<u64, PeerHash>| {
-        let by_leader = find_corrupt_member(own, hash, (hash, revision), peers).map(|(id, _)| id);
+    let suspects = |peers: &BTreeMap<MemberId, PeerHash>| {
+        let by_leader =
+            find_corrupt_member(own, hash, (hash, Revision(revision)), peers).map(|(id, _)| id);
         (by_leader, mismatched_peers(hash, peers))
     };
     let found = suspects(&peers);
@@ -68,7 +78,7 @@ pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Res
     let Some(compaction) = compaction else { return Ok(()) };
     let of_compaction =
         |h: &MemberHashes| h.compaction.filter(|c| c.revision == compaction.revision);
-    let mut peers: BTreeMap<u64, Option<PeerHash>> =
+    let mut peers: BTreeMap<MemberId, Option<PeerHash>> =
         others().map(|(id, h)| (*id, of_compaction(h).map(|c| peer_hash(c, h.revision)))).collect();
     if let HashComparison::Corrupt(found) = compare_compaction(own, compaction, &peers) {
         return Err(format!(
@@ -93,17 +103,17 @@ pub fn check(own: u64, members: &BTreeMap<u64, MemberHashes>, nth: usize) -> Res
 /// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash
 /// of different revisions (T26 in docs/TESTING.md).
 fn check_incomparable(
-    own: u64,
+    own: MemberId,
     compaction: KvHash,
-    mut peers: BTreeMap<u64, Option<PeerHash>>,
-    other: u64,
+    mut peers: BTreeMap<MemberId, Option<PeerHash>>,
+    other: MemberId,
 ) -> Result<(), String> {
     let incomparable = KvHash {
         hash: !compaction.hash,
         compact_revision: compaction.compact_revision - 1,
         ..compaction
     };
-    for response in [None, Some(peer_hash(incomparable, compaction.revision))] {
+    for response in [None, Some(peer_hash(incomparable, compaction.revision.0))] {
         peers.insert(other, response);
         let found = compare_compaction(own, compaction, &peers);
         if found != HashComparison::Unknown {
@@ -135,16 +145,18 @@ impl World {
         let at = corrupted.revision();
         // At the compaction revision, HashKV returns the hash stored during compaction, which
         // predates the corruption.
-        if at <= model.compacted || corrupted.compact_revision() != model.compacted {
+        if at <= Revision(model.compacted)
+            || corrupted.compact_revision() != Revision(model.compacted)
+        {
             return Ok(());
         }
         let hash = |applied: &Applied| applied.hash_kv(at, &|_| ()).map_err(|e| e.to_string());
-        let mut hashes = BTreeMap::from([(id, hash(&corrupted)?)]);
+        let mut hashes = BTreeMap::from([(MemberId(id), hash(&corrupted)?)]);
         for other in self.nodes.keys().filter(|other| **other != id) {
-            hashes.insert(*other, hash(&*self.visible(*other)?)?);
+            hashes.insert(MemberId(*other), hash(&*self.visible(*other)?)?);
         }
         self.report.corrupted_db_checks += 1;
-        hashes.keys().try_for_each(|own| check_identified(*own, id, &hashes))
+        hashes.keys().try_for_each(|own| check_identified(*own, MemberId(id), &hashes))
     }
 
     /// Corrupts a value in the database file of member `id`, restarts the member, and returns its
@@ -191,11 +203,15 @@ impl World {
 
 /// Checks that member `own` reports the right mismatches when only member `wrong` has different
 /// data.
-fn check_identified(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(), String> {
+fn check_identified(
+    own: MemberId,
+    wrong: MemberId,
+    hashes: &BTreeMap<MemberId, KvHash>,
+) -> Result<(), String> {
     let hash = hashes[&own];
     let others = hashes.iter().filter(|(id, _)| **id != own);
-    let peers: BTreeMap<u64, PeerHash> =
-        others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision))).collect();
+    let peers: BTreeMap<MemberId, PeerHash> =
+        others.map(|(id, hash)| (*id, peer_hash(*hash, hash.revision.0))).collect();
     let expected = if own == wrong { peers.keys().copied().collect() } else { vec![wrong] };
     let by_leader = find_corrupt_member(own, hash, (hash, hash.revision), &peers).map(|(id, _)| id);
     let found = (by_leader, mismatched_peers(hash, &peers));

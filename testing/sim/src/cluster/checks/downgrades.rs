@@ -17,7 +17,7 @@ impl World {
         result: &Outcome,
     ) -> Result<bool, String> {
         let states =
-            pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index();
+            pending.observed_index.max(pending.applied_index)..=self.visible(node)?.index().0;
         let models: Vec<_> = states.filter_map(|index| self.history.model(index)).collect();
         let expected: Vec<_> =
             models.iter().map(|model| model.check_downgrade(&r.version)).collect();

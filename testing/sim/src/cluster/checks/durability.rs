@@ -2,6 +2,7 @@
 //! startup is durable. The `shadow_wal` module checks that durable entries survive a crash.
 
 use crate::cluster::world::World;
+use api::Term;
 use disk::SimDisk;
 
 /// Checks that no WAL data exists only in the page cache, because a restarted member treats its
@@ -22,10 +23,10 @@ pub fn check_wal(disk: &SimDisk) -> Result<(), String> {
 impl World {
     /// Checks that the acknowledged entry at `index` is durable on a majority of voters.
     pub(in crate::cluster) fn check_quorum(&mut self, index: u64) -> Result<(), String> {
-        let term = self.history.at(index).map_or(0, |c| c.entry.term);
+        let term = self.history.at(index).map_or(Term(0), |c| c.entry.term);
         // The WAL of a removed member is no longer available, so assume that it had the entry.
         let holds = |id: &&u64| match self.nodes.get(*id) {
-            Some(node) => node.shadow.is_durable(index, term),
+            Some(node) => node.shadow.is_durable(index, term.0),
             None => self.retired.contains(*id),
         };
         let voter_sets = self.history.voter_sets(index, self.plan.members);

@@ -1,6 +1,7 @@
 //! Checks that HashKV matches the model, which implies that all members agree at the same revision.
 
 use crate::cluster::history::History;
+use api::Revision;
 use store::{Applied, KvHash};
 
 /// Checks and returns the member's current HashKV. No compaction may be in progress, because the
@@ -10,9 +11,11 @@ use store::{Applied, KvHash};
 /// Fails if the hash differs from the model's.
 pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
     let model =
-        history.model(applied.index()).ok_or("applied index is beyond the recorded history")?;
-    let hash = applied.hash_kv(0, &|_| ()).map_err(|e| e.to_string())?;
-    if hash.compact_revision < model.compacted && hash.revision == model.compacted {
+        history.model(applied.index().0).ok_or("applied index is beyond the recorded history")?;
+    let hash = applied.hash_kv(Revision(0), &|_| ()).map_err(|e| e.to_string())?;
+    if hash.compact_revision < Revision(model.compacted)
+        && hash.revision == Revision(model.compacted)
+    {
         // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
         return Ok(hash);
     }
@@ -24,12 +27,12 @@ pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
 /// # Errors
 /// Fails if the hash is not `expected`.
 pub fn check_at(applied: &Applied, revision: i64, expected: u32) -> Result<(), String> {
-    let hash = applied.hash_kv(revision, &|_| ()).map_err(|e| e.to_string())?;
+    let hash = applied.hash_kv(Revision(revision), &|_| ()).map_err(|e| e.to_string())?;
     compare(expected, revision, hash)
 }
 
 fn compare(expected: u32, revision: i64, hash: KvHash) -> Result<(), String> {
-    match hash.hash == expected && hash.revision == revision {
+    match hash.hash == expected && hash.revision == Revision(revision) {
         true => Ok(()),
         false => Err(format!("HashKV is {hash:?}, expected {expected:08x} at revision {revision}")),
     }

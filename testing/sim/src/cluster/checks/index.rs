@@ -2,6 +2,7 @@
 //! the durable end of its WAL. Also checks that all members apply the same entries.
 
 use crate::cluster::world::World;
+use api::LogIndex;
 
 /// Checks that the consistent index has not decreased from `before`, an earlier published or
 /// persisted value.
@@ -19,13 +20,13 @@ impl World {
     pub(in crate::cluster) fn record_applied(&mut self, id: u64, first: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let (node, last) = (&self.nodes[&id], self.visible(id)?.index());
-        if last > node.shadow.synced() {
+        if last > LogIndex(node.shadow.synced()) {
             return Err(format!(
                 "{id:x} applied entry {last}, but its WAL is durable only up to {}",
                 node.shadow.synced()
             ));
         }
-        for index in first..=last {
+        for index in first..=last.0 {
             match node.shadow.entry(index) {
                 Some(entry) => {
                     if self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))? {

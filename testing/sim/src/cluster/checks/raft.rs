@@ -7,6 +7,7 @@
 
 use crate::cluster::shadow_wal::ShadowWal;
 use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::{RawNode, Role};
 use std::collections::BTreeMap;
 
@@ -48,15 +49,17 @@ impl RaftChecker {
             }
             MessageType::MsgVoteResp if !message.reject => {
                 let durable = wal.synced_ballot();
-                if durable.0 <= message.term && durable != (message.term, message.to) {
+                if durable.0 <= message.term.0 && durable != (message.term.0, message.to.0) {
                     return Err(format!(
                         "{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}",
                         message.from
                     ));
                 }
-                self.record_vote(message.term, message.from, message.to)
+                self.record_vote(message.term.0, message.from.0, message.to.0)
             }
-            MessageType::MsgAppResp if !message.reject && wal.synced_ballot().0 < message.term => {
+            MessageType::MsgAppResp
+                if !message.reject && wal.synced_ballot().0 < message.term.0 =>
+            {
                 Err(format!(
                     "{:x} acknowledged an append, but its durable term is only {}: {message:?}",
                     message.from,
@@ -64,7 +67,9 @@ impl RaftChecker {
                 ))
             }
             MessageType::MsgAppResp
-                if !message.reject && message.term == term && message.index > wal.synced() =>
+                if !message.reject
+                    && message.term == Term(term)
+                    && message.index > LogIndex(wal.synced()) =>
             {
                 Err(format!(
                     "{:x} acknowledged entry {}, but its WAL is durable only up to {}: {message:?}",
@@ -86,7 +91,7 @@ impl RaftChecker {
     pub fn check_state(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
-        if commit < applied {
+        if commit < LogIndex(applied) {
             return Err(format!(
                 "{id:x} applied entry {applied}, but its commit index is {commit}"
             ));
@@ -95,12 +100,14 @@ impl RaftChecker {
             self.committed.remove(&id);
             return Ok(());
         }
-        let before = self.committed.insert(id, (term, commit)).filter(|(led, _)| *led == term);
+        let before =
+            self.committed.insert(id, (term.0, commit.0)).filter(|(led, _)| Term(*led) == term);
         if before.is_none() {
-            self.check_leader_completeness(id, term, raft)?;
+            self.check_leader_completeness(id, term.0, raft)?;
         }
-        self.decided.extend(raft.term(commit).map(|entry_term| (term, (commit, entry_term))));
-        let counted = before.filter(|(_, before)| *before < commit).and_then(|_| raft.term(commit));
+        self.decided.extend(raft.term(commit).map(|entry_term| (term.0, (commit.0, entry_term.0))));
+        let counted =
+            before.filter(|(_, before)| *before < commit.0).and_then(|_| raft.term(commit));
         match counted.is_none_or(|entry_term| entry_term == term) {
             true => Ok(()),
             false => Err(format!(
@@ -133,7 +140,9 @@ impl RaftChecker {
             return Ok(());
         };
         self.completeness_checks += 1;
-        match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == entry_term) {
+        match index <= raft.last_index().0
+            && raft.term(LogIndex(index)).is_none_or(|own| own == Term(entry_term))
+        {
             true => Ok(()),
             false => Err(format!(
                 "leader {id:x} of term {term} lacks committed entry {index} of term {entry_term}"
@@ -142,10 +151,10 @@ impl RaftChecker {
     }
 
     fn record_leader(&mut self, message: &Message) -> Result<(), String> {
-        let leader = *self.leaders.entry(message.term).or_insert(message.from);
-        match leader == message.from {
+        let leader = *self.leaders.entry(message.term.0).or_insert(message.from.0);
+        match MemberId(leader) == message.from {
             // A leader must have voted for itself.
-            true => self.record_vote(message.term, message.from, message.from),
+            true => self.record_vote(message.term.0, message.from.0, message.from.0),
             false => Err(format!(
                 "term {} has two leaders, {leader:x} and {:x}",
                 message.term, message.from

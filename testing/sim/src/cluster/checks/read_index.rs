@@ -14,7 +14,7 @@ pub struct Confirmations(BTreeMap<u64, u64>);
 impl Confirmations {
     pub fn sent(&mut self, message: &Message, now_us: u64) {
         if message.kind == MessageType::MsgHeartbeatResp {
-            self.0.insert(message.from, now_us);
+            self.0.insert(message.from.0, now_us);
         }
     }
 

@@ -63,12 +63,13 @@ impl World {
             (CallKind::Leases, Response::LeaseLeases(r)) => {
                 let mut ids: Vec<i64> = r.leases.iter().map(|lease| lease.id).collect();
                 ids.sort_unstable();
-                self.check_any_state(pending.applied_index..=self.visible(node)?.index(), |model| {
-                    model.lease_ids() == ids
-                })
+                self.check_any_state(
+                    pending.applied_index..=self.visible(node)?.index().0,
+                    |model| model.lease_ids() == ids,
+                )
             }
             (CallKind::Status, Response::Status(r)) => {
-                self.check_status(pending, self.visible(node)?.index(), r)
+                self.check_status(pending, self.visible(node)?.index().0, r)
             }
             (CallKind::MoveLeader, Response::MoveLeader(_)) => {
                 self.report.transfers_completed += 1;

@@ -13,7 +13,7 @@ use store::Applied;
 pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
     let index = applied.index();
     let model = history
-        .model(index)
+        .model(index.0)
         .ok_or(format!("applied index {index} is beyond the recorded history"))?
         .clone();
     verify::compare(&model, applied).map_err(|e| format!("after entry {index}: {e}"))?;
@@ -37,7 +37,7 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
         ));
     }
     history.check_fingerprint(
-        index,
+        index.0,
         format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade()),
     )
 }

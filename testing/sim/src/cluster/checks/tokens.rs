@@ -51,7 +51,7 @@ impl TokenChecker {
         first: u64,
         applied: &Applied,
     ) -> Result<(), String> {
-        for entry in (first..=applied.index()).filter_map(|index| auth_entry(history, index)) {
+        for entry in (first..=applied.index().0).filter_map(|index| auth_entry(history, index)) {
             match entry {
                 (Request::AssignToken(r), Response::TokenAssigned { response, .. }) => {
                     self.expected.push((r.name.clone(), response.token.clone(), true))
@@ -74,7 +74,7 @@ impl TokenChecker {
             }
         }
         if let Some((_, Response::TokenAssigned { response, .. })) =
-            auth_entry(history, applied.index() + 1)
+            auth_entry(history, (applied.index() + 1).0)
             && self.tokens.check(&response.token, 0, applied) == TokenStatus::Invalid
         {
             return Err(format!("token {} of the next entry is rejected", response.token));

@@ -54,12 +54,12 @@ impl World {
             self.report.ambiguous += 1;
             return Ok(());
         }
-        let range = pending.history_index + 1..=visible.index();
-        let auth_infos = self.possible_auth_infos(pending, visible.index());
+        let range = pending.history_index + 1..=visible.index().0;
+        let auth_infos = self.possible_auth_infos(pending, visible.index().0);
         let ack =
             WriteAck { range, member: node, op: op.clone(), outcome: result.clone(), auth_infos };
         let found = self.history.match_ack(ack);
-        let index = found.ok_or_else(|| self.describe_mismatch(pending, op, visible.index()))?;
+        let index = found.ok_or_else(|| self.describe_mismatch(pending, op, visible.index().0))?;
         self.check_response_permissions(pending, index, result)?;
         self.observed_index = self.observed_index.max(index);
         self.report.acknowledged += 1;

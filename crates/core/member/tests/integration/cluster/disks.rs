@@ -3,6 +3,7 @@
 use super::harness::*;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
+use api::{MemberId, Revision};
 use disk::Fault;
 use member::PeerMessage;
 use member::{Request, Response};
@@ -18,23 +19,23 @@ fn leader_with_stalled_disk_transfers_leadership_without_data_loss() {
     cluster.advance(TICK_MS * (ELECTION_TICKS - 2));
     assert_eq!(
         cluster.node(leader).member.leader(),
-        leader,
+        MemberId(leader),
         "a short stall must not transfer leadership"
     );
     cluster.advance(5 * TICK_MS);
     let next = cluster.node(leader).member.leader();
-    assert!(next != leader && next != 0, "{next}");
+    assert!(next != MemberId(leader) && next != MemberId::NONE, "{next}");
     assert!(
         !cluster.responses.contains_key(&waiting),
         "no response may be sent before the entry is in the local WAL"
     );
-    let revision = cluster.put(next, "later");
+    let revision = cluster.put(next.0, "later");
     cluster.stalled.clear();
     cluster.advance(300);
     assert!(cluster.responses[&waiting].is_ok());
     assert_eq!(
         (cluster.hashes().len(), cluster.node(leader).member.applied().revision()),
-        (1, revision)
+        (1, Revision(revision))
     );
 }
 
@@ -56,15 +57,15 @@ fn leader_with_full_disk_serves_deletes_and_transfers_leadership() {
     assert!(filled.is_some_and(|n| n > 5), "refused at {filled:?}");
     assert_eq!(
         cluster.node(leader).member.leader(),
-        leader,
+        MemberId(leader),
         "leadership should not move before the next tick"
     );
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     assert!(cluster.call(leader, Request::DeleteRange(delete)).is_ok());
     cluster.advance(2 * TICK_MS);
     let next = cluster.node(leader).member.leader();
-    assert!(next != leader && next != 0, "{next}");
-    let revision = cluster.put(next, "later");
+    assert!(next != MemberId(leader) && next != MemberId::NONE, "{next}");
+    let revision = cluster.put(next.0, "later");
     cluster.node(leader).disk.inject(Fault::Heal);
     cluster.advance(300);
     assert!(cluster.put(leader, "through the one that was full") > revision);
@@ -78,7 +79,7 @@ fn follower_with_full_disk_catches_up_after_space_is_freed() {
     let full = if leader == 1 { 2 } else { 1 };
     cluster.connect_all();
     cluster.node(full).disk.inject(Fault::Full(0));
-    let mut revision = 0;
+    let mut revision = Revision(0);
     for n in 0..300 {
         let big = pb::PutRequest {
             key: format!("k{}", n % 9).into(),
@@ -143,7 +144,7 @@ fn full_cluster_accepts_delete_and_compact_after_rejecting_put() {
     }
     let revision = cluster.node(leader).member.applied().revision();
     let compact = |revision| Request::Compact(pb::CompactionRequest { revision, physical: false });
-    assert!(cluster.call(other, compact(revision)).is_ok());
+    assert!(cluster.call(other, compact(revision.0)).is_ok());
     assert_eq!(cluster.hashes().len(), 1);
 }
 
@@ -297,11 +298,11 @@ fn flush_is_retried_after_space_is_freed() {
     assert_eq!(cluster.hashes(), hashes);
     assert!(cluster.call(leader, put(0)).is_ok());
     let node = cluster.nodes.remove(&leader).unwrap();
-    let hash = node.member.applied().hash_kv(0, &|_| ()).unwrap();
+    let hash = node.member.applied().hash_kv(Revision(0), &|_| ()).unwrap();
     drop((node.member, node.wal));
     node.disk.reboot(disk::Crash::Lose);
     let (member, _log) = boot(&node.disk, leader, &[1], cluster.now_ms, 1000).unwrap();
-    assert_eq!(member.applied().hash_kv(0, &|_| ()).unwrap(), hash);
+    assert_eq!(member.applied().hash_kv(Revision(0), &|_| ()).unwrap(), hash);
 }
 
 /// The time that the process was paused must not count as time spent waiting for the WAL.
@@ -316,7 +317,7 @@ fn process_pause_is_not_mistaken_for_disk_stall() {
     cluster.submit(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     let now_ms = cluster.now_ms;
     cluster.node(leader).member.tick(now_ms);
-    assert_eq!(cluster.node(leader).member.raft().basic_status().transferee, 0);
+    assert_eq!(cluster.node(leader).member.raft().basic_status().transferee, MemberId::NONE);
 }
 
 #[test]
@@ -333,7 +334,8 @@ fn follower_with_stalled_disk_does_not_disrupt_cluster() {
     }
     cluster.stalled.clear();
     cluster.advance(300);
-    let leaders: BTreeSet<u64> = cluster.nodes.values().map(|node| node.member.leader()).collect();
+    let leaders: BTreeSet<u64> =
+        cluster.nodes.values().map(|node| node.member.leader().0).collect();
     assert_eq!(
         (leaders, cluster.node(follower).member.applied().term()),
         (BTreeSet::from([leader]), term)
@@ -382,8 +384,8 @@ fn member_that_lost_acknowledged_entries_stops() {
     let (term, last) = (member.raft().basic_status().hard_state.term, member.raft().last_index());
     let heartbeat = |commit| Message {
         kind: MessageType::MsgHeartbeat,
-        from: leader,
-        to: follower,
+        from: MemberId(leader),
+        to: MemberId(follower),
         term,
         commit,
         ..Message::default()

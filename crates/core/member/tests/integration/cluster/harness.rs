@@ -2,6 +2,7 @@
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
+use api::{ClusterId, MemberId, Revision};
 use disk::{SimDisk, SimOptions};
 use member::PeerMessage;
 use member::{
@@ -116,7 +117,7 @@ pub fn boot_with(
     let id = member.seed;
     let initial_members: Vec<_> = initial_members
         .iter()
-        .map(|id| InitialMember { id: *id, name: format!("m{id}"), peer_urls: url(*id) })
+        .map(|id| InitialMember { id: MemberId(*id), name: format!("m{id}"), peer_urls: url(*id) })
         .collect();
     let boot = BootConfig {
         disk: disk.shared(),
@@ -129,7 +130,11 @@ pub fn boot_with(
             ..store::Options::default()
         },
         member,
-        initial: Ok(InitialCluster { cluster_id: 7, id, members: initial_members }),
+        initial: Ok(InitialCluster {
+            cluster_id: ClusterId(7),
+            id: MemberId(id),
+            members: initial_members,
+        }),
         force_new_cluster: None,
         now_ms,
         wall_ms: 1_700_000_000_000 + now_ms,
@@ -243,13 +248,13 @@ impl Cluster {
                     drop(self.responses.insert(request_id, result))
                 }
                 Output::Read { responder: request_id, .. } => {
-                    self.reads.insert(request_id, member.applied().revision());
+                    self.reads.insert(request_id, member.applied().revision().0);
                 }
 
                 Output::Flush(job) => jobs.push_back(*job),
                 Output::Removed => *removed = true,
                 Output::Tokens(member::TokenChange::AllInvalidated) => {
-                    self.tokens_dropped.insert(member.identity().0);
+                    self.tokens_dropped.insert(member.identity().member_id.0);
                 }
                 Output::FetchVersions => self.version_fetches += 1,
                 Output::SendSnapshot { message, applied } => {
@@ -262,7 +267,7 @@ impl Cluster {
     }
 
     pub fn send(&mut self, message: Message) {
-        if self.isolated.contains(&message.from) || self.isolated.contains(&message.to) {
+        if self.isolated.contains(&message.from.0) || self.isolated.contains(&message.to.0) {
             return;
         }
         self.sent_types.insert(message.kind as i32);
@@ -275,7 +280,7 @@ impl Cluster {
     pub fn deliver(&mut self, message: Message) {
         // Round-trip the message through the wire encoding.
         let message = Message::decode(message.encode().into()).unwrap();
-        if let Some(node) = self.nodes.get_mut(&message.to) {
+        if let Some(node) = self.nodes.get_mut(&message.to.0) {
             node.member.receive(PeerMessage::new(message));
         }
     }
@@ -296,7 +301,7 @@ impl Cluster {
             self.advance(TICK_MS);
             let isolated = self.isolated.clone();
             let as_leader = |(id, node): (&u64, &Node)| {
-                (node.member.leader() == *id && !isolated.contains(id)).then_some(*id)
+                (node.member.leader() == MemberId(*id) && !isolated.contains(id)).then_some(*id)
             };
             if let Some(leader) = self.nodes.iter().find_map(as_leader) {
                 return leader;
@@ -336,9 +341,9 @@ impl Cluster {
         for (message, applied) in std::mem::take(&mut self.inflight_snapshots) {
             self.snapshots += 1;
             let (from, to) = (message.from, message.to);
-            save_db_snapshot(&self.node(to).disk, &message, &applied);
+            save_db_snapshot(&self.node(to.0).disk, &message, &applied);
             self.send(message);
-            self.node(from).member.report_snapshot(to, true);
+            self.node(from.0).member.report_snapshot(to, true);
         }
         self.stabilize();
     }
@@ -374,14 +379,14 @@ impl Cluster {
     pub fn connect_all(&mut self) {
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for node in self.nodes.values_mut() {
-            node.member.set_active(ids.iter().map(|id| (*id, 0)).collect());
+            node.member.set_active(ids.iter().map(|id| (MemberId(*id), 0)).collect());
         }
     }
 
     pub fn hashes(&mut self) -> BTreeSet<u32> {
         self.nodes
             .values()
-            .map(|node| node.member.applied().hash_kv(0, &|_| ()).unwrap().hash)
+            .map(|node| node.member.applied().hash_kv(Revision(0), &|_| ()).unwrap().hash)
             .collect()
     }
 }

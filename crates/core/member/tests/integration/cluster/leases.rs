@@ -2,6 +2,7 @@
 
 use super::harness::*;
 use api::pb::etcdserverpb as pb;
+use api::{LeaseId, MemberId};
 use member::access::{self, Client, User};
 use member::{Input, Output, Principal, Request, Response};
 use std::sync::Arc;
@@ -36,7 +37,7 @@ fn paused_leader_does_not_forward_lease_revocations() {
     cluster.stabilize();
     cluster.advance(1000);
     assert!(
-        cluster.node(new).member.applied().lease(7).is_some(),
+        cluster.node(new).member.applied().lease(LeaseId(7)).is_some(),
         "the lease was renewed a second ago and must still exist"
     );
 }
@@ -75,7 +76,7 @@ fn keep_alive_waiting_for_revocation_is_forwarded_to_new_leader() {
     cluster.advance(1000);
     assert_ne!(old, new);
     assert!(
-        cluster.node(new).member.applied().lease(7).is_some(),
+        cluster.node(new).member.applied().lease(LeaseId(7)).is_some(),
         "the new leader should have restarted the lease's TTL"
     );
     assert!(cluster.forwarded.contains(&pending));
@@ -105,7 +106,7 @@ fn queued_expiry_does_not_revoke_regranted_lease() {
         cluster.responses
     );
     let remaining: Vec<i64> =
-        cluster.node(leader).member.applied().leases().map(|(id, _)| id).collect();
+        cluster.node(leader).member.applied().leases().map(|(id, _)| id.0).collect();
     assert_eq!(remaining, [LAST]);
 }
 
@@ -266,9 +267,12 @@ fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
     cluster.advance(500);
     assert_eq!(granted.map(|request_id| cluster.responses[&request_id].is_ok()), [true, false]);
     let applied = cluster.node(leader).member.applied();
-    assert!(applied.lease(7).is_some(), "the regranted lease has a 60 s TTL and must still exist");
     assert!(
-        applied.lease(8).is_none(),
+        applied.lease(LeaseId(7)).is_some(),
+        "the regranted lease has a 60 s TTL and must still exist"
+    );
+    assert!(
+        applied.lease(LeaseId(8)).is_none(),
         "a duplicate grant without a revoke must not delay the expiry"
     );
 }
@@ -295,11 +299,11 @@ fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
         cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     cluster.advance(5000);
     assert!(!cluster.responses.contains_key(&renewal));
-    assert!(cluster.nodes.values().all(|node| node.member.leader() == leader));
+    assert!(cluster.nodes.values().all(|node| node.member.leader() == MemberId(leader)));
 
     let (now_ms, done) = (cluster.now_ms, Box::new(job.run().unwrap()));
     cluster.node(leader).member.handle(now_ms, Input::ApplyDone(done)).unwrap();
     cluster.stabilize();
     assert!(matches!(&cluster.responses[&renewal], Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));
-    assert!(cluster.node(leader).member.applied().lease(7).is_some());
+    assert!(cluster.node(leader).member.applied().lease(LeaseId(7)).is_some());
 }

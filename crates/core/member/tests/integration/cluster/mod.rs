@@ -9,6 +9,7 @@ mod snapshots;
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, Message, MessageType};
+use api::{MemberId, Revision};
 use disk::{SimDisk, SimOptions};
 use harness::*;
 use member::Tuning;
@@ -27,7 +28,7 @@ fn initial_members_elect_leader_and_converge() {
     cluster.advance(200);
     assert_eq!(cluster.hashes().len(), 1);
     for node in cluster.nodes.values() {
-        assert_eq!(node.member.applied().revision(), 31);
+        assert_eq!(node.member.applied().revision(), Revision(31));
         let members = node.member.applied().members();
         assert_eq!(
             members.iter().map(|m| (m.id, m.name.as_str())).collect::<Vec<_>>(),
@@ -109,14 +110,16 @@ fn new_leader_has_all_acknowledged_writes() {
         cluster.isolated = BTreeSet::from([leader]);
         let next = cluster.leader();
         assert_ne!(leader, next);
-        assert!(cluster.node(next).member.applied().revision() >= revision);
+        assert!(cluster.node(next).member.applied().revision() >= Revision(revision));
         cluster.restart(leader);
         cluster.isolated.clear();
         cluster.advance(500);
     }
     cluster.advance(500);
     assert_eq!(cluster.hashes().len(), 1);
-    assert!(cluster.nodes.values().all(|node| node.member.applied().revision() == revision));
+    assert!(
+        cluster.nodes.values().all(|node| node.member.applied().revision() == Revision(revision))
+    );
 }
 
 #[test]
@@ -250,7 +253,7 @@ fn move_leader_transfers_to_requested_voter() {
     assert_eq!(cluster.call(next, to(next)).unwrap_err(), api::Error::NotLeader);
     assert_eq!(cluster.call(leader, to(99)).unwrap_err(), api::Error::BadLeaderTransferee);
     assert!(matches!(cluster.call(leader, to(next)), Ok(Response::MoveLeader(_))));
-    assert!(cluster.nodes.values().all(|node| node.member.leader() == next));
+    assert!(cluster.nodes.values().all(|node| node.member.leader() == MemberId(next)));
     cluster.put(leader, "k");
 }
 
@@ -278,7 +281,7 @@ fn proposals_during_transfer_reach_new_leader() {
         "{:?}",
         cluster.responses
     );
-    assert!(cluster.nodes.values().all(|node| node.member.leader() == next));
+    assert!(cluster.nodes.values().all(|node| node.member.leader() == MemberId(next)));
 }
 
 #[test]
@@ -302,7 +305,7 @@ fn proposals_during_failed_transfer_commit_on_old_leader() {
         "{:?}",
         cluster.responses
     );
-    assert_eq!(cluster.node(leader).member.leader(), leader);
+    assert_eq!(cluster.node(leader).member.leader(), MemberId(leader));
     assert!(!matches!(cluster.responses.get(&waiting), Some(Ok(_))));
 }
 
@@ -312,7 +315,7 @@ fn downgrade_check_runs_at_configured_interval() {
         let mut cluster =
             Cluster::with_tuning(Tuning { downgrade_check_ms, ..Tuning::default() }, 1000, &[1, 2]);
         let leader = cluster.leader();
-        let versions = BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]);
+        let versions = BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]);
         cluster.node(leader).member.peer_versions(&versions);
         cluster.stabilize();
         let enable = pb::DowngradeRequest {
@@ -346,7 +349,7 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
             cluster
                 .node(leader)
                 .member
-                .peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]));
+                .peer_versions(&BTreeMap::from([(MemberId(3 - leader), Some("3.7.5".to_owned()))]));
             cluster.stabilize();
             cluster.node(leader).member.applied().storage_version().map(str::to_owned)
         };
@@ -361,8 +364,8 @@ fn storage_downgrade_waits_until_snapshot_covers_newer_entries() {
         let entries = vec![Entry { data: request.encode_to_vec().into(), ..Default::default() }];
         cluster.send(Message {
             kind: MessageType::MsgProp,
-            from: 3 - leader,
-            to: leader,
+            from: MemberId(3 - leader),
+            to: MemberId(leader),
             entries,
             ..Default::default()
         });
@@ -387,8 +390,10 @@ fn lagging_member_does_not_validate_downgrade_from_stale_state() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     let leader = cluster.leader();
     let follower = if leader == 1 { 2 } else { 1 };
-    let versions =
-        [1, 2, 3].into_iter().filter(|id| *id != leader).map(|id| (id, Some("3.7.5".to_owned())));
+    let versions = [1, 2, 3]
+        .into_iter()
+        .filter(|id| *id != leader)
+        .map(|id| (MemberId(id), Some("3.7.5".to_owned())));
     cluster.node(leader).member.peer_versions(&versions.collect());
     cluster.advance(200);
     let downgrade = |action: pb::downgrade_request::DowngradeAction| {
@@ -431,12 +436,12 @@ fn failed_leader_can_be_removed_during_election() {
         cluster.now_ms += TICK_MS;
         let now_ms = cluster.now_ms;
         others.iter().for_each(|id| cluster.node(*id).member.tick(now_ms));
-        if cluster.node(others[0]).member.leader() == 0 {
+        if cluster.node(others[0]).member.leader() == MemberId::NONE {
             break;
         }
     }
     assert!(
-        cluster.node(others[0]).member.leader() == 0
+        cluster.node(others[0]).member.leader() == MemberId::NONE
             && !cluster.node(others[0]).member.is_leaderless()
     );
     let request_id =
@@ -452,7 +457,7 @@ fn failed_leader_can_be_removed_during_election() {
     let last = cluster.leader();
     cluster.isolated.extend([1, 2, 3].into_iter().filter(|id| *id != last));
     for _ in 0..4 * ELECTION_TICKS {
-        if cluster.node(last).member.leader() != 0 {
+        if cluster.node(last).member.leader() != MemberId::NONE {
             cluster.advance(TICK_MS);
         }
     }
@@ -583,10 +588,14 @@ fn invalid_entries() -> Vec<Entry> {
                 .encode_to_vec(),
         ),
         normal(pb::InternalRaftRequest { header, ..Default::default() }.encode_to_vec()),
-        change(ConfChangeKind::AddNode, 9, "garbage".into()),
-        change(ConfChangeKind::AddNode, 9, store::member_json(8, &url(8), "")),
-        change(ConfChangeKind::AddNode, 0, store::member_json(0, &url(8), "")),
-        change(ConfChangeKind::AddLearnerNode, 2, store::promotion_json(2)),
+        change(ConfChangeKind::AddNode, MemberId(9), "garbage".into()),
+        change(ConfChangeKind::AddNode, MemberId(9), store::member_json(MemberId(8), &url(8), "")),
+        change(
+            ConfChangeKind::AddNode,
+            MemberId::NONE,
+            store::member_json(MemberId::NONE, &url(8), ""),
+        ),
+        change(ConfChangeKind::AddLearnerNode, MemberId(2), store::promotion_json(MemberId(2))),
         Entry {
             kind: EntryKind::ConfChangeV2,
             data: b"\x12\x02\x10\x09"[..].into(),
@@ -609,7 +618,7 @@ fn invalid_entries_from_peers_never_reach_the_log() {
             entries: vec![entry.clone()],
             ..Message::default()
         };
-        cluster.deliver(Message { from: follower, to: leader, ..proposal });
+        cluster.deliver(Message { from: MemberId(follower), to: MemberId(leader), ..proposal });
         let entries = vec![Entry { term, index: index + 1, ..entry.clone() }];
         let append = Message {
             kind: MessageType::MsgApp,
@@ -619,7 +628,12 @@ fn invalid_entries_from_peers_never_reach_the_log() {
             entries,
             ..Message::default()
         };
-        cluster.deliver(Message { from: leader, to: follower, commit: index + 1, ..append });
+        cluster.deliver(Message {
+            from: MemberId(leader),
+            to: MemberId(follower),
+            commit: index + 1,
+            ..append
+        });
         cluster.stabilize();
         assert!(
             cluster.nodes.values().all(|node| node.member.raft().last_index() == index),

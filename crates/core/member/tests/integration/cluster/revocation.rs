@@ -2,9 +2,9 @@
 //! a database snapshot.
 
 use super::harness::*;
-use api::Error;
 use api::pb::authpb::{Permission, permission::Type};
 use api::pb::etcdserverpb as pb;
+use api::{ClusterId, Error, MemberId, Revision, Term};
 use member::access::{Client, User};
 use member::{Principal, Request, WatchAccess};
 use std::sync::Arc;
@@ -170,10 +170,10 @@ fn watch_through(
     set_up(&mut cluster, leader);
     apply(&mut cluster, leader, before.to_vec());
     let mut hub = Hub::new(Config {
-        member_id: 1,
-        cluster_id: 1,
-        revision: 1,
-        term: 1,
+        member_id: MemberId(1),
+        cluster_id: ClusterId(1),
+        revision: Revision(1),
+        term: Term(1),
         max_request_bytes: 1 << 20,
         progress_interval_ms: 1000,
         outbox_max: 16,

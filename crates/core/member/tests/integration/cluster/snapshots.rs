@@ -2,6 +2,7 @@
 
 use super::harness::*;
 use api::pb::etcdserverpb as pb;
+use api::{Revision, Term};
 use member::RELEASE_DELAY_MS;
 use member::Request;
 
@@ -43,10 +44,10 @@ fn lagging_follower_receives_db_snapshot() {
         let revision = cluster.put(leader, "after");
         cluster.advance(1500);
         assert_eq!(cluster.hashes().len(), 1);
-        assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
+        assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
         cluster.restart(lagging);
         cluster.advance(1500);
-        assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
+        assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
     }
 }
 
@@ -79,7 +80,7 @@ fn member_counts_toward_quorum_during_snapshot_install() {
         cluster.advance(3000);
         assert_eq!(
             (cluster.hashes().len(), cluster.node(lagging).member.applied().revision()),
-            (1, revision)
+            (1, Revision(revision))
         );
     }
 }
@@ -217,7 +218,7 @@ fn snapshot_install_and_pending_flush_do_not_deadlock() {
     cluster.advance(2000);
     let revision = cluster.put(leader, "after");
     cluster.advance(1500);
-    assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
+    assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
 }
 
 /// A local `.snap` file can finish after a newer snapshot from the leader. WAL replay must not
@@ -241,10 +242,10 @@ fn replay_ignores_local_snapshot_superseded_by_leader() {
     cluster.run_jobs();
     let revision = cluster.put(leader, "after");
     cluster.advance(1500);
-    assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
+    assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
     cluster.restart(lagging);
     cluster.advance(1500);
-    assert_eq!(cluster.node(lagging).member.applied().revision(), revision);
+    assert_eq!(cluster.node(lagging).member.applied().revision(), Revision(revision));
 }
 
 /// A member crashes before syncing the WAL record of a received snapshot, then reads that record at
@@ -323,7 +324,7 @@ fn db_snapshot_ignored_by_raft_is_deleted() {
         cluster.node(lagging).disk.list().iter().any(|path| path.ends_with(&name))
     };
     save_db_snapshot(&cluster.node(lagging).disk, &message, &applied);
-    let old = api::raft::Message { term: 1, ..message.clone() };
+    let old = api::raft::Message { term: Term(1), ..message.clone() };
     assert!(file_exists(&mut cluster) && old.term < message.term);
     cluster.send(old);
     assert!(!file_exists(&mut cluster), "the stale snapshot file should be deleted");

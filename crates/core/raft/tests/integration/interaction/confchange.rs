@@ -2,6 +2,7 @@
 
 use super::describe::parse_changes;
 use super::script::{Command, CommandHandler};
+use api::LogIndex;
 use raft::confchange::Changer;
 use raft::tracker::Tracker;
 
@@ -20,7 +21,7 @@ impl Default for ConfChangeEnv {
 impl CommandHandler for ConfChangeEnv {
     fn run(&mut self, c: &Command) -> String {
         let changes = parse_changes(c.input.iter().flat_map(|line| line.split_whitespace()));
-        let changer = Changer::new(&self.tracker, self.index);
+        let changer = Changer::new(&self.tracker, LogIndex(self.index));
         self.index += 1;
         let changed = match c.name.as_str() {
             "simple" => changer.simple(&changes),

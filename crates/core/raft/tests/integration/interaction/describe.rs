@@ -1,13 +1,14 @@
 //! Formats messages, entries and `Ready` values as they appear in etcd-io/raft's test data.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, Snapshot};
+use api::{LogIndex, MemberId, Term};
 use raft::confchange::{ConfChangeSingle, ConfChangeV2};
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready};
 use std::fmt::Write as _;
 
-fn node(id: u64) -> String {
+fn node(id: MemberId) -> String {
     match id {
-        0 => "None".into(),
+        MemberId::NONE => "None".into(),
         LOCAL_APPEND_THREAD => "AppendThread".into(),
         LOCAL_APPLY_THREAD => "ApplyThread".into(),
         id => format!("{id:x}"),
@@ -22,10 +23,10 @@ pub fn message(m: &Message) -> String {
     if m.reject {
         let _ = write!(text, " Rejected (Hint: {})", m.reject_hint);
     }
-    if m.commit != 0 {
+    if m.commit != LogIndex(0) {
         let _ = write!(text, " Commit:{}", m.commit);
     }
-    if m.vote != 0 {
+    if m.vote != MemberId::NONE {
         let _ = write!(text, " Vote:{}", m.vote);
     }
     match &m.entries[..] {
@@ -89,13 +90,13 @@ pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<ConfChange
     };
     let parse = |word: &str| ConfChangeSingle {
         kind: kind(&word[..1]),
-        node_id: word[1..].parse().expect("a node's id"),
+        node_id: MemberId(word[1..].parse().expect("a node's id")),
     };
     words.map(parse).collect()
 }
 
 fn snapshot(s: &Snapshot) -> String {
-    let list = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>().join(" ");
+    let list = |ids: &[MemberId]| ids.iter().map(MemberId::to_string).collect::<Vec<_>>().join(" ");
     let (m, c) = (&s.metadata, &s.metadata.conf_state);
     format!(
         "Index:{} Term:{} ConfState:Voters:[{}] VotersOutgoing:[{}] Learners:[{}] \
@@ -111,7 +112,8 @@ fn snapshot(s: &Snapshot) -> String {
 }
 
 fn hard_state(state: &HardState) -> String {
-    let vote = if state.vote == 0 { String::new() } else { format!(" Vote:{}", state.vote) };
+    let vote =
+        if state.vote == MemberId::NONE { String::new() } else { format!(" Vote:{}", state.vote) };
     format!("Term:{}{vote} Commit:{}", state.term, state.commit)
 }
 

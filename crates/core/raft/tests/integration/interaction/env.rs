@@ -6,6 +6,7 @@ use super::script::{Command, CommandHandler};
 use api::raft::{
     ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
 };
+use api::{LogIndex, MemberId, Term};
 use raft::confchange::{ConfChangeV2, Transition};
 use raft::{
     Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, LogLevel, MemoryStorage, RawNode,
@@ -84,7 +85,7 @@ impl Env {
             "transfer-leadership" => {
                 let to = c.number("to").expect("missing argument: to");
                 self.with_node(c.number("from").expect("missing argument: from"), |raw| {
-                    raw.transfer_leader(to)
+                    raw.transfer_leader(MemberId(to))
                 });
             }
             "forget-leader" => self.with_node(ids[0], RawNode::forget_leader),
@@ -93,7 +94,9 @@ impl Env {
             "propose-conf-change" => return self.propose_conf_change(c),
             "raft-log" => self.raft_log(ids[0]),
             "raft-state" => self.raft_state(),
-            "report-unreachable" => self.with_node(ids[0], |raw| raw.report_unreachable(ids[1])),
+            "report-unreachable" => {
+                self.with_node(ids[0], |raw| raw.report_unreachable(MemberId(ids[1])))
+            }
             "set-randomized-election-timeout" => {
                 let ticks = c.number("timeout").expect("ticks") as usize;
                 self.with_node(ids[0], |raw| raw.set_election_timeout(ticks));
@@ -155,14 +158,14 @@ impl Env {
         let index = c.number("index").unwrap_or(0);
         let count = c.ids()[0];
         let conf_state = ConfState {
-            voters: c.numbers("voters"),
-            learners: c.numbers("learners"),
+            voters: c.numbers("voters").into_iter().map(MemberId).collect(),
+            learners: c.numbers("learners").into_iter().map(MemberId).collect(),
             ..ConfState::default()
         };
         for _ in 0..count {
             let mut snapshot = Snapshot::default();
-            snapshot.metadata.index = index;
-            snapshot.metadata.term = u64::from(index > 0);
+            snapshot.metadata.index = LogIndex(index);
+            snapshot.metadata.term = Term(u64::from(index > 0));
             snapshot.metadata.conf_state = conf_state.clone();
             let mut storage = MemoryStorage::new();
             storage.restore(snapshot, HardState::default());
@@ -182,10 +185,10 @@ impl Env {
 
     fn config(&self, c: &Command, applied: u64) -> Config {
         Config {
-            id: self.nodes.len() as u64 + 1,
+            id: MemberId(self.nodes.len() as u64 + 1),
             election_tick: ELECTION_TICK,
             heartbeat_tick: HEARTBEAT_TICK,
-            applied,
+            applied: LogIndex(applied),
             max_size_per_msg: u64::MAX,
             async_storage_writes: c.is_true("async-storage-writes"),
             pre_vote: c.is_true("prevote"),
@@ -204,8 +207,8 @@ impl Env {
     }
 
     fn compact(&mut self, id: u64, index: u64) {
-        self.node(id).disk.compact(index, 0, usize::MAX);
-        self.node(id).raw.storage_mut().compact(index, 0, usize::MAX);
+        self.node(id).disk.compact(LogIndex(index), 0, usize::MAX);
+        self.node(id).raw.storage_mut().compact(LogIndex(index), 0, usize::MAX);
         self.raft_log(id);
     }
 
@@ -230,8 +233,11 @@ impl Env {
         let mut lines = Vec::new();
         for (id, node) in (1..).zip(&self.nodes) {
             let status = node.raw.basic_status();
-            let voter =
-                if node.raw.member_config().voters.contains(id) { "Voter" } else { "Non-Voter" };
+            let voter = if node.raw.member_config().voters.contains(MemberId(id)) {
+                "Voter"
+            } else {
+                "Non-Voter"
+            };
             let (role, term, leader) = (status.role, status.hard_state.term, status.leader);
             lines.push(format!("{id}: State{role:?} ({voter}) Term:{term} Lead:{leader}"));
         }
@@ -279,8 +285,8 @@ impl Env {
         let message = Message {
             kind: MessageType::MsgSnap,
             term: raw.basic_status().hard_state.term,
-            from,
-            to,
+            from: MemberId(from),
+            to: MemberId(to),
             snapshot: Some(raw.storage().snapshot().clone()),
             ..Message::default()
         };
@@ -307,7 +313,7 @@ impl Env {
     fn is_for(m: &Message, to: u64, kind: Option<MessageType>, dropping: bool) -> bool {
         let local = |id| id == LOCAL_APPEND_THREAD || id == LOCAL_APPLY_THREAD;
         let is_local = m.from == m.to || local(m.from) || local(m.to);
-        m.to == to && kind.is_none_or(|k| k == m.kind) && !(dropping && is_local)
+        m.to == MemberId(to) && kind.is_none_or(|k| k == m.kind) && !(dropping && is_local)
     }
 
     fn deliver(&mut self, to: u64, kind: Option<MessageType>, dropping: bool) -> usize {
@@ -441,7 +447,7 @@ impl Env {
                 }
             };
         phase(self, "handling Ready", |env, id| env.at(id).raw.has_ready(), Env::process_ready);
-        let has_messages = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == id);
+        let has_messages = |env: &Env, id: u64| env.messages.iter().any(|m| m.to == MemberId(id));
         phase(self, "receiving messages", has_messages, |env, id| {
             env.deliver(id, None, false);
         });

@@ -1,6 +1,7 @@
 //! Runs etcd-io/raft's data-driven tests for quorums.
 
 use super::script::{Command, CommandHandler};
+use api::{LogIndex, MemberId};
 use raft::quorum::{JointConfig, MajorityConfig, VoteResult};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,11 +11,11 @@ pub struct QuorumEnv;
 
 impl CommandHandler for QuorumEnv {
     fn run(&mut self, c: &Command) -> String {
-        let incoming: MajorityConfig = c.numbers("cfg").into_iter().collect();
+        let incoming: MajorityConfig = c.numbers("cfg").into_iter().map(MemberId).collect();
         let joint = c.has("cfgj");
         let outgoing: MajorityConfig = match c.value("cfgj") {
             None | Some("zero") => MajorityConfig::default(),
-            Some(_) => c.numbers("cfgj").into_iter().collect(),
+            Some(_) => c.numbers("cfgj").into_iter().map(MemberId).collect(),
         };
         let config = JointConfig { incoming, outgoing };
         let voters = config.ids();
@@ -30,9 +31,13 @@ impl CommandHandler for QuorumEnv {
 
 /// Returns the voter IDs in the order in which they first appear in the command's `cfg` and `cfgj`
 /// arguments. The `idx` and `votes` arguments list their values in that order.
-fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
-    let named = c.values("cfg").iter().chain(c.values("cfgj")).filter_map(|id| id.parse().ok());
-    let mut order: Vec<u64> = Vec::new();
+fn mentioned(c: &Command, voters: &[MemberId]) -> Vec<MemberId> {
+    let named = c
+        .values("cfg")
+        .iter()
+        .chain(c.values("cfgj"))
+        .filter_map(|id| id.parse().ok().map(MemberId));
+    let mut order: Vec<MemberId> = Vec::new();
     named.for_each(|id| {
         if !order.contains(&id) {
             order.push(id);
@@ -42,17 +47,17 @@ fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
     order
 }
 
-fn acks(voters: &[u64], values: &[String]) -> BTreeMap<u64, u64> {
+fn acks(voters: &[MemberId], values: &[String]) -> BTreeMap<MemberId, LogIndex> {
     assert_eq!(voters.len(), values.len(), "expected one index per voter");
-    voters.iter().zip(values).filter_map(|(id, v)| Some((*id, v.parse().ok()?))).collect()
+    voters.iter().zip(values).filter_map(|(id, v)| Some((*id, LogIndex(v.parse().ok()?)))).collect()
 }
 
-fn votes(voters: &[u64], values: &[String]) -> BTreeMap<u64, bool> {
+fn votes(voters: &[MemberId], values: &[String]) -> BTreeMap<MemberId, bool> {
     assert_eq!(voters.len(), values.len(), "expected one vote per voter");
     voters.iter().zip(values).filter(|(_, v)| *v != "_").map(|(id, v)| (*id, v == "y")).collect()
 }
 
-fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<u64, u64>) -> String {
+fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<MemberId, LogIndex>) -> String {
     let ack = |id| acked.get(&id).copied();
     let index = config.committed_index(ack);
     if !joint {
@@ -77,32 +82,33 @@ fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<u64, u64>) -> S
     format!(
         "{}{}\n",
         table(&config.ids(), acked),
-        if index == u64::MAX { "∞".into() } else { index.to_string() }
+        if index == LogIndex::MAX { "∞".into() } else { index.to_string() }
     )
 }
 
 /// Computes the commit index by brute force: the highest index acknowledged by a majority of both
 /// voter sets.
-fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
+fn slow_committed(config: &JointConfig, acked: &BTreeMap<MemberId, LogIndex>) -> LogIndex {
     if config.ids().is_empty() {
-        return u64::MAX;
+        return LogIndex::MAX;
     }
-    let enough = |half: &MajorityConfig, index: u64| {
+    let enough = |half: &MajorityConfig, index: LogIndex| {
         let count = half.iter().filter(|id| acked.get(id).is_some_and(|a| *a >= index)).count();
         half.is_empty() || count > half.len() / 2
     };
-    let both = |index: &u64| enough(&config.incoming, *index) && enough(&config.outgoing, *index);
-    acked.values().copied().filter(both).max().unwrap_or(0)
+    let both =
+        |index: &LogIndex| enough(&config.incoming, *index) && enough(&config.outgoing, *index);
+    acked.values().copied().filter(both).max().unwrap_or(LogIndex(0))
 }
 
 /// Formats the voters' acknowledged indexes as the bar chart that etcd-io/raft's test data expects.
 /// The length of a voter's bar is the number of voters with a lower index.
-fn table(voters: &[u64], acked: &BTreeMap<u64, u64>) -> String {
+fn table(voters: &[MemberId], acked: &BTreeMap<MemberId, LogIndex>) -> String {
     let n = voters.len();
     if n == 0 {
         return "<empty majority quorum>".into();
     }
-    let index = |id: &u64| acked.get(id).copied().unwrap_or(0);
+    let index = |id: &MemberId| acked.get(id).copied().unwrap_or(LogIndex(0));
     let mut text = format!("{:n$}    idx\n", "");
     for id in voters {
         let behind = voters.iter().filter(|other| index(other) < index(id)).count();
@@ -115,7 +121,7 @@ fn table(voters: &[u64], acked: &BTreeMap<u64, u64>) -> String {
     text
 }
 
-fn vote(config: &JointConfig, votes: &BTreeMap<u64, bool>) -> String {
+fn vote(config: &JointConfig, votes: &BTreeMap<MemberId, bool>) -> String {
     let result = config.vote_result(|id| votes.get(&id).copied());
     match result {
         VoteResult::Pending => "VotePending".into(),

@@ -1,6 +1,7 @@
 //! A test node's durable state, in a form that the adapters for oxetcd and raft-rs share.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
+use api::{LogIndex, Term};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Disk {
@@ -13,12 +14,12 @@ pub struct Disk {
 impl Disk {
     /// Creates an empty disk with the given initial configuration.
     pub fn new(conf_state: ConfState) -> Disk {
-        let metadata = SnapshotMetadata { conf_state, index: 0, term: 0 };
+        let metadata = SnapshotMetadata { conf_state, index: LogIndex(0), term: Term(0) };
         Disk { snapshot: Snapshot { metadata, ..Snapshot::default() }, ..Disk::default() }
     }
 
     pub fn base(&self) -> u64 {
-        self.snapshot.metadata.index
+        self.snapshot.metadata.index.0
     }
 
     pub fn last(&self) -> u64 {
@@ -27,8 +28,8 @@ impl Disk {
 
     pub fn term(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.base())? {
-            0 => Some(self.snapshot.metadata.term),
-            at => self.entries.get(at as usize - 1).map(|e| e.term),
+            0 => Some(self.snapshot.metadata.term.0),
+            at => self.entries.get(at as usize - 1).map(|e| e.term).map(u64::from),
         }
     }
 
@@ -42,7 +43,7 @@ impl Disk {
     pub fn write(&mut self, entries: &[Entry]) {
         for entry in entries {
             let at =
-                entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
+                entry.index.0.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
                     as usize;
             assert!(at <= self.entries.len(), "a gap before {}", entry.index);
             assert!(
@@ -63,6 +64,7 @@ impl Disk {
     pub fn compact(&mut self, index: u64, conf_state: ConfState) {
         let term = self.term(index).expect("applied entries are on disk");
         self.entries.drain(..(index - self.base()) as usize);
-        self.snapshot.metadata = SnapshotMetadata { conf_state, index, term };
+        self.snapshot.metadata =
+            SnapshotMetadata { conf_state, index: LogIndex(index), term: Term(term) };
     }
 }

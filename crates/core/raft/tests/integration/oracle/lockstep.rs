@@ -9,6 +9,7 @@
 use super::member::{Applied, ELECTION_TICK, Kind, Member, Settings, View, boot};
 use super::{Random, disk::Disk, seeds};
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::Role;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -119,12 +120,12 @@ impl Cluster {
             let conf = message.snapshot.as_ref().map(|s| &s.metadata.conf_state);
             let refused =
                 conf.is_some_and(|c| !c.voters.contains(&to) && !c.learners.contains(&to));
-            let lost = refused || self.cut.contains(&(from, to));
+            let lost = refused || self.cut.contains(&(from.0, to.0));
             if message.kind == MessageType::MsgSnap {
-                self.at(from).report_snapshot(to, !lost);
+                self.at(from.0).report_snapshot(to.0, !lost);
             }
             if !lost {
-                self.at(to).step(message);
+                self.at(to.0).step(message);
             }
         }
     }
@@ -139,7 +140,7 @@ impl Cluster {
             let number = u64::from_be_bytes(
                 read.request_ctx[..].try_into().expect("the context is a read ID"),
             );
-            self.reads.insert(number, (id, read.index));
+            self.reads.insert(number, (id, read.index.0));
         }
         if self.at(id).view().is_removed_leader(id) {
             self.restart(id);
@@ -156,7 +157,7 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
     let other = random.between(1, size);
     match random.below(100) {
         0..48 => Op::Tick((1..=size).filter(|_| random.chance(75)).collect()),
-        48..52 if views[id as usize - 1].conf.voters.contains(&id) => Op::Campaign(id),
+        48..52 if views[id as usize - 1].conf.voters.contains(&MemberId(id)) => Op::Campaign(id),
         52..72 => Op::Propose(id, number),
         72..78 => Op::Read(id, number),
         78..81 => Op::Transfer(id, other),
@@ -173,7 +174,10 @@ fn random_op(random: &mut Random, size: u64, views: &[View], number: u64, reconf
                 ConfChangeKind::RemoveNode,
             ];
             let kind = kinds[random.below(3) as usize];
-            Op::Change(id, ConfChange { id: number, kind, node_id: other, ..ConfChange::default() })
+            Op::Change(
+                id,
+                ConfChange { id: number, kind, node_id: MemberId(other), ..ConfChange::default() },
+            )
         }
         _ => Op::Tick((1..=size).collect()),
     }
@@ -192,8 +196,12 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
         };
         let mut random = Random::new(seed);
         let learners = if seed % 4 == 3 { vec![size] } else { vec![] };
-        let voters = (1..=size - learners.len() as u64).collect();
-        let conf = ConfState { voters, learners, ..ConfState::default() };
+        let voters = (1..=size - learners.len() as u64).map(MemberId).collect();
+        let conf = ConfState {
+            voters,
+            learners: learners.into_iter().map(MemberId).collect(),
+            ..ConfState::default()
+        };
         let mut ours = Cluster::new(Kind::Ours, settings, size, &conf);
         let mut theirs = Cluster::new(Kind::Theirs, settings, size, &conf);
         let mut ops = Vec::new();
@@ -212,8 +220,8 @@ fn run(seeds: std::ops::Range<u64>, size: u64, reconfigure: bool) {
         }
         let last =
             ours.views().iter().map(|v| v.disk.hard_state).max_by_key(|h| (h.term, h.commit));
-        terms += last.map_or(0, |h| h.term);
-        commits += last.map_or(0, |h| h.commit);
+        terms += last.map_or(0u64, |h| h.term.0);
+        commits += last.map_or(0u64, |h| h.commit.0);
         reads += theirs.reads.len();
     }
     println!("{size} nodes, {count} seeds: {terms} terms, {commits} entries, {reads} reads");

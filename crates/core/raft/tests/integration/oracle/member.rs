@@ -3,6 +3,7 @@
 use super::disk::Disk;
 use super::ours::Ours;
 use super::theirs::Theirs;
+use api::MemberId;
 use api::raft::{ConfChange, ConfState, Entry, Message};
 use bytes::Bytes;
 use raft::{ReadState, Role};
@@ -72,7 +73,7 @@ impl View {
     /// Returns whether node `id` is leader but no longer a voter. In that state raft-rs panics, or
     /// serves stale reads if one voter remains.
     pub fn is_removed_leader(&self, id: u64) -> bool {
-        self.role == Role::Leader && !self.conf.voters.contains(&id)
+        self.role == Role::Leader && !self.conf.voters.contains(&MemberId(id))
     }
 }
 

@@ -9,6 +9,7 @@
 use super::member::{Applied, Kind, Member, Settings, boot};
 use super::{Random, disk::Disk, seeds};
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +52,8 @@ struct World {
 impl World {
     fn new(seed: u64, size: u64, voters: u64) -> World {
         let (mut random, settings) = (Random::new(seed), Settings::from_seed(seed));
-        let conf = ConfState { voters: (1..=voters).collect(), ..ConfState::default() };
+        let conf =
+            ConfState { voters: (1..=voters).map(MemberId).collect(), ..ConfState::default() };
         // A bitmask of the nodes that run oxetcd; the others run raft-rs. The range ensures at
         // least one of each.
         let ours = random.between(1, (1 << size) - 2);
@@ -122,7 +124,7 @@ impl World {
             );
             let min_index = self.history.reads[&number];
             assert!(
-                read.index >= min_index,
+                read.index >= LogIndex(min_index),
                 "seed {}: a stale read at {} < {min_index}",
                 self.seed,
                 read.index
@@ -136,15 +138,18 @@ impl World {
     /// preceding term.
     fn check_written(&mut self, id: u64, entry: &Entry) {
         let disk = self.node(id).member.disk();
-        if disk.term(entry.index) != Some(entry.term) {
+        if disk.term(entry.index.0) != Some(entry.term.0) {
             // Skip the log matching check, because a later write in the same `process_ready` call
             // has replaced this entry on disk.
             return;
         }
-        let Some(before) = disk.term(entry.index - 1) else { return };
+        let Some(before) = disk.term((entry.index - 1).0) else { return };
         let seen = (entry.clone(), before);
-        let known =
-            self.history.entries.entry((entry.index, entry.term)).or_insert_with(|| seen.clone());
+        let known = self
+            .history
+            .entries
+            .entry((entry.index.0, entry.term.0))
+            .or_insert_with(|| seen.clone());
         assert_eq!(
             *known, seen,
             "seed {}: the logs don't match at {} of node {id}",
@@ -159,7 +164,8 @@ impl World {
             Applied::Snapshot(index, term) => {
                 let (known, _) = &self.history.applied[&index];
                 assert_eq!(
-                    known.term, term,
+                    known.term,
+                    Term(term),
                     "seed {seed}: the snapshot's term conflicts with the applied entry"
                 );
                 self.node(id).applied = index;
@@ -168,16 +174,16 @@ impl World {
                 let index = entry.index;
                 assert_eq!(
                     index,
-                    self.node(id).applied + 1,
+                    LogIndex(self.node(id).applied + 1),
                     "seed {seed}: node {id} applies out of order"
                 );
                 let (known, _) =
-                    self.history.applied.entry(index).or_insert_with(|| (entry.clone(), term));
+                    self.history.applied.entry(index.0).or_insert_with(|| (entry.clone(), term.0));
                 assert_eq!(
                     *known, entry,
                     "seed {seed}: node {id} applied a different entry at {index}"
                 );
-                self.node(id).applied = index;
+                self.node(id).applied = index.0;
             }
         }
     }
@@ -190,7 +196,7 @@ impl World {
             new.term >= old.term && new.commit >= old.commit,
             "seed {seed}: hard state of node {id} regressed from {old:?} to {new:?}"
         );
-        let changed = new.term == old.term && old.vote != 0 && new.vote != old.vote;
+        let changed = new.term == old.term && old.vote != MemberId::NONE && new.vote != old.vote;
         assert!(!changed, "seed {seed}: node {id} voted twice in term {}", new.term);
         if view.is_removed_leader(id) && kind == Kind::Theirs {
             self.crash(id);
@@ -198,7 +204,7 @@ impl World {
         if view.role != Role::Leader {
             return;
         }
-        let known = self.history.leaders.insert(new.term, id);
+        let known = self.history.leaders.insert(new.term.0, id);
         assert!(
             known.is_none_or(|k| k == id),
             "seed {seed}: both {known:?} and {id} are leader of term {}",
@@ -209,9 +215,9 @@ impl World {
         }
         self.history.led_by[kind as usize] += 1;
         for (index, (entry, applied_in)) in &self.history.applied {
-            let has = *index < view.disk.base() || view.disk.term(*index) == Some(entry.term);
+            let has = *index < view.disk.base() || view.disk.term(*index) == Some(entry.term.0);
             assert!(
-                has || *applied_in >= new.term,
+                has || *applied_in >= new.term.0,
                 "seed {seed}: leader {id} of term {} lacks entry {index}",
                 new.term
             );
@@ -227,7 +233,7 @@ impl World {
             true => self.messages[at].clone(),
             false => self.messages.swap_remove(at),
         };
-        let lost = self.random.chance(5) || self.cut.contains(&(message.from, message.to));
+        let lost = self.random.chance(5) || self.cut.contains(&(message.from.0, message.to.0));
         self.deliver(message, lost);
         if self.messages.len() > 500 {
             // Drop messages to keep the backlog bounded.
@@ -239,12 +245,12 @@ impl World {
         let (from, to) = (message.from, message.to);
         if message.kind == MessageType::MsgSnap {
             // Report the raft snapshot's delivery status to the sender, as a real transport does.
-            self.node(from).member.report_snapshot(to, !lost);
+            self.node(from.0).member.report_snapshot(to.0, !lost);
         }
         if !lost {
-            self.node(to).member.step(message);
+            self.node(to.0).member.step(message);
             if self.healed || self.random.chance(70) {
-                self.process_ready(to);
+                self.process_ready(to.0);
             }
         }
     }
@@ -268,7 +274,7 @@ impl World {
         let (settings, seed, node) = (self.settings, self.random.next_u64(), self.node(id));
         let disk = node.member.disk();
         node.applied = disk.base();
-        node.state = HardState { commit: 0, ..disk.hard_state };
+        node.state = HardState { commit: LogIndex(0), ..disk.hard_state };
         node.member = boot(node.kind, id, disk, settings, seed);
     }
 
@@ -297,7 +303,12 @@ impl World {
             _ => ConfChangeKind::AddNode,
         };
         self.counter += 1;
-        let change = ConfChange { id: self.counter, kind, node_id, ..ConfChange::default() };
+        let change = ConfChange {
+            id: self.counter,
+            kind,
+            node_id: MemberId(node_id),
+            ..ConfChange::default()
+        };
         self.node(id).member.propose_change(&change);
     }
 

@@ -4,6 +4,7 @@
 use super::disk::Disk;
 use super::member::{Applied, ELECTION_TICK, HEARTBEAT_TICK, Member, Output, Settings, View};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, Snapshot};
+use api::{LogIndex, MemberId};
 use bytes::Bytes;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
 
@@ -18,10 +19,10 @@ pub struct Ours {
 impl Ours {
     pub fn boot(id: u64, disk: Disk, settings: Settings, seed: u64) -> Ours {
         let config = Config {
-            id,
+            id: MemberId(id),
             election_tick: ELECTION_TICK,
             heartbeat_tick: HEARTBEAT_TICK,
-            applied: disk.base(),
+            applied: LogIndex(disk.base()),
             max_size_per_msg: settings.max_size_per_msg,
             seed,
             async_storage_writes: settings.async_storage,
@@ -41,11 +42,11 @@ impl Ours {
     fn persist(&mut self, entries: &[Entry], state: HardState, snapshot: Option<&Snapshot>) {
         if let Some(snapshot) = snapshot {
             self.disk.install(snapshot);
-            self.applied = snapshot.metadata.index;
+            self.applied = snapshot.metadata.index.0;
             self.conf = snapshot.metadata.conf_state.clone();
             self.output
                 .applied
-                .push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+                .push(Applied::Snapshot(snapshot.metadata.index.0, snapshot.metadata.term.0));
         }
         self.disk.write(entries);
         self.output.written.extend_from_slice(entries);
@@ -56,7 +57,7 @@ impl Ours {
 
     fn apply(&mut self, entries: &[Entry]) {
         for entry in entries {
-            self.applied = entry.index;
+            self.applied = entry.index.0;
             self.output.applied.push(Applied::Entry(entry.clone()));
             if entry.kind == EntryKind::ConfChange {
                 let change = ConfChange::decode(entry.data.clone())
@@ -125,15 +126,15 @@ impl Member for Ours {
     }
 
     fn transfer(&mut self, to: u64) {
-        self.raw.transfer_leader(to);
+        self.raw.transfer_leader(MemberId(to));
     }
 
     fn report_unreachable(&mut self, id: u64) {
-        self.raw.report_unreachable(id);
+        self.raw.report_unreachable(MemberId(id));
     }
 
     fn report_snapshot(&mut self, id: u64, arrived: bool) {
-        self.raw.report_snapshot(id, arrived);
+        self.raw.report_snapshot(MemberId(id), arrived);
     }
 
     fn step(&mut self, message: Message) {
@@ -155,7 +156,7 @@ impl Member for Ours {
         if self.applied > self.disk.base() {
             self.disk.compact(self.applied, self.conf.clone());
             self.raw.storage_mut().set_snapshot(self.disk.snapshot.clone());
-            self.raw.storage_mut().compact(self.applied, 0, usize::MAX);
+            self.raw.storage_mut().compact(LogIndex(self.applied), 0, usize::MAX);
         }
     }
 
@@ -163,11 +164,17 @@ impl Member for Ours {
         let status = self.raw.basic_status();
         let disk = Disk { hard_state: status.hard_state, ..self.disk.clone() };
         let conf = self.raw.member_config().conf_state();
-        View { role: status.role, leader: status.leader, transferee: status.transferee, conf, disk }
+        View {
+            role: status.role,
+            leader: status.leader.0,
+            transferee: status.transferee.0,
+            conf,
+            disk,
+        }
     }
 
     fn match_indexes(&self) -> Vec<(u64, u64)> {
-        self.raw.progress().map(|(id, p)| (id, p.match_index)).collect()
+        self.raw.progress().map(|(id, p)| (id.0, p.match_index.0)).collect()
     }
 
     fn disk(&self) -> Disk {

@@ -7,6 +7,7 @@
 use super::member::{ELECTION_TICK, Kind, Member, Output, Settings, boot};
 use super::{Random, disk::Disk, seeds};
 use api::raft::{ConfState, Entry, HardState, Message, MessageType, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use raft::Role;
 
@@ -31,7 +32,7 @@ impl LeaderTerm {
     }
 
     fn term_at(&self, index: u64) -> u64 {
-        index.checked_sub(1).map_or(0, |at| self.log[at as usize].term)
+        index.checked_sub(1).map_or(0, |at| self.log[at as usize].term.0)
     }
 }
 
@@ -60,7 +61,12 @@ impl History {
             }
             for _ in 0..random.between(1, 5) {
                 let data = vec![b'd'; random.below(30) as usize].into();
-                log.push(Entry { term, index: log.len() as u64 + 1, data, ..Entry::default() });
+                log.push(Entry {
+                    term: Term(term),
+                    index: LogIndex(log.len() as u64 + 1),
+                    data,
+                    ..Entry::default()
+                });
             }
             let leader = random.between(2, conf.voters.len() as u64);
             let commit = if random.chance(60) {
@@ -162,11 +168,11 @@ fn conf(seed: u64) -> ConfState {
     match seed % 5 {
         // Make the node a learner, which still receives vote requests.
         4 => ConfState {
-            voters: (2..=SIZE).collect(),
-            learners: vec![NODE_ID],
+            voters: (2..=SIZE).map(MemberId).collect(),
+            learners: vec![MemberId(NODE_ID)],
             ..ConfState::default()
         },
-        _ => ConfState { voters: (1..=SIZE).collect(), ..ConfState::default() },
+        _ => ConfState { voters: (1..=SIZE).map(MemberId).collect(), ..ConfState::default() },
     }
 }
 
@@ -176,9 +182,9 @@ fn random_disk(random: &mut Random, leader_term: &LeaderTerm, conf: ConfState) -
     disk.entries = leader_term.log[..random.below(leader_term.last() + 1) as usize].to_vec();
     let commit = random.below(leader_term.commit.min(disk.last()) + 1);
     disk.hard_state = HardState {
-        term: leader_term.term,
-        vote: if random.chance(50) { leader_term.leader } else { 0 },
-        commit,
+        term: Term(leader_term.term),
+        vote: if random.chance(50) { MemberId(leader_term.leader) } else { MemberId::NONE },
+        commit: LogIndex(commit),
     };
     disk
 }
@@ -188,49 +194,76 @@ fn random_message(random: &mut Random, history: &History, now: u64, disk: &Disk)
     use MessageType as T;
     let leader_term = history.any(random, now.saturating_sub(2));
     let (term, from) = (leader_term.term, leader_term.leader);
-    let base = |kind, from, term| Message { kind, from, to: NODE_ID, term, ..Message::default() };
+    let base = |kind, from, term| Message {
+        kind,
+        from,
+        to: MemberId(NODE_ID),
+        term,
+        ..Message::default()
+    };
     let peer = random.between(2, SIZE);
     match random.below(100) {
         0..40 => append(random, leader_term),
         40..52 => {
             let commit = random.below(match_index(disk, leader_term).min(leader_term.commit) + 1);
             let context = if random.chance(30) { "a read".into() } else { Bytes::new() };
-            Message { commit, context, ..base(T::MsgHeartbeat, from, term) }
+            Message {
+                commit: LogIndex(commit),
+                context,
+                ..base(T::MsgHeartbeat, MemberId(from), Term(term))
+            }
         }
         52..57 if leader_term.commit > 0 => {
             let index = random.between(1, leader_term.commit);
             let conf_state = disk.snapshot.metadata.conf_state.clone();
-            let metadata = SnapshotMetadata { conf_state, index, term: leader_term.term_at(index) };
+            let metadata = SnapshotMetadata {
+                conf_state,
+                index: LogIndex(index),
+                term: Term(leader_term.term_at(index)),
+            };
             Message {
                 snapshot: Some(Snapshot { metadata, data: "s".into() }),
-                ..base(T::MsgSnap, from, term)
+                ..base(T::MsgSnap, MemberId(from), Term(term))
             }
         }
         57..80 => {
             let other = history.any(random, 0);
             let index = random.below(other.last() + 1);
             let term = (other.term_at(index) + random.below(4))
-                .max(disk.hard_state.term + random.below(3))
+                .max((disk.hard_state.term + random.below(3)).0)
                 .max(1);
             let context = if random.chance(20) { "CampaignTransfer".into() } else { Bytes::new() };
             let kind = if random.chance(50) { T::MsgVote } else { T::MsgPreVote };
-            Message { index, log_term: other.term_at(index), context, ..base(kind, peer, term) }
+            Message {
+                index: LogIndex(index),
+                log_term: Term(other.term_at(index)),
+                context,
+                ..base(kind, MemberId(peer), Term(term))
+            }
         }
         80..88 => {
             let kind = if random.chance(50) { T::MsgVoteResp } else { T::MsgPreVoteResp };
             let term = disk.hard_state.term + random.below(2);
-            Message { reject: peer != GRANTING_PEER, ..base(kind, peer, term.max(1)) }
+            Message {
+                reject: peer != GRANTING_PEER,
+                ..base(kind, MemberId(peer), term.max(Term(1)))
+            }
         }
-        88..91 => base(T::MsgTimeoutNow, from, term),
-        91..94 => Message { index: 1, ..base(T::MsgAppResp, peer, term) },
-        94..96 => base(T::MsgHeartbeatResp, peer, term),
-        96..98 => Message { entries: vec![request(random)], ..base(T::MsgProp, peer, 0) },
-        98 => Message { entries: vec![request(random)], ..base(T::MsgReadIndex, peer, 0) },
+        88..91 => base(T::MsgTimeoutNow, MemberId(from), Term(term)),
+        91..94 => Message { index: LogIndex(1), ..base(T::MsgAppResp, MemberId(peer), Term(term)) },
+        94..96 => base(T::MsgHeartbeatResp, MemberId(peer), Term(term)),
+        96..98 => {
+            Message { entries: vec![request(random)], ..base(T::MsgProp, MemberId(peer), Term(0)) }
+        }
+        98 => Message {
+            entries: vec![request(random)],
+            ..base(T::MsgReadIndex, MemberId(peer), Term(0))
+        },
         // Generate a `MsgReadIndexResp` whose index is already committed, because raft-rs, unlike
         // oxetcd, also treats the read index as a commit index.
         _ => {
             let (index, entries) = (disk.hard_state.commit, vec![request(random)]);
-            Message { index, entries, ..base(T::MsgReadIndexResp, from, term) }
+            Message { index, entries, ..base(T::MsgReadIndexResp, MemberId(from), Term(term)) }
         }
     }
 }
@@ -246,13 +279,13 @@ fn append(random: &mut Random, leader_term: &LeaderTerm) -> Message {
         .to_vec();
     Message {
         kind: MessageType::MsgApp,
-        from: leader_term.leader,
-        to: NODE_ID,
-        term: leader_term.term,
-        index,
-        log_term: leader_term.term_at(index),
+        from: MemberId(leader_term.leader),
+        to: MemberId(NODE_ID),
+        term: Term(leader_term.term),
+        index: LogIndex(index),
+        log_term: Term(leader_term.term_at(index)),
         entries,
-        commit: random.below(leader_term.commit + 1),
+        commit: LogIndex(random.below(leader_term.commit + 1)),
         ..Message::default()
     }
 }
@@ -263,10 +296,10 @@ fn run_follower(seed: u64, compared: &mut usize) {
     let history = History::new(&mut random, &conf);
     let now = random.below(history.0.len() as u64);
     let mut disk = random_disk(&mut random, &history.0[now as usize], conf.clone());
-    if disk.hard_state.commit > 0 && random.chance(30) {
-        disk.compact(random.between(1, disk.hard_state.commit), conf);
+    if disk.hard_state.commit > LogIndex(0) && random.chance(30) {
+        disk.compact(random.between(1, disk.hard_state.commit.0), conf);
     }
-    let is_learner = disk.snapshot.metadata.conf_state.learners.contains(&NODE_ID);
+    let is_learner = disk.snapshot.metadata.conf_state.learners.contains(&MemberId(NODE_ID));
     let mut pair = Pair::new(&disk, Settings::from_seed(seed), seed);
     for at in 0..200 {
         let now = now.max(at * history.0.len() as u64 / 200).min(history.0.len() as u64 - 1);
@@ -296,14 +329,14 @@ fn run_follower(seed: u64, compared: &mut usize) {
 /// votes. Returns `None` if they do not become leader.
 fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
     let conf = ConfState {
-        voters: (1..=3 + seed % 2 * 2).collect(),
-        learners: vec![6],
+        voters: (1..=3 + seed % 2 * 2).map(MemberId).collect(),
+        learners: vec![MemberId(6)],
         ..ConfState::default()
     };
     let history = History::new(random, &conf);
     let leader_term = history.any(random, 0);
     let mut disk = random_disk(random, leader_term, conf.clone());
-    disk.hard_state.vote = 0;
+    disk.hard_state.vote = MemberId::NONE;
     let settings = Settings { max_inflight_msgs: 256, ..Settings::from_seed(seed) };
     let mut pair = Pair::new(&disk, settings, seed);
     pair.both("campaign", |m| m.campaign());
@@ -312,13 +345,17 @@ fn elect(random: &mut Random, seed: u64) -> Option<Pair> {
         let Some(vote_request) = own.messages.first().cloned() else { continue };
         let pre = vote_request.kind == MessageType::MsgPreVote;
         let kind = if pre { MessageType::MsgPreVoteResp } else { MessageType::MsgVoteResp };
-        for from in
-            conf.voters.iter().copied().filter(|id| *id != NODE_ID).take(conf.voters.len() / 2)
+        for from in conf
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| *id != MemberId(NODE_ID))
+            .take(conf.voters.len() / 2)
         {
             pair.step(Message {
                 kind,
                 from,
-                to: NODE_ID,
+                to: MemberId(NODE_ID),
                 term: vote_request.term,
                 ..Message::default()
             });
@@ -344,29 +381,36 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
     let peer = random.between(2, 6);
     let known =
         pair.ours.match_indexes().iter().find(|(id, _)| *id == peer).map_or(0, |(_, index)| *index);
-    let base = |kind| Message { kind, from: peer, to: NODE_ID, term, ..Message::default() };
+    let base = |kind| Message {
+        kind,
+        from: MemberId(peer),
+        to: MemberId(NODE_ID),
+        term,
+        ..Message::default()
+    };
     match random.below(100) {
         // Never acknowledge exactly the match index: etcd-io/raft treats that as a successful
         // probe, whereas raft-rs ignores it.
         0..5 if known > 0 => {
-            pair.step(Message { index: random.below(known), ..base(T::MsgAppResp) })
+            pair.step(Message { index: LogIndex(random.below(known)), ..base(T::MsgAppResp) })
         }
-        5..30 if known < last => {
-            pair.step(Message { index: random.between(known + 1, last), ..base(T::MsgAppResp) })
-        }
+        5..30 if known < last => pair.step(Message {
+            index: LogIndex(random.between(known + 1, last)),
+            ..base(T::MsgAppResp)
+        }),
         30..40 if known < last => {
             let index = random.between(known + 1, last);
             let reject_hint = random.between(known, index);
-            let log_term = random.below(term);
+            let log_term = random.below(term.0);
             // Avoid hints that would make raft-rs probe below the match index (raft-rs issue 557).
             if (known + 1..=reject_hint).any(|at| view.disk.term(at) <= Some(log_term))
                 || reject_hint == known
             {
                 pair.step(Message {
-                    index,
+                    index: LogIndex(index),
                     reject: true,
-                    reject_hint,
-                    log_term,
+                    reject_hint: LogIndex(reject_hint),
+                    log_term: Term(log_term),
                     ..base(T::MsgAppResp)
                 });
             }
@@ -391,7 +435,7 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
         // commit it drops reads.
         78..88
             if view.conf.voters.len() == 3
-                && view.disk.term(view.disk.hard_state.commit) == Some(term) =>
+                && view.disk.term(view.disk.hard_state.commit.0) == Some(term.0) =>
         {
             let context = request(random).data;
             pair.both("read", |m| m.read(context.clone()));
@@ -401,7 +445,7 @@ fn random_leader_input(random: &mut Random, pair: &mut Pair, contexts: &[(u64, B
         92..94 => pair.both("snapshot failed", |m| m.report_snapshot(peer, false)),
         _ => pair.step(Message {
             entries: vec![request(random)],
-            ..Message { term: 0, ..base(T::MsgProp) }
+            ..Message { term: Term(0), ..base(T::MsgProp) }
         }),
     }
 }
@@ -425,8 +469,10 @@ fn run_leader(seed: u64, compared: &mut usize) {
             break;
         }
         let heartbeat_context = |output: &Output| {
-            let mut found =
-                output.messages.iter().filter(|m| m.kind == MessageType::MsgHeartbeat && m.to == 2);
+            let mut found = output
+                .messages
+                .iter()
+                .filter(|m| m.kind == MessageType::MsgHeartbeat && m.to == MemberId(2));
             found.next_back().map(|m| m.context.clone()).filter(|c| !c.is_empty())
         };
         match (heartbeat_context(&own), heartbeat_context(&other)) {

@@ -4,6 +4,7 @@ use super::disk::Disk;
 use super::member::{Applied, ELECTION_TICK, HEARTBEAT_TICK, Member, Output, Settings, View};
 use super::translate::*;
 use api::raft::{ConfChange, ConfState, EntryKind, Message, MessageType};
+use api::{LogIndex, Term};
 use bytes::Bytes;
 use raft::{ReadState, Role};
 use raft_oracle::eraftpb;
@@ -106,10 +107,10 @@ impl Theirs {
         if ready.snapshot().get_metadata().index != 0 {
             let snapshot = snapshot_from_theirs(ready.snapshot());
             disk.install(&snapshot);
-            self.applied = snapshot.metadata.index;
+            self.applied = snapshot.metadata.index.0;
             self.output
                 .applied
-                .push(Applied::Snapshot(snapshot.metadata.index, snapshot.metadata.term));
+                .push(Applied::Snapshot(snapshot.metadata.index.0, snapshot.metadata.term.0));
             self.conf = snapshot.metadata.conf_state;
         }
         let entries: Vec<_> = ready.entries().iter().map(entry_from_theirs).collect();
@@ -122,7 +123,7 @@ impl Theirs {
 
     fn apply(&mut self, entries: Vec<eraftpb::Entry>) {
         for entry in entries.iter().map(entry_from_theirs) {
-            self.applied = entry.index;
+            self.applied = entry.index.0;
             if entry.kind == EntryKind::ConfChange {
                 let change = change_to_theirs(&decode_change(&entry));
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
@@ -136,9 +137,10 @@ impl Theirs {
     fn process_one_ready(&mut self) {
         let mut ready = self.raw.ready();
         let reads = ready.take_read_states().into_iter();
-        self.output
-            .reads
-            .extend(reads.map(|r| ReadState { index: r.index, request_ctx: r.request_ctx.into() }));
+        self.output.reads.extend(
+            reads
+                .map(|r| ReadState { index: LogIndex(r.index), request_ctx: r.request_ctx.into() }),
+        );
         self.send(ready.take_messages());
         self.persist(&ready);
         self.send(ready.take_persisted_messages());
@@ -148,7 +150,7 @@ impl Theirs {
         let mut light = self.raw.advance_append(ready);
         self.apply(committed);
         if let Some(commit) = light.commit_index() {
-            self.disk.borrow_mut().hard_state.commit = commit;
+            self.disk.borrow_mut().hard_state.commit = LogIndex(commit);
         }
         self.send(light.take_messages());
         self.apply(light.take_committed_entries());
@@ -194,7 +196,7 @@ impl Member for Theirs {
 
     fn step(&mut self, message: Message) {
         let raft = &self.raw.raft;
-        if message.kind == MessageType::MsgReadIndexResp && message.term == raft.term {
+        if message.kind == MessageType::MsgReadIndexResp && message.term == Term(raft.term) {
             // Report the read directly instead of passing `MsgReadIndexResp` to raft-rs, which
             // would also use the read index as a commit index, unlike etcd-io/raft.
             if raft.state == StateRole::Follower {

@@ -7,6 +7,7 @@ use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType,
     Snapshot,
 };
+use api::{LogIndex, MemberId, Term};
 use bytes::Bytes;
 use raft_oracle::eraftpb;
 
@@ -27,7 +28,7 @@ impl<T: protobuf_oracle::Message + Default> Wire for T {}
 
 pub fn change_to_theirs(change: &ConfChange) -> eraftpb::ConfChange {
     let (id, node_id, context) = (change.id, change.node_id, change.context.clone());
-    let mut theirs = eraftpb::ConfChange { id, node_id, context, ..Default::default() };
+    let mut theirs = eraftpb::ConfChange { id, node_id: node_id.0, context, ..Default::default() };
     theirs.set_change_type(match change.kind {
         ConfChangeKind::AddNode => eraftpb::ConfChangeType::AddNode,
         ConfChangeKind::RemoveNode => eraftpb::ConfChangeType::RemoveNode,
@@ -60,8 +61,12 @@ pub fn entry_from_theirs(theirs: &eraftpb::Entry) -> Entry {
             eraftpb::ConfChangeType::RemoveNode => ConfChangeKind::RemoveNode,
             eraftpb::ConfChangeType::AddLearnerNode => ConfChangeKind::AddLearnerNode,
         };
-        let ours =
-            ConfChange { id: change.id, kind, node_id: change.node_id, context: change.context };
+        let ours = ConfChange {
+            id: change.id,
+            kind,
+            node_id: MemberId(change.node_id),
+            context: change.context,
+        };
         entry.data = ours.encode().into();
     }
     entry
@@ -81,7 +86,7 @@ pub fn from_theirs(mut theirs: eraftpb::Message) -> Message {
         ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding")
     };
     if !matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat) {
-        message.commit = 0;
+        message.commit = LogIndex(0);
     }
     message
 }
@@ -91,7 +96,11 @@ pub fn state_to_theirs(state: HardState) -> eraftpb::HardState {
 }
 
 pub fn state_from_theirs(theirs: &eraftpb::HardState) -> HardState {
-    HardState { term: theirs.term, vote: theirs.vote, commit: theirs.commit }
+    HardState {
+        term: Term(theirs.term),
+        vote: MemberId(theirs.vote),
+        commit: LogIndex(theirs.commit),
+    }
 }
 
 pub fn snapshot_to_theirs(snapshot: &Snapshot) -> eraftpb::Snapshot {
@@ -110,10 +119,10 @@ pub fn conf_from_theirs(theirs: &eraftpb::ConfState) -> ConfState {
         ids
     };
     ConfState {
-        voters: sorted(&theirs.voters),
-        learners: sorted(&theirs.learners),
-        voters_outgoing: sorted(&theirs.voters_outgoing),
-        learners_next: sorted(&theirs.learners_next),
+        voters: sorted(&theirs.voters).into_iter().map(MemberId).collect(),
+        learners: sorted(&theirs.learners).into_iter().map(MemberId).collect(),
+        voters_outgoing: sorted(&theirs.voters_outgoing).into_iter().map(MemberId).collect(),
+        learners_next: sorted(&theirs.learners_next).into_iter().map(MemberId).collect(),
         auto_leave: theirs.auto_leave,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::Role;
 
 fn role(raw: &raft::RawNode) -> Role {
@@ -10,7 +11,7 @@ fn role(raw: &raft::RawNode) -> Role {
 
 /// Builds a vote or pre-vote request from a peer with a longer log.
 fn request(kind: MessageType, peer: u64, term: u64) -> Message {
-    Message { index: 100, log_term: term - 1, ..from(peer, kind, term) }
+    Message { index: LogIndex(100), log_term: Term(term - 1), ..from(peer, kind, term) }
 }
 
 #[test]
@@ -19,14 +20,14 @@ fn vote_request_within_leader_lease_is_ignored_unless_transfer() {
         let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
         step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
         assert_eq!(step(&mut raw, request(kind, 3, 5)), [], "{kind:?}");
-        assert_eq!((term(&raw), raw.leader()), (1, 2));
+        assert_eq!((term(&raw), raw.leader()), (1, MemberId(2)));
     }
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
     let transfer =
         Message { context: "CampaignTransfer".into(), ..request(MessageType::MsgVote, 3, 2) };
     let responses = step(&mut raw, transfer);
-    assert!(responses.len() == 1 && !responses[0].reject && responses[0].term == 2);
+    assert!(responses.len() == 1 && !responses[0].reject && responses[0].term == Term(2));
 }
 
 #[test]
@@ -44,7 +45,7 @@ fn stale_leader_gets_response_that_makes_it_step_down() {
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgApp] {
         let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[3]).build();
         let responses = step(&mut raw, from(2, kind, 2));
-        let expected = Message { to: 2, ..ack(&raw, 1, 0) };
+        let expected = Message { to: MemberId(2), ..ack(&raw, 1, 0) };
         assert_eq!(responses, [expected]);
         let mut raw = voters(&[1, 2, 3]).terms(&[3]).build();
         assert_eq!(
@@ -64,7 +65,7 @@ fn stale_pre_vote_is_rejected_with_current_term() {
     let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 3));
     assert!(
         responses[0].reject
-            && responses[0].term == 4
+            && responses[0].term == Term(4)
             && responses[0].kind == MessageType::MsgPreVoteResp
     );
 }
@@ -76,19 +77,20 @@ fn pre_vote_leaves_term_vote_and_timer_unchanged() {
     ticks(&mut raw, 4);
     let responses = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
     assert!(
-        !responses[0].reject && responses[0].term == 2,
+        !responses[0].reject && responses[0].term == Term(2),
         "a grant must carry the candidate's term"
     );
     let state = raw.basic_status().hard_state;
-    assert_eq!((state.term, state.vote), (1, 0));
+    assert_eq!((state.term, state.vote), (Term(1), MemberId::NONE));
     raw.tick();
     assert_eq!(role(&raw), Role::PreCandidate, "the election timer must not be reset");
 
     let mut raw = voters(&[1, 2, 3]).etcd_defaults().terms(&[1, 1]).build();
-    let shorter = Message { index: 1, log_term: 1, ..from(2, MessageType::MsgPreVote, 2) };
+    let shorter =
+        Message { index: LogIndex(1), log_term: Term(1), ..from(2, MessageType::MsgPreVote, 2) };
     let responses = step(&mut raw, shorter);
     assert!(
-        responses[0].reject && responses[0].term == 1,
+        responses[0].reject && responses[0].term == Term(1),
         "a rejection must carry the voter's term"
     );
 }
@@ -100,13 +102,13 @@ fn pre_candidate_increments_term_only_after_quorum() {
     let requests = process_ready(&mut raw);
     assert!(
         requests.len() == 2
-            && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == 2)
+            && requests.iter().all(|m| m.kind == MessageType::MsgPreVote && m.term == Term(2))
     );
     assert_eq!(term(&raw), 1);
     let requests = step(&mut raw, from(2, MessageType::MsgPreVoteResp, 2));
     assert!(
         requests.len() == 2
-            && requests.iter().all(|m| m.kind == MessageType::MsgVote && m.term == 2)
+            && requests.iter().all(|m| m.kind == MessageType::MsgVote && m.term == Term(2))
     );
     assert_eq!((term(&raw), role(&raw)), (2, Role::Candidate));
 }
@@ -120,13 +122,13 @@ fn candidate_steps_down_on_rejection_or_heartbeat() {
     step(&mut raw, reject(2));
     assert_eq!(role(&raw), Role::Candidate);
     step(&mut raw, reject(3));
-    assert_eq!((role(&raw), raw.leader()), (Role::Follower, 0));
+    assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId::NONE));
 
     let mut raw = voters(&[1, 2, 3]).build();
     raw.campaign();
     process_ready(&mut raw);
     step(&mut raw, from(3, MessageType::MsgHeartbeat, 1));
-    assert_eq!((role(&raw), raw.leader()), (Role::Follower, 3));
+    assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId(3)));
 }
 
 #[test]
@@ -137,9 +139,14 @@ fn node_votes_once_per_term_and_only_for_up_to_date_log() {
         [(3, 2, true), (4, 2, true), (1, 3, true), (2, 2, false), (9, 1, false)]
     {
         let mut raw = voters(&[1, 2, 3]).terms(&[1, 2, 2]).build();
-        let request = Message { index, log_term, ..from(2, MessageType::MsgVote, 3) };
+        let request = Message {
+            index: LogIndex(index),
+            log_term: Term(log_term),
+            ..from(2, MessageType::MsgVote, 3)
+        };
         assert_eq!(!step(&mut raw, request.clone())[0].reject, granted, "{log_term}/{index}");
-        let other = Message { from: 3, index: 9, log_term: 2, ..request.clone() };
+        let other =
+            Message { from: MemberId(3), index: LogIndex(9), log_term: Term(2), ..request.clone() };
         assert_eq!(
             !step(&mut raw, other)[0].reject,
             !granted,
@@ -158,9 +165,15 @@ fn vote_is_sent_only_after_it_is_durable() {
     let [append] = &ready.messages[..] else {
         panic!("expected only a storage message: {ready:?}")
     };
-    assert_eq!((append.kind, append.term, append.vote), (MessageType::MsgStorageAppend, 1, 2));
+    assert_eq!(
+        (append.kind, append.term, append.vote),
+        (MessageType::MsgStorageAppend, Term(1), MemberId(2))
+    );
     assert!(ready.must_sync);
-    assert_eq!((append.responses[0].kind, append.responses[0].to), (MessageType::MsgVoteResp, 2));
+    assert_eq!(
+        (append.responses[0].kind, append.responses[0].to),
+        (MessageType::MsgVoteResp, MemberId(2))
+    );
 }
 
 #[test]
@@ -194,7 +207,7 @@ fn candidate_requests_votes_only_after_log_is_durable() {
     let requests =
         deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(
-        requests.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(),
+        requests.iter().map(|m| (m.kind, m.index.0)).collect::<Vec<_>>(),
         [(MessageType::MsgVote, 1); 2]
     );
 }
@@ -213,18 +226,19 @@ fn leader_steps_down_without_active_quorum() {
         assert_eq!(role(&raw), Role::Leader, "one active follower completes the quorum");
     }
     ticks(&mut raw, ELECTION_TICK);
-    assert_eq!((role(&raw), raw.leader()), (Role::Follower, 0));
+    assert_eq!((role(&raw), raw.leader()), (Role::Follower, MemberId::NONE));
 }
 
 #[test]
 fn unapplied_conf_change_prevents_campaign() {
-    let change = ConfChange { kind: ConfChangeKind::AddNode, node_id: 4, ..ConfChange::default() };
+    let change =
+        ConfChange { kind: ConfChangeKind::AddNode, node_id: MemberId(4), ..ConfChange::default() };
     let data = change.encode().into();
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).commit(1).build();
     let append = Message {
-        index: 1,
-        log_term: 1,
-        commit: 2,
+        index: LogIndex(1),
+        log_term: Term(1),
+        commit: LogIndex(2),
         entries: vec![Entry { kind: EntryKind::ConfChange, data, ..entry(1, 2) }],
         ..from(2, MessageType::MsgApp, 1)
     };
@@ -260,7 +274,7 @@ fn timeout_now_starts_election_without_pre_vote() {
     for m in requests {
         assert_eq!(
             (m.kind, m.term, &m.context[..]),
-            (MessageType::MsgVote, 2, &b"CampaignTransfer"[..])
+            (MessageType::MsgVote, Term(2), &b"CampaignTransfer"[..])
         );
     }
 }
@@ -279,25 +293,25 @@ fn learner_votes_but_never_campaigns() {
 #[test]
 fn transfer_blocks_proposals_and_aborts_after_election_timeout() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
-    raw.transfer_leader(2);
+    raw.transfer_leader(MemberId(2));
     assert_eq!(raw.propose("x".into()), Err(raft::Error::ProposalDropped));
     ticks(&mut raw, ELECTION_TICK);
-    assert_eq!(raw.basic_status().transferee, 0);
+    assert_eq!(raw.basic_status().transferee, MemberId::NONE);
     assert_eq!(raw.propose("x".into()), Ok(()));
 }
 
 #[test]
 fn timeout_now_is_sent_when_transferee_catches_up() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
-    raw.transfer_leader(2);
+    raw.transfer_leader(MemberId(2));
     assert_eq!(of_kind(&process_ready(&mut raw), MessageType::MsgTimeoutNow), []);
-    let done = ack(&raw, 2, raw.last_index());
+    let done = ack(&raw, 2, raw.last_index().0);
     let sent = step(&mut raw, done);
     assert_eq!(of_kind(&sent, MessageType::MsgTimeoutNow).len(), 1);
     let mut raw = voters(&[1, 2, 3]).learners(&[4]).build_leader();
     for (id, target) in [(1, "itself"), (4, "a learner"), (9, "a non-member")] {
-        raw.transfer_leader(id);
-        assert_eq!(raw.basic_status().transferee, 0, "{target}");
+        raw.transfer_leader(MemberId(id));
+        assert_eq!(raw.basic_status().transferee, MemberId::NONE, "{target}");
     }
 }
 

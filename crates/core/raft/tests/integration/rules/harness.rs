@@ -5,6 +5,7 @@ use api::raft::{
     ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
     SnapshotMetadata,
 };
+use api::{LogIndex, MemberId, Term};
 use raft::progress::Progress;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
 
@@ -24,13 +25,16 @@ pub const ELECTION_TICK: usize = 10;
 pub fn voters(ids: &[u64]) -> Setup {
     Setup {
         config: Config {
-            id: 1,
+            id: MemberId(1),
             election_tick: ELECTION_TICK,
             pre_vote: false,
             check_quorum: false,
             ..Config::default()
         },
-        conf: ConfState { voters: ids.to_vec(), ..ConfState::default() },
+        conf: ConfState {
+            voters: ids.iter().copied().map(MemberId).collect(),
+            ..ConfState::default()
+        },
         terms: vec![],
         commit: 0,
     }
@@ -46,7 +50,7 @@ impl Setup {
     }
 
     pub fn learners(mut self, ids: &[u64]) -> Setup {
-        self.conf.learners = ids.to_vec();
+        self.conf.learners = ids.iter().copied().map(MemberId).collect();
         self
     }
 
@@ -63,13 +67,15 @@ impl Setup {
     pub fn build(self) -> RawNode {
         let mut storage = MemoryStorage::new();
         let term = self.terms.last().copied().unwrap_or(0);
-        let metadata = SnapshotMetadata { conf_state: self.conf, index: 0, term: 0 };
-        let hard_state = HardState { term, vote: 0, commit: self.commit };
+        let metadata =
+            SnapshotMetadata { conf_state: self.conf, index: LogIndex(0), term: Term(0) };
+        let hard_state =
+            HardState { term: Term(term), vote: MemberId::NONE, commit: LogIndex(self.commit) };
         storage.restore(Snapshot { metadata, ..Snapshot::default() }, hard_state);
         let entries: Vec<_> =
             (1..).zip(self.terms).map(|(index, term)| entry(term, index)).collect();
         storage.append(&entries);
-        RawNode::new(Config { applied: self.commit, ..self.config }, storage)
+        RawNode::new(Config { applied: LogIndex(self.commit), ..self.config }, storage)
             .expect("the setup is valid")
     }
 
@@ -86,9 +92,9 @@ impl Setup {
         };
         for kind in kinds {
             let requests = process_ready(&mut raw);
-            let term = requests.first().map_or(0, |m| m.term);
+            let term = requests.first().map_or(Term(0), |m| m.term);
             for other in others.iter().filter(|other| **other != id) {
-                let _decided_already = raw.step(from(*other, *kind, term));
+                let _decided_already = raw.step(from(other.0, *kind, term.0));
             }
         }
         process_ready(&mut raw);
@@ -98,16 +104,16 @@ impl Setup {
 }
 
 pub fn entry(term: u64, index: u64) -> Entry {
-    Entry { term, index, ..Entry::default() }
+    Entry { term: Term(term), index: LogIndex(index), ..Entry::default() }
 }
 
 pub fn from(from: u64, kind: MessageType, term: u64) -> Message {
-    Message { kind, from, term, ..Message::default() }
+    Message { kind, from: MemberId(from), term: Term(term), ..Message::default() }
 }
 
 /// Builds a `MsgAppResp` from `peer` that acknowledges `index` in the node's current term.
 pub fn ack(raw: &RawNode, peer: u64, index: u64) -> Message {
-    Message { index, ..from(peer, MessageType::MsgAppResp, term(raw)) }
+    Message { index: LogIndex(index), ..from(peer, MessageType::MsgAppResp, term(raw)) }
 }
 
 /// Builds a heartbeat response from `peer` in the node's current term.
@@ -116,20 +122,26 @@ pub fn heartbeat_resp(raw: &RawNode, peer: u64) -> Message {
 }
 
 pub fn snapshot(term: u64, index: u64, voters: &[u64]) -> Snapshot {
-    let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
-    Snapshot { metadata: SnapshotMetadata { conf_state, index, term }, ..Snapshot::default() }
+    let conf_state = ConfState {
+        voters: voters.iter().copied().map(MemberId).collect(),
+        ..ConfState::default()
+    };
+    Snapshot {
+        metadata: SnapshotMetadata { conf_state, index: LogIndex(index), term: Term(term) },
+        ..Snapshot::default()
+    }
 }
 
 pub fn term(raw: &RawNode) -> u64 {
-    raw.basic_status().hard_state.term
+    raw.basic_status().hard_state.term.0
 }
 
 pub fn commit(raw: &RawNode) -> u64 {
-    raw.basic_status().hard_state.commit
+    raw.basic_status().hard_state.commit.0
 }
 
 pub fn progress(raw: &RawNode, id: u64) -> Progress {
-    raw.progress().find(|(other, _)| *other == id).expect("a member").1.clone()
+    raw.progress().find(|(other, _)| *other == MemberId(id)).expect("a member").1.clone()
 }
 
 pub fn ticks(raw: &mut RawNode, count: usize) {

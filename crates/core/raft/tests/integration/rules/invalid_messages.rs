@@ -4,6 +4,7 @@
 use super::harness::*;
 use super::network::Random;
 use api::raft::{ConfState, Entry, EntryKind, Message, MessageType, Snapshot, SnapshotMetadata};
+use api::{LogIndex, MemberId, Term};
 use raft::{Error, RawNode};
 
 #[test]
@@ -35,16 +36,22 @@ fn entries_with_gaps_or_invalid_terms_are_rejected() {
         vec![entry(0, 2)],
     ] {
         let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
-        let append = Message { index: 1, log_term: 1, entries, ..from(2, MessageType::MsgApp, 2) };
+        let append = Message {
+            index: LogIndex(1),
+            log_term: Term(1),
+            entries,
+            ..from(2, MessageType::MsgApp, 2)
+        };
         assert_eq!(raw.step(append), Err(Error::Malformed));
-        assert_eq!((raw.last_index(), term(&raw)), (1, 1));
+        assert_eq!((raw.last_index(), term(&raw)), (LogIndex(1), 1));
     }
 }
 
 #[test]
 fn commit_index_beyond_log_is_ignored() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
-    let responses = step(&mut raw, Message { commit: 99, ..from(2, MessageType::MsgHeartbeat, 1) });
+    let responses =
+        step(&mut raw, Message { commit: LogIndex(99), ..from(2, MessageType::MsgHeartbeat, 1) });
     assert_eq!((responses[0].kind, commit(&raw)), (MessageType::MsgHeartbeatResp, 0));
 }
 
@@ -53,14 +60,14 @@ fn ack_beyond_log_is_ignored() {
     let mut raw = voters(&[1, 2, 3]).build_leader();
     let invalid_ack = ack(&raw, 2, 99);
     step(&mut raw, invalid_ack);
-    assert_eq!((progress(&raw, 2).match_index, commit(&raw)), (0, 0));
+    assert_eq!((progress(&raw, 2).match_index, commit(&raw)), (LogIndex(0), 0));
 }
 
 #[test]
 fn misaddressed_or_incomplete_messages_are_rejected() {
     let mut raw = voters(&[1, 2, 3]).build();
     for message in [
-        Message { to: 3, ..from(2, MessageType::MsgHeartbeat, 1) },
+        Message { to: MemberId(3), ..from(2, MessageType::MsgHeartbeat, 1) },
         from(1, MessageType::MsgHeartbeat, 1),
         from(0, MessageType::MsgHeartbeat, 1),
         from(2, MessageType::MsgHeartbeat, 0),
@@ -87,11 +94,11 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
     let kind = MessageType::try_from(random.below(24) as i32).unwrap_or(MessageType::MsgApp);
     let (term, last) = (term(raw), raw.last_index());
     let log_term = number(random, term);
-    let index = number(random, last);
+    let index = number(random, last.0);
     let mut entries = Vec::new();
     for at in 0..random.below(4) {
         let index =
-            if random.below(8) == 0 { number(random, last) } else { index.wrapping_add(1 + at) };
+            if random.below(8) == 0 { number(random, last.0) } else { index.wrapping_add(1 + at) };
         let kind = match random.below(8) {
             0 => EntryKind::ConfChange,
             1 => EntryKind::ConfChangeV2,
@@ -100,24 +107,33 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
         // Give half of the entries data that cannot be decoded as a conf change, and leave the
         // others empty.
         let data = if random.below(2) == 0 { vec![0x7f, random.next() as u8] } else { vec![] };
-        entries.push(Entry { term: number(random, term), index, kind, data: data.into() });
+        entries.push(Entry {
+            term: Term(number(random, term)),
+            index: LogIndex(index),
+            kind,
+            data: data.into(),
+        });
     }
-    let conf_state = ConfState { voters: (0..random.below(5)).collect(), ..ConfState::default() };
-    let metadata =
-        SnapshotMetadata { conf_state, index: number(random, last), term: number(random, term) };
+    let conf_state =
+        ConfState { voters: (0..random.below(5)).map(MemberId).collect(), ..ConfState::default() };
+    let metadata = SnapshotMetadata {
+        conf_state,
+        index: LogIndex(number(random, last.0)),
+        term: Term(number(random, term)),
+    };
     Message {
         kind,
-        from: random.below(5),
-        to: random.below(3).min(1),
-        term: number(random, term),
-        log_term,
-        index,
+        from: MemberId(random.below(5)),
+        to: MemberId(random.below(3).min(1)),
+        term: Term(number(random, term)),
+        log_term: Term(log_term),
+        index: LogIndex(index),
         entries,
-        commit: number(random, last),
-        vote: 0,
+        commit: LogIndex(number(random, last.0)),
+        vote: MemberId::NONE,
         snapshot: (random.below(3) == 0).then(|| Snapshot { metadata, ..Snapshot::default() }),
         reject: random.below(3) == 0,
-        reject_hint: number(random, last),
+        reject_hint: LogIndex(number(random, last.0)),
         context: vec![random.below(3) as u8; [0, 3, 8][random.below(3) as usize]].into(),
         responses: vec![],
     }

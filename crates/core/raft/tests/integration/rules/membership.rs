@@ -3,11 +3,12 @@
 
 use super::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Message, MessageType};
+use api::{LogIndex, MemberId};
 use raft::progress::ProgressState;
 use raft::{Error, RawNode, Role};
 
 fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
-    ConfChange { kind, node_id, ..ConfChange::default() }
+    ConfChange { kind, node_id: MemberId(node_id), ..ConfChange::default() }
 }
 
 /// Proposes a conf change, commits it with acknowledgments from `peers`, and applies it. Returns
@@ -16,7 +17,7 @@ fn commit_conf_change(raw: &mut RawNode, change: &ConfChange, peers: &[u64]) -> 
     raw.propose_conf_change(change).expect("the leader accepts proposals");
     let mut sent = process_ready(raw);
     for peer in peers {
-        let acked = ack(raw, *peer, raw.last_index());
+        let acked = ack(raw, *peer, raw.last_index().0);
         sent.extend(step(raw, acked));
     }
     sent
@@ -29,12 +30,13 @@ fn second_pending_conf_change_becomes_empty_entry() {
     raw.propose_conf_change(&update).expect("the leader accepts proposals");
     raw.propose_conf_change(&update).expect("the proposal is accepted as an empty entry");
     process_ready(&mut raw);
-    let kinds: Vec<_> = raw.storage().entries(2, 4, u64::MAX).iter().map(|e| e.kind).collect();
+    let kinds: Vec<_> =
+        raw.storage().entries(LogIndex(2), LogIndex(4), u64::MAX).iter().map(|e| e.kind).collect();
     assert_eq!(kinds, [EntryKind::ConfChange, EntryKind::Normal]);
     raw.propose_conf_change(&update).expect("the leader accepts proposals");
     process_ready(&mut raw);
     assert_eq!(
-        raw.storage().entries(4, 5, u64::MAX)[0].kind,
+        raw.storage().entries(LogIndex(4), LogIndex(5), u64::MAX)[0].kind,
         EntryKind::ConfChange,
         "accepted once the first change is applied"
     );
@@ -45,10 +47,10 @@ fn new_leader_drops_conf_changes_until_earlier_entries_are_applied() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).commit(1).build_leader();
     raw.propose_conf_change(&change(ConfChangeKind::AddNode, 4))
         .expect("the leader accepts proposals");
-    let acked = ack(&raw, 2, raw.last_index());
+    let acked = ack(&raw, 2, raw.last_index().0);
     step(&mut raw, acked);
     assert_eq!(
-        raw.storage().entries(4, 5, u64::MAX)[0].kind,
+        raw.storage().entries(LogIndex(4), LogIndex(5), u64::MAX)[0].kind,
         EntryKind::Normal,
         "entry 2 might be a conf change"
     );
@@ -61,7 +63,7 @@ fn new_member_starts_active_and_probing_at_last_index() {
     let p = progress(&raw, 2);
     assert_eq!(
         (p.state, p.next, p.match_index, p.recent_active),
-        (ProgressState::Probe, 4, 0, true)
+        (ProgressState::Probe, LogIndex(4), LogIndex(0), true)
     );
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!(
@@ -78,7 +80,10 @@ fn promoted_learner_keeps_its_progress() {
     step(&mut raw, acked);
     commit_conf_change(&mut raw, &change(ConfChangeKind::AddNode, 2), &[]);
     let p = progress(&raw, 2);
-    assert_eq!((p.state, p.match_index, p.is_learner), (ProgressState::Replicate, 1, false));
+    assert_eq!(
+        (p.state, p.match_index, p.is_learner),
+        (ProgressState::Replicate, LogIndex(1), false)
+    );
 }
 
 #[test]
@@ -105,7 +110,10 @@ fn removal_can_advance_and_broadcast_commit_index() {
         let sent = step(&mut raw, acked);
         if peer == 3 {
             assert_eq!(commit(&raw), 3, "with three voters, two are enough for entry 3");
-            assert!(sent.iter().any(|m| m.to == 2 && m.commit == 3), "{sent:?}");
+            assert!(
+                sent.iter().any(|m| m.to == MemberId(2) && m.commit == LogIndex(3)),
+                "{sent:?}"
+            );
         }
     }
 }
@@ -133,17 +141,17 @@ fn transfer_to_removed_member_is_aborted() {
     raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3))
         .expect("the leader accepts proposals");
     process_ready(&mut raw);
-    raw.transfer_leader(3);
-    let acked = ack(&raw, 2, raw.last_index());
+    raw.transfer_leader(MemberId(3));
+    let acked = ack(&raw, 2, raw.last_index().0);
     step(&mut raw, acked);
-    assert_eq!(raw.basic_status().transferee, 0);
+    assert_eq!(raw.basic_status().transferee, MemberId::NONE);
 }
 
 #[test]
 fn zero_node_id_and_updates_leave_config_unchanged() {
     let mut raw = voters(&[1, 2]).build();
     for c in [change(ConfChangeKind::RemoveNode, 0), change(ConfChangeKind::UpdateNode, 7)] {
-        assert_eq!(raw.apply_conf_change(&c).map(|s| s.voters), Ok(vec![1, 2]));
+        assert_eq!(raw.apply_conf_change(&c).map(|s| s.voters), Ok(vec![MemberId(1), MemberId(2)]));
     }
 }
 
@@ -154,7 +162,10 @@ fn last_voter_cannot_be_removed() {
         raw.apply_conf_change(&change(ConfChangeKind::RemoveNode, 1)),
         Err("removed all voters".into())
     );
-    assert!(raw.member_config().voters.contains(1), "the configuration must be unchanged");
+    assert!(
+        raw.member_config().voters.contains(MemberId(1)),
+        "the configuration must be unchanged"
+    );
 }
 
 #[test]
@@ -173,7 +184,7 @@ fn malformed_conf_change_rejects_whole_proposal() {
     let entries = vec![Entry { data: "x".into(), ..Entry::default() }, broken];
     let proposal = Message { entries, ..from(2, MessageType::MsgProp, 0) };
     assert_eq!(raw.step(proposal), Err(Error::Malformed));
-    assert_eq!(raw.last_index(), 1);
+    assert_eq!(raw.last_index(), LogIndex(1));
 }
 
 /// Sends a raft snapshot at index 9 to a follower with three committed entries. Returns the
@@ -189,21 +200,31 @@ fn restore(conf_state: ConfState) -> (RawNode, Message) {
 
 #[test]
 fn snapshot_replaces_log_and_configuration() {
-    let (raw, response) = restore(ConfState { voters: vec![1, 2, 4], ..ConfState::default() });
-    assert_eq!((response.kind, response.index), (MessageType::MsgAppResp, 9));
-    assert_eq!((raw.storage().first_index(), raw.last_index(), commit(&raw)), (10, 9, 9));
-    assert_eq!(raw.basic_status().applied, 9);
-    assert_eq!(raw.member_config().voters.ids(), [1, 2, 4]);
+    let (raw, response) = restore(ConfState {
+        voters: vec![MemberId(1), MemberId(2), MemberId(4)],
+        ..ConfState::default()
+    });
+    assert_eq!((response.kind, response.index), (MessageType::MsgAppResp, LogIndex(9)));
+    assert_eq!(
+        (raw.storage().first_index(), raw.last_index(), commit(&raw)),
+        (LogIndex(10), LogIndex(9), 9)
+    );
+    assert_eq!(raw.basic_status().applied, LogIndex(9));
+    assert_eq!(raw.member_config().voters.ids(), [1, 2, 4].map(MemberId));
 }
 
 #[test]
 fn snapshot_is_restored_only_if_it_includes_this_node() {
-    let (raw, response) = restore(ConfState { voters: vec![2, 3], ..ConfState::default() });
-    assert_eq!((response.index, commit(&raw)), (3, 3));
     let (raw, response) =
-        restore(ConfState { voters: vec![2, 3], learners: vec![1], ..ConfState::default() });
-    assert_eq!((response.index, commit(&raw)), (9, 9));
-    assert!(raw.member_config().learners.contains(&1));
+        restore(ConfState { voters: vec![MemberId(2), MemberId(3)], ..ConfState::default() });
+    assert_eq!((response.index, commit(&raw)), (LogIndex(3), 3));
+    let (raw, response) = restore(ConfState {
+        voters: vec![MemberId(2), MemberId(3)],
+        learners: vec![MemberId(1)],
+        ..ConfState::default()
+    });
+    assert_eq!((response.index, commit(&raw)), (LogIndex(9), 9));
+    assert!(raw.member_config().learners.contains(&MemberId(1)));
 }
 
 #[test]
@@ -217,10 +238,10 @@ fn stale_snapshot_is_ignored_and_matching_snapshot_only_commits() {
         let response = step(&mut raw, snap).remove(0);
         (response.index, raw.storage().first_index())
     };
-    assert_eq!(old(2, &[1, 1, 1], 3), (3, 1), "a stale snapshot is ignored");
+    assert_eq!(old(2, &[1, 1, 1], 3), (LogIndex(3), LogIndex(1)), "a stale snapshot is ignored");
     assert_eq!(
         old(3, &[1, 1, 1, 1], 1),
-        (3, 1),
+        (LogIndex(3), LogIndex(1)),
         "a matching snapshot advances the commit index and keeps the log"
     );
 }

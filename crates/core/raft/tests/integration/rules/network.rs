@@ -16,6 +16,7 @@ use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType,
     Snapshot, SnapshotMetadata,
 };
+use api::{LogIndex, MemberId, Term};
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode, Role};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -57,18 +58,18 @@ struct Disk {
 
 impl Disk {
     fn base(&self) -> u64 {
-        self.snapshot.metadata.index
+        self.snapshot.metadata.index.0
     }
 
     fn term(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.base())? {
-            0 => Some(self.snapshot.metadata.term),
-            at => self.entries.get(at as usize - 1).map(|e| e.term),
+            0 => Some(self.snapshot.metadata.term.0),
+            at => self.entries.get(at as usize - 1).map(|e| e.term).map(u64::from),
         }
     }
 
     fn write(&mut self, entry: &Entry) {
-        let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
+        let at = entry.index.0.checked_sub(self.base() + 1).expect("the entry follows the snapshot")
             as usize;
         assert!(at <= self.entries.len(), "a gap before {}", entry.index);
         self.entries.truncate(at);
@@ -119,7 +120,8 @@ struct World {
 
 impl World {
     fn new(seed: u64, size: u64, voters: u64) -> World {
-        let conf_state = ConfState { voters: (1..=voters).collect(), ..ConfState::default() };
+        let conf_state =
+            ConfState { voters: (1..=voters).map(MemberId).collect(), ..ConfState::default() };
         let mut world = World {
             seed,
             random: Random::new(seed),
@@ -131,7 +133,11 @@ impl World {
             healed: false,
         };
         for id in 1..=size {
-            let metadata = SnapshotMetadata { conf_state: conf_state.clone(), index: 0, term: 0 };
+            let metadata = SnapshotMetadata {
+                conf_state: conf_state.clone(),
+                index: LogIndex(0),
+                term: Term(0),
+            };
             let disk =
                 Disk { snapshot: Snapshot { metadata, ..Snapshot::default() }, ..Disk::default() };
             let node = world.boot(id, disk);
@@ -142,10 +148,10 @@ impl World {
 
     fn boot(&mut self, id: u64, disk: Disk) -> Node {
         let config = Config {
-            id,
+            id: MemberId(id),
             election_tick: 6,
             heartbeat_tick: 2,
-            applied: disk.base(),
+            applied: LogIndex(disk.base()),
             seed: self.random.next(),
             max_size_per_msg: 100,
             max_inflight_msgs: 4,
@@ -183,7 +189,7 @@ impl World {
             984..990 => self.compact(id),
             990..994 => {
                 let to = self.random_id();
-                self.node(id).raw.transfer_leader(to);
+                self.node(id).raw.transfer_leader(MemberId(to));
             }
             _ if reconfigure => self.change_members(id),
             _ => {}
@@ -202,7 +208,7 @@ impl World {
                 );
                 let min_index = self.history.reads[&number];
                 assert!(
-                    state.index >= min_index,
+                    state.index >= LogIndex(min_index),
                     "seed {}: a stale read at {} < {min_index}",
                     self.seed,
                     state.index
@@ -229,7 +235,7 @@ impl World {
             false => self.messages.swap_remove(at),
         };
         let lost = !self.healed
-            && (self.random.chance(5) || self.cut.contains(&(message.from, message.to)));
+            && (self.random.chance(5) || self.cut.contains(&(message.from.0, message.to.0)));
         self.deliver(message, lost);
     }
 
@@ -237,13 +243,13 @@ impl World {
         let (from, to) = (message.from, message.to);
         if message.kind == MessageType::MsgSnap {
             // Report the raft snapshot's delivery status to the sender, as a real transport does.
-            self.node(from).raw.report_snapshot(to, !lost);
-            self.collect(from);
+            self.node(from.0).raw.report_snapshot(to, !lost);
+            self.collect(from.0);
         }
         if !lost {
-            let _refused = self.node(to).raw.step(message);
-            self.collect(to);
-            self.check_leader(to);
+            let _refused = self.node(to.0).raw.step(message);
+            self.collect(to.0);
+            self.check_leader(to.0);
         }
     }
 
@@ -260,9 +266,9 @@ impl World {
         let disk = &mut self.nodes[id as usize - 1].disk;
         let old = disk.unsynced.unwrap_or(disk.hard_state);
         let mut must_sync = !m.entries.is_empty() || m.snapshot.is_some();
-        if m.term != 0 {
+        if m.term != Term(0) {
             assert!(m.term >= old.term, "seed {seed}: the term decreased");
-            let changed = m.term == old.term && old.vote != 0 && m.vote != old.vote;
+            let changed = m.term == old.term && old.vote != MemberId::NONE && m.vote != old.vote;
             assert!(!changed, "seed {seed}: node {id} voted twice in term {}", m.term);
             let term_or_vote_changed = (m.term, m.vote) != (old.term, old.vote);
             disk.unsynced = Some(HardState { term: m.term, vote: m.vote, commit: m.commit });
@@ -276,9 +282,9 @@ impl World {
             disk.snapshot = snapshot.clone();
             disk.entries.clear();
             let node = &mut self.nodes[id as usize - 1];
-            node.applied = snapshot.metadata.index;
+            node.applied = snapshot.metadata.index.0;
             node.conf_state = snapshot.metadata.conf_state.clone();
-            let (entry, _) = &self.history.applied[&snapshot.metadata.index];
+            let (entry, _) = &self.history.applied[&snapshot.metadata.index.0];
             assert_eq!(
                 entry.term, snapshot.metadata.term,
                 "seed {seed}: the snapshot's term conflicts with the applied entry"
@@ -287,11 +293,11 @@ impl World {
         let disk = &mut self.nodes[id as usize - 1].disk;
         for entry in &m.entries {
             disk.write(entry);
-            let before = disk.term(entry.index - 1).expect("no gaps");
+            let before = disk.term((entry.index - 1).0).expect("no gaps");
             let known = self
                 .history
                 .entries
-                .entry((entry.index, entry.term))
+                .entry((entry.index.0, entry.term.0))
                 .or_insert((entry.data.clone(), before));
             assert_eq!(
                 *known,
@@ -304,7 +310,7 @@ impl World {
 
     fn respond(&mut self, id: u64, responses: Vec<Message>) {
         for message in responses {
-            if message.to == id {
+            if message.to == MemberId(id) {
                 let _stale = self.node(id).raw.step(message);
             } else {
                 self.messages.push(message);
@@ -325,17 +331,22 @@ impl World {
     fn apply_entry(&mut self, id: u64, entry: &Entry) {
         let (seed, index) = (self.seed, entry.index);
         let node = &mut self.nodes[id as usize - 1];
-        if index <= node.applied {
+        if index <= LogIndex(node.applied) {
             // A raft snapshot installed in the meantime already covers this entry.
             return;
         }
-        assert_eq!(index, node.applied + 1, "seed {seed}: node {id} applies out of order");
-        let durable = index <= node.disk.base() || node.disk.term(index) == Some(entry.term);
+        assert_eq!(
+            index,
+            LogIndex(node.applied + 1),
+            "seed {seed}: node {id} applies out of order"
+        );
+        let durable =
+            index <= LogIndex(node.disk.base()) || node.disk.term(index.0) == Some(entry.term.0);
         assert!(durable, "seed {seed}: node {id} applied entry {index} before it was durable");
         let term = node.raw.basic_status().hard_state.term;
-        let (known, _) = self.history.applied.entry(index).or_insert((entry.clone(), term));
+        let (known, _) = self.history.applied.entry(index.0).or_insert((entry.clone(), term.0));
         assert_eq!(known, entry, "seed {seed}: node {id} applied a different entry at {index}");
-        node.applied = index;
+        node.applied = index.0;
         if entry.kind == EntryKind::ConfChange {
             let change = ConfChange::decode(entry.data.clone())
                 .expect("the test proposed a valid conf change");
@@ -392,16 +403,20 @@ impl World {
         let keep = self.random.below(6);
         let node = self.node(id);
         let (index, disk) = (node.applied, &mut node.disk);
-        if index <= disk.base() || node.raw.basic_status().applied < index {
+        if index <= disk.base() || node.raw.basic_status().applied < LogIndex(index) {
             return;
         }
         let term = disk.term(index).expect("applied entries are durable");
-        let metadata = SnapshotMetadata { conf_state: node.conf_state.clone(), index, term };
+        let metadata = SnapshotMetadata {
+            conf_state: node.conf_state.clone(),
+            index: LogIndex(index),
+            term: Term(term),
+        };
         let snapshot = Snapshot { metadata, ..Snapshot::default() };
         disk.entries.drain(..(index - disk.base()) as usize);
         disk.snapshot = snapshot.clone();
         node.raw.storage_mut().set_snapshot(snapshot);
-        node.raw.storage_mut().compact(index, keep, usize::MAX);
+        node.raw.storage_mut().compact(LogIndex(index), keep, usize::MAX);
     }
 
     fn change_members(&mut self, id: u64) {
@@ -412,7 +427,12 @@ impl World {
             _ => ConfChangeKind::AddNode,
         };
         self.counter += 1;
-        let change = ConfChange { id: self.counter, kind, node_id, ..ConfChange::default() };
+        let change = ConfChange {
+            id: self.counter,
+            kind,
+            node_id: MemberId(node_id),
+            ..ConfChange::default()
+        };
         let _dropped = self.node(id).raw.propose_conf_change(&change);
     }
 
@@ -423,7 +443,7 @@ impl World {
             return;
         }
         let term = status.hard_state.term;
-        let known = self.history.leaders.insert(term, id);
+        let known = self.history.leaders.insert(term.0, id);
         assert!(
             known.is_none_or(|k| k == id),
             "seed {}: both {known:?} and {id} are leader of term {term}",
@@ -433,15 +453,15 @@ impl World {
             let durable = self.nodes[id as usize - 1].disk.hard_state;
             assert_eq!(
                 (durable.term, durable.vote),
-                (term, id),
+                (term, MemberId(id)),
                 "seed {}: the leader's own vote is not durable",
                 self.seed
             );
             for (index, (entry, applied_in)) in &self.history.applied {
-                let own = raw.term(*index);
-                let has = own == Some(entry.term) || *index < raw.storage().first_index();
+                let own = raw.term(LogIndex(*index));
+                let has = own == Some(entry.term) || *index < raw.storage().first_index().0;
                 assert!(
-                    has || *applied_in >= term,
+                    has || *applied_in >= term.0,
                     "seed {}: leader {id} of term {term} lacks entry {index}",
                     self.seed
                 );

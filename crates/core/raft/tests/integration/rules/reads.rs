@@ -3,6 +3,7 @@
 
 use super::harness::*;
 use api::raft::{ConfChange, ConfChangeKind, Entry, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::{RawNode, ReadOnlyOption, ReadState};
 
 /// Returns the leader of three voters, with its first entry committed at index 1.
@@ -25,7 +26,7 @@ fn confirmed(raw: &mut RawNode) -> Vec<ReadState> {
 }
 
 fn state(index: u64, context: &'static str) -> ReadState {
-    ReadState { index, request_ctx: context.into() }
+    ReadState { index: LogIndex(index), request_ctx: context.into() }
 }
 
 /// Requests a read index, checks that it is not confirmed yet, and returns the resulting heartbeat
@@ -33,7 +34,7 @@ fn state(index: u64, context: &'static str) -> ReadState {
 fn request_read(raw: &mut RawNode, context: &'static str) -> Message {
     raw.read_index(context.into());
     let heartbeats = of_kind(&process_ready(raw), MessageType::MsgHeartbeat);
-    heartbeats.into_iter().find(|m| m.to == 2).expect("a heartbeat to follower 2")
+    heartbeats.into_iter().find(|m| m.to == MemberId(2)).expect("a heartbeat to follower 2")
 }
 
 #[test]
@@ -145,13 +146,16 @@ fn removed_leader_needs_confirmation_for_reads() {
     let mut raw = voters(&[1, 2]).build_leader();
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
-    let remove =
-        ConfChange { kind: ConfChangeKind::RemoveNode, node_id: 1, ..ConfChange::default() };
+    let remove = ConfChange {
+        kind: ConfChangeKind::RemoveNode,
+        node_id: MemberId(1),
+        ..ConfChange::default()
+    };
     raw.propose_conf_change(&remove).expect("the leader accepts proposals");
     process_ready(&mut raw);
     let acked = ack(&raw, 2, 2);
     step(&mut raw, acked);
-    assert_eq!(raw.member_config().voters.ids(), [2]);
+    assert_eq!(raw.member_config().voters.ids(), [MemberId(2)]);
     let sent = request_read(&mut raw, "a");
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
@@ -166,16 +170,19 @@ fn follower_forwards_read_and_receives_its_context() {
     step(&mut follower, from(2, MessageType::MsgHeartbeat, 1));
     follower.read_index("a".into());
     let request = process_ready(&mut follower).remove(0);
-    assert_eq!((request.kind, request.to, request.term), (MessageType::MsgReadIndex, 2, 0));
+    assert_eq!(
+        (request.kind, request.to, request.term),
+        (MessageType::MsgReadIndex, MemberId(2), Term(0))
+    );
 
     let mut leader = leader();
-    let request = Message { from: 3, to: 1, ..request };
+    let request = Message { from: MemberId(3), to: MemberId(1), ..request };
     let sent = of_kind(&step(&mut leader, request), MessageType::MsgHeartbeat).remove(0);
     let response = Message { context: sent.context, ..heartbeat_resp(&leader, 2) };
     let response = of_kind(&step(&mut leader, response), MessageType::MsgReadIndexResp).remove(0);
-    assert_eq!((response.to, response.index), (3, 1));
+    assert_eq!((response.to, response.index), (MemberId(3), LogIndex(1)));
 
-    let response = Message { to: 1, from: 2, ..response };
+    let response = Message { to: MemberId(1), from: MemberId(2), ..response };
     follower.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut follower), [state(1, "a")]);
 }
@@ -187,13 +194,13 @@ fn pending_reads_are_dropped_on_step_down() {
     let higher = from(2, MessageType::MsgHeartbeat, term(&raw) + 1);
     raw.step(higher).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), []);
-    assert_eq!(raw.leader(), 2);
+    assert_eq!(raw.leader(), MemberId(2));
 
     raw.campaign();
     process_ready(&mut raw);
     let vote = from(2, MessageType::MsgVoteResp, term(&raw));
     step(&mut raw, vote);
-    assert_eq!(raw.leader(), 1);
+    assert_eq!(raw.leader(), MemberId(1));
     let response = Message { context: sent.context, ..heartbeat_resp(&raw, 2) };
     raw.step(response).expect("the message is accepted");
     assert_eq!(confirmed(&mut raw), [], "the read must not survive into a later term");

@@ -2,6 +2,7 @@
 
 use super::harness::*;
 use api::raft::{Entry, Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::progress::ProgressState;
 
 #[test]
@@ -19,12 +20,16 @@ fn rejection_hints_at_last_possibly_matching_index() {
     ];
     for (terms, (index, log_term), hint) in table {
         let mut raw = voters(&[1, 2, 3]).terms(terms).build();
-        let append = Message { index, log_term, ..from(2, MessageType::MsgApp, 9) };
+        let append = Message {
+            index: LogIndex(index),
+            log_term: Term(log_term),
+            ..from(2, MessageType::MsgApp, 9)
+        };
         let response = step(&mut raw, append).remove(0);
-        assert!(response.reject && response.index == index, "{terms:?}");
+        assert!(response.reject && response.index == LogIndex(index), "{terms:?}");
         assert_eq!(
             (response.reject_hint, response.log_term),
-            hint,
+            (LogIndex(hint.0), Term(hint.1)),
             "log {terms:?}, append after {log_term}/{index}"
         );
     }
@@ -43,12 +48,17 @@ fn leader_skips_terms_ruled_out_by_hint() {
     for (terms, (reject_hint, log_term), index) in table {
         let mut raw = voters(&[1, 2, 3]).terms(terms).build_leader();
         let rejected = terms.len() as u64;
-        let rejection =
-            Message { index: rejected, reject: true, reject_hint, log_term, ..ack(&raw, 2, 0) };
+        let rejection = Message {
+            index: LogIndex(rejected),
+            reject: true,
+            reject_hint: LogIndex(reject_hint),
+            log_term: Term(log_term),
+            ..ack(&raw, 2, 0)
+        };
         let probe = step(&mut raw, rejection).remove(0);
         assert_eq!(
             (probe.kind, probe.index),
-            (MessageType::MsgApp, index),
+            (MessageType::MsgApp, LogIndex(index)),
             "{terms:?} hint {reject_hint}"
         );
     }
@@ -60,7 +70,13 @@ fn stale_rejection_or_ack_is_ignored() {
     let acked = ack(&raw, 2, 4);
     step(&mut raw, acked);
     let before = progress(&raw, 2);
-    let old = Message { index: 3, reject: true, reject_hint: 1, log_term: 1, ..ack(&raw, 2, 0) };
+    let old = Message {
+        index: LogIndex(3),
+        reject: true,
+        reject_hint: LogIndex(1),
+        log_term: Term(1),
+        ..ack(&raw, 2, 0)
+    };
     assert_eq!(step(&mut raw, old), []);
     let old = ack(&raw, 2, 2);
     assert_eq!(step(&mut raw, old), []);
@@ -108,14 +124,19 @@ fn heartbeat_commit_is_capped_at_match_index() {
     step(&mut raw, acked);
     raw.tick();
     let commits: Vec<_> = process_ready(&mut raw).iter().map(|m| (m.to, m.commit)).collect();
-    assert_eq!(commits, [(2, 4), (3, 0)]);
+    assert_eq!(commits, [(MemberId(2), LogIndex(4)), (MemberId(3), LogIndex(0))]);
 }
 
 #[test]
 fn follower_commits_only_up_to_last_matched_entry() {
     // The message proves a match only at index 1. Entries 2 and 3 may come from another leader.
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).build();
-    let append = Message { index: 1, log_term: 1, commit: 3, ..from(2, MessageType::MsgApp, 2) };
+    let append = Message {
+        index: LogIndex(1),
+        log_term: Term(1),
+        commit: LogIndex(3),
+        ..from(2, MessageType::MsgApp, 2)
+    };
     step(&mut raw, append);
     assert_eq!(commit(&raw), 1);
 }
@@ -124,30 +145,34 @@ fn follower_commits_only_up_to_last_matched_entry() {
 fn append_below_commit_index_is_acked_with_commit_index() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build();
     let append = Message {
-        index: 1,
-        log_term: 1,
+        index: LogIndex(1),
+        log_term: Term(1),
         entries: vec![entry(1, 2)],
         ..from(2, MessageType::MsgApp, 1)
     };
-    assert_eq!(step(&mut raw, append)[0].index, 3);
+    assert_eq!(step(&mut raw, append)[0].index, LogIndex(3));
 }
 
 #[test]
 fn follower_truncates_only_from_first_conflict() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 2, 2]).build();
     let same = Message {
-        index: 1,
-        log_term: 1,
+        index: LogIndex(1),
+        log_term: Term(1),
         entries: vec![entry(1, 2)],
         ..from(2, MessageType::MsgApp, 3)
     };
     step(&mut raw, same);
-    assert_eq!(raw.last_index(), 4, "a delayed append must not truncate the log");
+    assert_eq!(raw.last_index(), LogIndex(4), "a delayed append must not truncate the log");
     let other = vec![entry(1, 2), entry(3, 3)];
-    let other =
-        Message { index: 1, log_term: 1, entries: other, ..from(2, MessageType::MsgApp, 3) };
-    assert_eq!(step(&mut raw, other)[0].index, 3);
-    assert_eq!((raw.last_index(), raw.last_term()), (3, 3));
+    let other = Message {
+        index: LogIndex(1),
+        log_term: Term(1),
+        entries: other,
+        ..from(2, MessageType::MsgApp, 3)
+    };
+    assert_eq!(step(&mut raw, other)[0].index, LogIndex(3));
+    assert_eq!((raw.last_index(), raw.last_term()), (LogIndex(3), Term(3)));
 }
 
 #[test]
@@ -156,7 +181,8 @@ fn full_window_allows_one_empty_append_per_heartbeat_response() {
     let acked = ack(&raw, 2, 1);
     step(&mut raw, acked);
     (0..4).for_each(|_| raw.propose("x".into()).expect("the leader accepts proposals"));
-    let sent: Vec<_> = process_ready(&mut raw).into_iter().filter(|m| m.to == 2).collect();
+    let sent: Vec<_> =
+        process_ready(&mut raw).into_iter().filter(|m| m.to == MemberId(2)).collect();
     assert_eq!(
         of_kind(&sent, MessageType::MsgApp).iter().filter(|m| !m.entries.is_empty()).count(),
         2
@@ -195,17 +221,17 @@ fn unreachable_follower_is_probed() {
     step(&mut raw, acked);
     raw.propose("x".into()).expect("the leader accepts proposals");
     process_ready(&mut raw);
-    raw.report_unreachable(2);
+    raw.report_unreachable(MemberId(2));
     let p = progress(&raw, 2);
-    assert_eq!((p.state, p.next), (ProgressState::Probe, 2));
+    assert_eq!((p.state, p.next), (ProgressState::Probe, LogIndex(2)));
 }
 
 /// Returns a leader with a compacted log that has sent follower 2 a raft snapshot at index 3.
 fn awaiting_snapshot() -> raft::RawNode {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1, 1, 1]).commit(5).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
-    raw.storage_mut().compact(3, 0, usize::MAX);
-    let rejection = Message { index: 5, reject: true, ..ack(&raw, 2, 0) };
+    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+    let rejection = Message { index: LogIndex(5), reject: true, ..ack(&raw, 2, 0) };
     let sent = step(&mut raw, rejection);
     assert_eq!(sent[0].kind, MessageType::MsgSnap);
     raw
@@ -228,9 +254,9 @@ fn replication_resumes_after_ack_reaches_compacted_index() {
 fn snapshot_status_determines_next_probe_index() {
     for (arrived, next) in [(true, 4), (false, 1)] {
         let mut raw = awaiting_snapshot();
-        raw.report_snapshot(2, arrived);
+        raw.report_snapshot(MemberId(2), arrived);
         let p = progress(&raw, 2);
-        assert_eq!((p.state, p.next, p.is_paused()), (ProgressState::Probe, next, true));
+        assert_eq!((p.state, p.next, p.is_paused()), (ProgressState::Probe, LogIndex(next), true));
     }
 }
 
@@ -241,13 +267,13 @@ fn inactive_follower_gets_no_snapshot() {
         .commit(3)
         .with(|c| c.check_quorum = true)
         .build_leader();
-    raw.storage_mut().compact(3, 0, usize::MAX);
+    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
     // Follower 2 needs a raft snapshot, but none is available before it goes silent.
-    let rejection = Message { index: 3, reject: true, ..ack(&raw, 2, 0) };
+    let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
     assert_eq!(step(&mut raw, rejection), []);
     ticks(&mut raw, ELECTION_TICK);
     let p = progress(&raw, 2);
-    assert_eq!((p.recent_active, p.is_paused(), p.next), (false, false, 1));
+    assert_eq!((p.recent_active, p.is_paused(), p.next), (false, false, LogIndex(1)));
 
     raw.storage_mut().set_snapshot(snapshot(1, 3, &[1, 2, 3]));
     raw.propose("x".into()).expect("the leader accepts proposals");
@@ -260,8 +286,8 @@ fn inactive_follower_gets_no_snapshot() {
 fn snapshot_older_than_compacted_index_is_not_sent() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build_leader();
     raw.storage_mut().set_snapshot(snapshot(1, 2, &[1, 2, 3]));
-    raw.storage_mut().compact(3, 0, usize::MAX);
-    let rejection = Message { index: 3, reject: true, ..ack(&raw, 2, 0) };
+    raw.storage_mut().compact(LogIndex(3), 0, usize::MAX);
+    let rejection = Message { index: LogIndex(3), reject: true, ..ack(&raw, 2, 0) };
     assert_eq!(
         step(&mut raw, rejection),
         [],
@@ -280,7 +306,7 @@ fn proposal_is_forwarded_or_dropped_without_leader() {
     raw.propose("x".into()).expect("the proposal is forwarded");
     let sent = process_ready(&mut raw).remove(0);
     let expected = Message {
-        to: 2,
+        to: MemberId(2),
         entries: vec![Entry { data: "x".into(), ..Entry::default() }],
         ..from(1, MessageType::MsgProp, 0)
     };
@@ -295,11 +321,14 @@ fn proposal_batch_uses_one_message_and_one_ack() {
     raw.propose_batch(["a", "b", "c"].map(Into::into)).expect("the leader accepts proposals");
     let messages = raw.ready().messages;
     let sent = of_kind(&messages, MessageType::MsgApp);
-    assert_eq!(sent.iter().map(|m| (m.to, m.entries.len())).collect::<Vec<_>>(), [(2, 3)]);
+    assert_eq!(
+        sent.iter().map(|m| (m.to, m.entries.len())).collect::<Vec<_>>(),
+        [(MemberId(2), 3)]
+    );
     let append = of_kind(&messages, MessageType::MsgStorageAppend).remove(0);
     let acks: Vec<_> =
         of_kind(&append.responses, MessageType::MsgAppResp).iter().map(|m| m.index).collect();
-    assert_eq!(acks, [4]);
+    assert_eq!(acks, [LogIndex(4)]);
     assert_eq!(raw.propose_batch([]), Ok(()), "an empty batch is a no-op");
 }
 
@@ -322,7 +351,7 @@ fn appends_respect_max_size_per_msg() {
     let sent = of_kind(&step(&mut raw, acked), MessageType::MsgApp);
     let sent: Vec<_> = sent
         .iter()
-        .filter(|m| m.to == 2 && !m.entries.is_empty())
+        .filter(|m| m.to == MemberId(2) && !m.entries.is_empty())
         .map(|m| m.entries.len())
         .collect();
     assert_eq!(sent, [2, 2, 2, 2, 2], "all entries are sent, two per message");

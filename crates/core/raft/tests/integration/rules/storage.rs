@@ -3,12 +3,18 @@
 
 use super::harness::*;
 use api::raft::{Message, MessageType};
+use api::{LogIndex, MemberId, Term};
 use raft::{LOCAL_APPLY_THREAD, RawNode};
 
 /// Builds a `MsgApp` with `count` entries of `term` that follow `(index, log_term)`.
 fn append(leader: u64, term: u64, index: u64, log_term: u64, count: u64) -> Message {
     let entries = (index + 1..=index + count).map(|i| entry(term, i)).collect();
-    Message { index, log_term, entries, ..from(leader, MessageType::MsgApp, term) }
+    Message {
+        index: LogIndex(index),
+        log_term: Term(log_term),
+        entries,
+        ..from(leader, MessageType::MsgApp, term)
+    }
 }
 
 /// Returns the `MsgStorageAppend` of the next `Ready`.
@@ -30,8 +36,8 @@ fn pipelined_appends_complete_in_order() {
     for (at, a) in (1..).zip(appends) {
         assert_eq!(a.entries.len(), 1);
         let acks = deliver(&mut raw, a.responses);
-        assert_eq!((acks.len(), acks[0].index), (1, at));
-        assert_eq!(raw.storage().last_index(), at);
+        assert_eq!((acks.len(), acks[0].index), (1, LogIndex(at)));
+        assert_eq!(raw.storage().last_index(), LogIndex(at));
     }
 }
 
@@ -43,9 +49,12 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
     raw.step(append(3, 2, 0, 0, 2)).expect("the message is accepted");
     let new = next_storage_append(&mut raw);
     deliver(&mut raw, old.responses);
-    assert_eq!(raw.storage().last_index(), 0, "replaced entries must not become stable");
+    assert_eq!(raw.storage().last_index(), LogIndex(0), "replaced entries must not become stable");
     deliver(&mut raw, new.responses);
-    assert_eq!((raw.storage().last_index(), raw.storage().term(2)), (2, Some(2)));
+    assert_eq!(
+        (raw.storage().last_index(), raw.storage().term(LogIndex(2))),
+        (LogIndex(2), Some(Term(2)))
+    );
 
     let mut raw = voters(&[1, 2, 3]).build();
     let snap =
@@ -54,7 +63,11 @@ fn stale_append_response_stabilizes_snapshot_but_not_entries() {
     let old = next_storage_append(&mut raw);
     raw.step(from(3, MessageType::MsgHeartbeat, 2)).expect("the message is accepted");
     deliver(&mut raw, old.responses);
-    assert_eq!(raw.storage().first_index(), 10, "a snapshot stays valid after a term change");
+    assert_eq!(
+        raw.storage().first_index(),
+        LogIndex(10),
+        "a snapshot stays valid after a term change"
+    );
 }
 
 #[test]
@@ -70,15 +83,16 @@ fn append_response_for_replaced_entry_is_ignored() {
         .into_iter()
         .find(|m| m.kind == MessageType::MsgStorageAppendResp)
         .expect("a storage response");
-    faked.term = 3;
+    faked.term = Term(3);
     raw.step(faked).expect("the message is accepted");
-    assert_eq!(raw.storage().last_index(), 0, "the replacement entry is not durable yet");
+    assert_eq!(raw.storage().last_index(), LogIndex(0), "the replacement entry is not durable yet");
 }
 
 #[test]
 fn entry_is_applied_only_when_committed_and_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
-    raw.step(Message { commit: 2, ..append(2, 1, 0, 0, 2) }).expect("the message is accepted");
+    raw.step(Message { commit: LogIndex(2), ..append(2, 1, 0, 0, 2) })
+        .expect("the message is accepted");
     let messages = raw.ready().messages;
     assert_eq!(commit(&raw), 2);
     assert!(
@@ -93,9 +107,9 @@ fn entry_is_applied_only_when_committed_and_durable() {
         .find(|m| m.to == LOCAL_APPLY_THREAD)
         .expect("durable entries are applied");
     assert_eq!(apply.entries.len(), 2);
-    assert_eq!(raw.basic_status().applied, 0);
+    assert_eq!(raw.basic_status().applied, LogIndex(0));
     deliver(&mut raw, apply.responses);
-    assert_eq!(raw.basic_status().applied, 2);
+    assert_eq!(raw.basic_status().applied, LogIndex(2));
 }
 
 #[test]
@@ -115,19 +129,23 @@ fn apply_batches_respect_size_limit() {
         deliver(&mut raw, apply.responses);
     }
     assert_eq!(sizes, [1, 1, 1, 1, 1]);
-    assert_eq!(raw.basic_status().applied, 6);
+    assert_eq!(raw.basic_status().applied, LogIndex(6));
 }
 
 #[test]
 fn commit_index_update_does_not_require_sync() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).build();
     step(&mut raw, from(2, MessageType::MsgHeartbeat, 1));
-    raw.step(Message { commit: 2, ..from(2, MessageType::MsgHeartbeat, 1) })
+    raw.step(Message { commit: LogIndex(2), ..from(2, MessageType::MsgHeartbeat, 1) })
         .expect("the message is accepted");
     let ready = raw.ready();
     assert!(!ready.must_sync);
     let append = of_kind(&ready.messages, MessageType::MsgStorageAppend).remove(0);
-    assert_eq!((append.term, append.commit), (1, 2), "the commit index must still be written");
+    assert_eq!(
+        (append.term, append.commit),
+        (Term(1), LogIndex(2)),
+        "the commit index must still be written"
+    );
 }
 
 #[test]
@@ -135,41 +153,45 @@ fn unchanged_hard_state_is_not_rewritten() {
     let mut raw = voters(&[1]).build_leader();
     raw.propose("x".into()).expect("the leader accepts proposals");
     let append = next_storage_append(&mut raw);
-    assert_eq!((append.term, append.vote, append.commit), (0, 0, 0));
+    assert_eq!((append.term, append.vote, append.commit), (Term(0), MemberId::NONE, LogIndex(0)));
 }
 
 #[test]
 fn restart_persists_commit_index_implied_by_applied_index() {
     let mut storage = raft::MemoryStorage::new();
-    let hard_state = api::raft::HardState { term: 1, vote: 1, commit: 1 };
+    let hard_state = api::raft::HardState { term: Term(1), vote: MemberId(1), commit: LogIndex(1) };
     storage.restore(snapshot(1, 3, &[1]), hard_state);
-    let config = raft::Config { id: 1, applied: 3, ..raft::Config::default() };
+    let config = raft::Config { id: MemberId(1), applied: LogIndex(3), ..raft::Config::default() };
     let mut raw = RawNode::new(config, storage).expect("the stored state is valid");
-    assert_eq!(next_storage_append(&mut raw).commit, 3);
+    assert_eq!(next_storage_append(&mut raw).commit, LogIndex(3));
 }
 
 #[test]
 fn log_missing_committed_or_applied_entries_is_rejected() {
     let build = |commit, applied| {
         let mut storage = raft::MemoryStorage::new();
-        storage.restore(snapshot(1, 3, &[1]), api::raft::HardState { term: 1, vote: 1, commit });
-        RawNode::new(raft::Config { id: 1, applied, ..raft::Config::default() }, storage).err()
+        storage.restore(
+            snapshot(1, 3, &[1]),
+            api::raft::HardState { term: Term(1), vote: MemberId(1), commit },
+        );
+        RawNode::new(raft::Config { id: MemberId(1), applied, ..raft::Config::default() }, storage)
+            .err()
     };
-    assert!(build(9, 3).is_some_and(|e| e.contains("lost entries")));
-    assert!(build(3, 9).is_some_and(|e| e.contains("is applied")));
-    assert_eq!(build(3, 3), None);
+    assert!(build(LogIndex(9), LogIndex(3)).is_some_and(|e| e.contains("lost entries")));
+    assert!(build(LogIndex(3), LogIndex(9)).is_some_and(|e| e.contains("is applied")));
+    assert_eq!(build(LogIndex(3), LogIndex(3)), None);
 }
 
 #[test]
 fn invalid_config_is_rejected() {
     let refused = |change: fn(&mut raft::Config)| {
-        let mut config = raft::Config { id: 1, ..raft::Config::default() };
+        let mut config = raft::Config { id: MemberId(1), ..raft::Config::default() };
         change(&mut config);
         RawNode::new(config, raft::MemoryStorage::new()).is_err()
     };
     assert!(!refused(|_| ()));
-    assert!(refused(|c| c.id = 0));
-    assert!(refused(|c| c.id = u64::MAX));
+    assert!(refused(|c| c.id = MemberId::NONE));
+    assert!(refused(|c| c.id = MemberId(u64::MAX)));
     assert!(refused(|c| c.heartbeat_tick = 0));
     assert!(refused(|c| c.election_tick = 1));
     assert!(refused(|c| c.max_inflight_msgs = 0));
@@ -187,7 +209,7 @@ fn synchronous_ready_uses_no_storage_messages() {
         applied += ready.committed_entries.len();
         raw.advance();
     }
-    assert_eq!((raw.leader(), applied, raw.storage().last_index()), (1, 1, 1));
+    assert_eq!((raw.leader(), applied, raw.storage().last_index()), (MemberId(1), 1, LogIndex(1)));
 }
 
 #[test]

@@ -7,6 +7,7 @@
 mod go;
 mod rust_member;
 
+use api::MemberId;
 use api::raft::{EntryKind, MessageType as T};
 use go::{GoMember, Reference};
 use rust_member::RustMember;
@@ -49,7 +50,7 @@ fn follow_then_lead(version: &str) {
     wait_until("appends and heartbeats arrive on streams", || {
         rust.streamed(T::MsgApp) && rust.streamed(T::MsgHeartbeat)
     });
-    assert!(rust.transport().active_since(go.id(&rust)).is_some());
+    assert!(rust.transport().active_since(MemberId(go.id(&rust))).is_some());
 
     // The Rust member leads. The Go member forwards proposals and reads to it.
     go.ctl(&["move-leader", &format!("{:x}", rust.id(&go.peer_url))]);

@@ -3,10 +3,11 @@
 
 use super::go::TOKEN;
 use api::raft::{ConfChange, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
+use api::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 use parking_lot::Mutex;
 use raft::{Config, MemoryStorage, RawNode};
 use rafthttp::{
-    DbSnapshotSink, ForwardedLeaseError, HashKv, Identity, LeaseInfo, LocalMember, MemberInfo,
+    DbSnapshotSink, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember, MemberInfo, PeerIdentity,
     Plain, ReplyReceiver, Transport,
 };
 use sha1::{Digest, Sha1};
@@ -80,7 +81,11 @@ impl RustMember {
         ));
         let (inbox, inputs) = sync_channel(INBOX);
         let member = Arc::new(Member {
-            identity: Identity { member: id, cluster, urls: vec![self.url()] },
+            identity: PeerIdentity {
+                member: MemberId(id),
+                cluster: ClusterId(cluster),
+                urls: vec![self.url()],
+            },
             members: members.iter().map(|(id, url, name)| info(*id, url, name)).collect(),
             inbox,
             streamed: Mutex::default(),
@@ -94,7 +99,7 @@ impl RustMember {
         };
         let transport = Transport::start(config, member.clone()).unwrap();
         transport.listen(self.listener.try_clone().unwrap(), Arc::new(Plain)).unwrap();
-        transport.add_peer(their_id, &[other.to_owned()]).unwrap();
+        transport.add_peer(MemberId(their_id), &[other.to_owned()]).unwrap();
         let driver = Driver {
             node: bootstrap(id, &members),
             transport: transport.clone(),
@@ -141,7 +146,7 @@ impl Drop for RustMember {
 
 fn info(id: u64, url: &str, name: &str) -> MemberInfo {
     MemberInfo {
-        id,
+        id: MemberId(id),
         peer_urls: vec![url.to_owned()],
         name: name.to_owned(),
         ..MemberInfo::default()
@@ -155,17 +160,28 @@ fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
         .zip(members)
         .map(|(index, (node_id, url, name))| {
             let context = format!(r#"{{"id":{node_id},"peerURLs":["{url}"],"name":"{name}"}}"#);
-            let change =
-                ConfChange { node_id: *node_id, context: context.into(), ..ConfChange::default() };
-            Entry { term: 1, index, kind: EntryKind::ConfChange, data: change.encode().into() }
+            let change = ConfChange {
+                node_id: MemberId(*node_id),
+                context: context.into(),
+                ..ConfChange::default()
+            };
+            Entry {
+                term: Term(1),
+                index: LogIndex(index),
+                kind: EntryKind::ConfChange,
+                data: change.encode().into(),
+            }
         })
         .collect();
     let mut storage = MemoryStorage::new();
     let commit = entries.len() as u64;
-    storage.restore(Snapshot::default(), HardState { term: 1, vote: 0, commit });
+    storage.restore(
+        Snapshot::default(),
+        HardState { term: Term(1), vote: MemberId::NONE, commit: LogIndex(commit) },
+    );
     storage.append(&entries);
     let config = Config {
-        id,
+        id: MemberId(id),
         election_tick: ELECTION,
         async_storage_writes: false,
         seed: 1,
@@ -208,7 +224,7 @@ impl Driver {
                     drop(reply.send(outcome));
                 }
             }
-            Input::Unreachable(id) => self.node.report_unreachable(id),
+            Input::Unreachable(id) => self.node.report_unreachable(MemberId(id)),
         }
     }
 
@@ -229,7 +245,7 @@ impl Driver {
 }
 
 struct Member {
-    identity: Identity,
+    identity: PeerIdentity,
     members: Vec<MemberInfo>,
     inbox: SyncSender<Input>,
     streamed: Mutex<BTreeSet<i32>>,
@@ -243,7 +259,7 @@ fn resolved<T>(value: T) -> ReplyReceiver<T> {
 }
 
 impl LocalMember for Member {
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> PeerIdentity {
         self.identity.clone()
     }
 
@@ -261,13 +277,13 @@ impl LocalMember for Member {
         }
     }
 
-    fn report_unreachable(&self, id: u64) {
-        drop(self.inbox.try_send(Input::Unreachable(id)));
+    fn report_unreachable(&self, id: MemberId) {
+        drop(self.inbox.try_send(Input::Unreachable(id.0)));
     }
 
-    fn report_snapshot(&self, _: u64, _: bool) {}
+    fn report_snapshot(&self, _: MemberId, _: bool) {}
 
-    fn is_removed(&self, _: u64) -> bool {
+    fn is_removed(&self, _: MemberId) -> bool {
         false
     }
 
@@ -285,23 +301,23 @@ impl LocalMember for Member {
 
     fn promote(
         &self,
-        _: u64,
+        _: MemberId,
         _: Option<String>,
     ) -> ReplyReceiver<Result<Vec<MemberInfo>, api::Error>> {
         resolved(Err(api::Error::MemberNotFound))
     }
 
-    fn hash_kv(&self, _: i64) -> ReplyReceiver<Result<HashKv, api::Error>> {
+    fn hash_kv(&self, _: Revision) -> ReplyReceiver<Result<HashKv, api::Error>> {
         resolved(Err(api::Error::FutureRev))
     }
 
-    fn renew_lease(&self, _: i64) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
+    fn renew_lease(&self, _: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         resolved(Err(ForwardedLeaseError::NotFound))
     }
 
     fn lease_time_to_live(
         &self,
-        _: i64,
+        _: LeaseId,
         _: bool,
     ) -> ReplyReceiver<Result<LeaseInfo, ForwardedLeaseError>> {
         resolved(Err(ForwardedLeaseError::NotFound))
