@@ -16,7 +16,7 @@ use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
-use api::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision, Term};
+use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
 use bolt::{Db, Fill, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;

@@ -4,7 +4,6 @@
 //! The order of the checks and the error messages match Go etcd, because Go members compare the
 //! messages.
 
-use api::MemberId;
 use api::version::{MIN_CLUSTER, SERVER, Version};
 use http::{HeaderMap, HeaderName, HeaderValue};
 

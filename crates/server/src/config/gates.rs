@@ -92,12 +92,6 @@ impl FeatureGates {
         self.on[gate as usize]
     }
 
-    /// Returns whether the user enabled `gate` by name. Used for features that are on by default in
-    /// Go etcd but opt-in in oxetcd.
-    pub fn explicitly_enabled(&self, gate: Gate) -> bool {
-        self.enabled(gate) && self.explicit[gate as usize]
-    }
-
     /// Whether `--feature-gates` named `gate`, as opposed to leaving it at its default or setting
     /// it through `AllAlpha` or `AllBeta`.
     pub fn is_explicit(&self, gate: Gate) -> bool {

@@ -151,12 +151,6 @@ impl Config {
     pub fn enabled(&self, gate: Gate) -> bool {
         self.feature_gates.enabled(gate)
     }
-
-    /// Returns whether the user enabled `gate` by naming it in `--feature-gates`, as opposed to by
-    /// default or through `AllAlpha` or `AllBeta`.
-    pub fn explicitly_enabled(&self, gate: Gate) -> bool {
-        self.feature_gates.explicitly_enabled(gate)
-    }
 }
 
 #[cfg(test)]

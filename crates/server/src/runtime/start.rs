@@ -333,7 +333,7 @@ fn tuning(config: &Config) -> Tuning {
     Tuning {
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         priority_request: config.enabled(Gate::PriorityRequest),
-        fast_lease_keep_alive: config.explicitly_enabled(Gate::FastLeaseKeepAlive),
+        fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
         flush_entries: u64::try_from(config.backend_batch_limit)
             .ok()
@@ -395,7 +395,7 @@ mod tests {
              strict-reconfig-check: false\nmax-learners: 22\nbackend-batch-limit: 23\nbackend-batch-interval: 24000000\n\
              downgrade-check-time: 25000000\nbootstrap-defrag-threshold-megabytes: 26\nforce-new-cluster: true\n\
              auto-compaction-mode: revision\nauto-compaction-retention: '27'\nadvertise-client-urls: http://a:1\n\
-             feature-gates: FastLeaseKeepAlive=true,PriorityRequest=true,LeaseCheckpoint=true,LeaseCheckpointPersist=true\n",
+             feature-gates: FastLeaseKeepAlive=false,PriorityRequest=true,LeaseCheckpoint=true,LeaseCheckpointPersist=true\n",
         );
         let member = boot.member;
         assert_eq!(
@@ -418,7 +418,7 @@ mod tests {
         assert!(boot.force_new_cluster.is_some() && default.force_new_cluster.is_none());
         let tuning = Tuning {
             priority_request: true,
-            fast_lease_keep_alive: true,
+            fast_lease_keep_alive: false,
             downgrade_check_ms: 25,
             flush_entries: Some(23),
             defrag_threshold_bytes: Some(26 << 20),

@@ -5,10 +5,10 @@ use super::{Internal, Member, Waiter};
 use crate::{Principal, Request, Response, access};
 use api::LeaseId;
 use api::pb::etcdserverpb as pb;
-use api::raft::EntryKind;
+use api::raft::{Entry, EntryKind};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use store::Applied;
 use store::lessor::{Lessor, Renewal};
+use store::{Applied, Kind};
 
 /// Interval between scans for expired leases, as in Go etcd.
 const EXPIRY_INTERVAL_MS: u64 = 500;
@@ -19,9 +19,9 @@ const REVOKES_IN_FLIGHT: usize = 16;
 /// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the
 /// user name, which must fit in a backend key.
 const LEASE_ENTRY_MAX: usize = 64 << 10;
-/// First byte of an entry that holds a transaction: protobuf field 6, length-delimited. Such
-/// entries can be slow to decode, and never grant or revoke a lease.
-const TXN_TAG: u8 = 6 << 3 | 2;
+/// The first byte of an entry that holds a Put, DeleteRange or Txn: protobuf fields 4 to 6,
+/// length-delimited. Such entries can be slow to decode, and never grant or revoke a lease.
+const KV_TAGS: [u8; 3] = [4 << 3 | 2, 5 << 3 | 2, 6 << 3 | 2];
 /// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
@@ -35,6 +35,36 @@ pub struct Leases<T> {
     expired: VecDeque<LeaseId>,
     revoking: usize,
     waiting: BTreeMap<LeaseId, Vec<(T, Principal)>>,
+}
+
+fn is_kv_write(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && entry.data.first().is_some_and(|tag| KV_TAGS.contains(tag))
+}
+
+/// Returns the leases whose keepalives could get a different response once `entries` are applied.
+/// Returns `None` if that may be any lease, as after a change of permissions or of the leader.
+pub(super) fn affected_by(entries: &[Entry]) -> Option<BTreeSet<LeaseId>> {
+    let mut leases = BTreeSet::new();
+    if failpoint::mutant!("renewalOvertakesRevocation") {
+        return Some(leases);
+    }
+    for entry in entries.iter().filter(|entry| !is_kv_write(entry)) {
+        if entry.kind != EntryKind::Normal || entry.data.len() > LEASE_ENTRY_MAX {
+            return None;
+        }
+        let request = api::wire::decode_entry(&entry.data).ok()?;
+        if let Some(revoke) = request.lease_revoke {
+            leases.insert(LeaseId(revoke.id));
+        } else if let Some(batch) = request.lease_checkpoint {
+            leases.extend(batch.checkpoints.iter().map(|checkpoint| LeaseId(checkpoint.id)));
+        } else if !matches!(
+            Kind::of(&request),
+            Kind::LeaseGrant | Kind::Compaction | Kind::Authenticate | Kind::Alarm
+        ) {
+            return None;
+        }
+    }
+    Some(leases)
 }
 
 fn load_lessor(applied: &Applied, checkpoint_ms: Option<u64>) -> Lessor {
@@ -131,8 +161,8 @@ impl<T> Member<T> {
         self.read(responder, principal, request)
     }
 
-    /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that
-    /// index to be applied.
+    /// Renews a lease. The caller must have confirmed leadership with ReadIndex, and waited for the
+    /// entries that affect the lease to be applied.
     pub(super) fn keep_alive(&mut self, responder: T, principal: &Principal, lease: LeaseId) {
         if let Err(e) =
             access::check_renewal(principal, lease, &self.applied, &mut self.leases.access)
@@ -303,7 +333,7 @@ impl<T> Member<T> {
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
         let requests = entries
             .filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX)
-            .filter(|entry| entry.data.first() != Some(&TXN_TAG));
+            .filter(|entry| !is_kv_write(entry));
         // Skip entries that cannot be decoded; apply handles them.
         for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
             revoked.extend(request.lease_revoke.map(|revoke| LeaseId(revoke.id)));

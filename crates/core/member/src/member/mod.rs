@@ -111,16 +111,15 @@ pub struct Config {
     pub max_unwritten_bytes: usize,
 }
 
-/// Feature gates and rarely changed settings. The defaults match Go etcd, except for
-/// `fast_lease_keep_alive`.
+/// Feature gates and rarely changed settings. The defaults match Go etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
     /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply
     /// backlog at which other proposals are rejected.
     pub priority_request: bool,
     /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply
-    /// committed entries. A keepalive can then succeed after another client has seen the lease
-    /// revoked (etcd issue 20615).
+    /// the entries that do not affect it. Go etcd does not even wait for its revocation (etcd issue
+    /// 20615).
     pub fast_lease_keep_alive: bool,
     /// Interval at which the leader checks whether a downgrade has finished; 0 disables the check.
     pub downgrade_check_ms: u64,
@@ -154,7 +153,7 @@ impl Default for Tuning {
     fn default() -> Tuning {
         Tuning {
             priority_request: false,
-            fast_lease_keep_alive: false,
+            fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,
             idle_flushes: 0,

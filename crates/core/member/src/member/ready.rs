@@ -168,15 +168,21 @@ impl<T> Member<T> {
 
     /// Serves the reads whose read index has been applied.
     fn release_reads(&mut self) {
-        // With `FastLeaseKeepAlive`, a keepalive needs only confirmed leadership. One for an
-        // unknown lease must still wait, because the grant may be unapplied.
+        // A keepalive overtakes the unapplied entries that cannot affect its lease, so that a slow
+        // write does not make its client give the lease up. One for an unknown lease must wait,
+        // because the grant may be unapplied.
+        let affected = std::cell::LazyCell::new(|| {
+            super::leases::affected_by(&self.raft.entries_after(self.applied.index()))
+        });
         let skips_apply = |request: &Request| match request {
             Request::LeaseKeepAlive(r) if self.config.tuning.fast_lease_keep_alive => {
                 self.leases.lessor.time_to_live(LeaseId(r.id), self.now_ms).is_some()
+                    && affected.as_ref().is_some_and(|leases| !leases.contains(&LeaseId(r.id)))
             }
             _ => false,
         };
-        for read in self.reads.take_ready(self.applied.index(), skips_apply) {
+        let ready = self.reads.take_ready(self.applied.index(), skips_apply);
+        for read in ready {
             let PendingRead { responder, principal, request, .. } = read;
             match request {
                 Request::LeaseKeepAlive(r) => self.keep_alive(responder, &principal, LeaseId(r.id)),

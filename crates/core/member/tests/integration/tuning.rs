@@ -491,3 +491,15 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
     harness.step();
     assert!(matches!(harness.take_response("put behind it"), Some(Ok(_))));
 }
+
+#[test]
+fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
+    let mut harness = overloaded(Tuning { priority_request: true, ..Tuning::default() });
+    let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE });
+    harness.member.call(harness.now_ms, "revoke", revoke);
+    let renew = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: LEASE });
+    harness.member.call(harness.now_ms, "renew", renew);
+    harness.member.advance().unwrap();
+    harness.collect_outputs();
+    assert_eq!(harness.take_response("renew"), None);
+}

@@ -1,7 +1,7 @@
 //! Formats messages, entries and `Ready` values as they appear in etcd-io/raft's test data.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, Snapshot};
-use api::{LogIndex, MemberId, Term};
+use api::{LogIndex, MemberId};
 use raft::confchange::{ConfChangeSingle, ConfChangeV2};
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready};
 use std::fmt::Write as _;

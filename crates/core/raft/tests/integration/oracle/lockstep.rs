@@ -8,8 +8,8 @@
 
 use super::member::{Applied, ELECTION_TICK, Kind, Member, Settings, View, boot};
 use super::{Random, disk::Disk, seeds};
+use api::MemberId;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Message, MessageType};
-use api::{LogIndex, MemberId, Term};
 use raft::Role;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
