@@ -39,6 +39,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("revokeGuardForgotten", "a deposed leader revokes leases"),
     ("renewalUnconfirmed", "a deposed leader renews leases"),
     (
+        "renewalOvertakesRevocation",
+        "a keepalive does not wait for the committed revocation of its lease",
+    ),
+    (
         "olderSnapshotRecorded",
         "a local raft snapshot is recorded after a newer one from the leader",
     ),
