@@ -17,7 +17,6 @@
 //! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead
 //!   of a signal.
 
-mod allocation;
 mod cache;
 mod check;
 mod db;
@@ -31,10 +30,9 @@ mod sync;
 mod tx;
 mod view;
 
-pub use allocation::{Allocation, CommitId, FreePages};
 pub use db::{Db, Options};
 pub use error::Error;
-pub use node::Fill;
+pub use node::{Fill, SweepAction, SweepFilter};
 pub use reverse::RangeRev;
 pub use snapshot::DbSnapshot;
 pub use tx::WriteTx;

@@ -151,7 +151,7 @@ impl View {
             }
             page = fetch(self, page.child(page.child_index(key)))?;
         }
-        Err(Error::corrupt(page.id, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"))
     }
 
     fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
@@ -193,10 +193,8 @@ impl View {
 
     /// Like `get`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
     pub fn try_get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
-        if self.0.roots.get().is_none() && !self.try_page(self.0.meta.root)?.is_leaf() {
-            return Err(Error::NotInMemory);
-        }
-        match self.bucket(bucket)? {
+        let roots = self.0.roots.get().ok_or(Error::NotInMemory)?;
+        match root_of(roots, bucket) {
             Some(root) => Ok(self.find(root, key, View::try_page)?.map(|(value, _)| value)),
             None => Ok(None),
         }
@@ -373,7 +371,7 @@ impl Range {
                 return Err(Error::corrupt(
                     page.id,
                     0,
-                    "the B+tree is too deep and probably contains a cycle",
+                    "the tree is too deep and probably contains a cycle",
                 ));
             }
             let from = match (&self.start, seek) {

@@ -19,7 +19,6 @@ mod autocompact;
 pub mod call;
 pub mod coalesce;
 pub mod corruption;
-pub mod fair;
 mod fatal;
 mod ids;
 pub mod incoming;

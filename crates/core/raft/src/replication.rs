@@ -128,8 +128,7 @@ impl Raft {
             emit!(
                 self.logs,
                 Error,
-                "{:x} ignored MsgAppResp for index {} from {:x}: the index is past the end of the \
-                 leader's log",
+                "{:x} ignored an acknowledgement of {} from {:x}",
                 self.id,
                 m.index,
                 m.from

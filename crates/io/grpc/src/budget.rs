@@ -159,8 +159,7 @@ impl Owner {
         self.0.remote.map(|remote| remote.ip())
     }
 
-    /// Returns a number that no other open connection has.
-    pub(crate) fn key(&self) -> usize {
+    fn key(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
 }

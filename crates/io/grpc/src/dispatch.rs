@@ -187,13 +187,7 @@ fn admit<M: MemberApi, B>(
     }
     let (gzip, requires_leader) = (fields.gzip(), fields.requires_leader());
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
-    let caller = Caller {
-        common_name: fields.common_name(conn),
-        span,
-        connection: conn.owner.key() as u64,
-        reads_ranges_in_parts: !gzip,
-        ..fields.caller()
-    };
+    let caller = Caller { common_name: fields.common_name(conn), span, ..fields.caller() };
     Ok(Admitted { method, call_metrics, caller, timeout: checked?, gzip, requires_leader })
 }
 
@@ -209,7 +203,7 @@ fn start_call<M: MemberApi>(
     let leader = (requires_leader && method.kind.is_stream())
         .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
-
+    crate::throttle::record_call();
     let meter = call_metrics.as_ref().map(|call| call.recorder.request_meter());
     let messages =
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);

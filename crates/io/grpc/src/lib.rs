@@ -50,6 +50,7 @@ mod services;
 mod slow_log;
 mod spans;
 mod streams;
+mod throttle;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner};

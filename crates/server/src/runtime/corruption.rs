@@ -10,6 +10,7 @@ use super::inbox::Inbox;
 use super::responder::Responder;
 use super::shared::Shared;
 use super::threads::background;
+use super::throttle::Throttle;
 use crate::config::Config;
 use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
@@ -213,7 +214,7 @@ struct Monitor {
     checker: Checker,
     shared: Arc<Shared>,
     core: Inbox,
-
+    throttle: Throttle,
     /// The latest compact revision whose hash matched on all members.
     checked: Revision,
 }
@@ -244,7 +245,8 @@ pub fn start(
     }
     let (shared, core) = (shared.clone(), core.clone());
     let run = move || {
-        Monitor { checker, shared, core, checked: Revision(0) }.run(data, compactions);
+        let throttle = Throttle::new(shared.activity.clone());
+        Monitor { checker, shared, core, throttle, checked: Revision(0) }.run(data, compactions);
     };
     // The thread is detached and runs until the process exits.
     background("corruption".into(), run)
@@ -281,7 +283,8 @@ impl Monitor {
     }
 
     fn hash(&self, applied: &Applied) -> Result<KvHash, Fatal> {
-        hash(applied, &|bytes| self.shared.scheduler.step(bytes))
+        self.throttle.begin();
+        hash(applied, &|bytes| self.throttle.step(bytes))
     }
 
     fn check_data(&mut self) -> Result<(), Fatal> {

@@ -154,8 +154,7 @@ impl Client {
     /// the stream is open.
     async fn principal(&self) -> Principal {
         while !self.shared.status.catch_up().await {}
-        match matches!(self.caller, Caller { token: None, common_name: None, principal: None, .. })
-        {
+        match self.caller == Caller::default() {
             true => Principal::Anonymous,
             false => {
                 self.shared

@@ -33,7 +33,6 @@ pub mod readers;
 mod reclaim;
 pub mod reply_batcher;
 mod responder;
-pub mod scheduler;
 pub mod security;
 mod shared;
 mod slow;
@@ -44,6 +43,7 @@ mod status;
 mod streams;
 mod summary;
 mod threads;
+pub mod throttle;
 mod trace;
 mod wal_thread;
 

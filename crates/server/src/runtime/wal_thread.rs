@@ -63,9 +63,7 @@ impl WalHandle {
             .as_mut()
             .ok_or_else(|| Fatal::Internal("the WAL writer is not running".into()))?;
         tasks.into_iter().try_for_each(|task| writer.execute(task))?;
-        let started = std::time::Instant::now();
-        let done = writer.sync()?;
-        Ok(Some(WalSynced { duration_ms: started.elapsed().as_millis() as u64, ..done }))
+        writer.sync().map(Some)
     }
 
     /// Waits for pending writes and returns the WAL writer.

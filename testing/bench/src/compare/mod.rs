@@ -3,7 +3,6 @@
 
 pub mod background;
 pub mod copy;
-mod flood;
 pub mod measure;
 pub mod rows;
 pub mod seeds;

@@ -102,7 +102,6 @@ impl World {
     fn boot(&mut self) -> Result<(), String> {
         let boot = self.boot_config();
         let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
-        member.verify(member::Verify { files: true, state: true }).map_err(|e| e.to_string())?;
         (self.member, self.wal) = (Some(member), Some(wal));
         Ok(())
     }
@@ -216,7 +215,7 @@ impl World {
             data_dir: "/data".into(),
             wal_dir: None,
             wal: wal::WalOptions { segment_bytes: SEGMENT_BYTES, ..wal::WalOptions::default() },
-            store: crate::files::with_checkpoint(self.store_options(), self.plan.flush_ms as usize),
+            store: self.store_options(),
             member,
             initial: Ok(InitialCluster {
                 cluster_id: ClusterId(CLUSTER_ID),

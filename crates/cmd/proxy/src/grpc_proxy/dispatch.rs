@@ -225,7 +225,7 @@ impl Services {
                 };
                 tokio::select! {
                     result = result => if let Err(status) = result {
-                        // Ignore a send error: it only means that the client has disconnected.
+                        // The client may have disconnected.
                         drop(out.send(Err(status)).await);
                     },
                     () = out.closed() => {}

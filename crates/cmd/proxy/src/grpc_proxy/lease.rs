@@ -237,7 +237,7 @@ impl SharedStream {
             completed
         };
         for waiter in completed.into_iter().flat_map(|pending| pending.waiters) {
-            // Ignore a send error: it only means that the client has disconnected.
+            // The client may have disconnected.
             drop(waiter.send(Ok(response)));
         }
     }

@@ -6,6 +6,10 @@
 //! `--compaction-sleep-interval` have allowed since the previous one began. A commit per batch
 //! would add 200 syncs per second, so the pause between sweeps doubles up to a third of a second. A
 //! compaction finishes at most that much later.
+//!
+//! While few changes are unflushed, a sweep has low priority: it covers half as many records in the
+//! same time, which affects request latency less. Under heavy writes it must outpace them, or
+//! history would grow from one compaction to the next.
 
 use super::Member;
 use crate::{AutoCompactor, Response};
@@ -13,14 +17,22 @@ use api::pb::etcdserverpb as pb;
 use api::{LogIndex, Revision};
 use store::{CompactionPhase, SweepLimit, SweepResult};
 
-/// Maximum number of key index batches that are compacted in one tick. A busy member compacts one
-/// batch (about 100 µs) per elapsed millisecond.
+/// Key index compaction processes one batch (about 100 µs) per this many elapsed milliseconds, so
+/// that it keeps up on a busy member.
+const MS_PER_INDEX_STEP: u64 = 2;
+/// Maximum number of key index batches that are compacted in one tick.
 const INDEX_STEPS_MAX: u64 = 16;
 /// Maximum pause between compaction passes, unless `--compaction-sleep-interval` is longer.
 const PAUSE_MAX_MS: u64 = 320;
 /// Maximum number of batches (of `--compaction-batch-limit` records each) that one backend flush
 /// compacts. It is limited because new changes accumulate in memory until the flush ends.
 const BATCHES_MAX: u64 = 128;
+/// Replaces `BATCHES_MAX` while compaction has low priority because few changes are unflushed.
+/// Compacting fewer batches per backend flush affects request latency less.
+const LOW_PRIORITY_BATCHES_MAX: u64 = BATCHES_MAX / 2;
+/// Compaction has low priority while unflushed changes are below this multiple of
+/// [`super::Config::flush_bytes`].
+const LOW_PRIORITY_FACTOR: usize = 6;
 /// Limit on the record bytes that one compaction pass scans, as a multiple of
 /// [`super::Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
 const SWEEP_BYTES_FACTOR: usize = 16;
@@ -83,20 +95,20 @@ impl SweepLimiter {
 
     /// Returns how many records a flush that starts now may scan, or `None` if no batch is allowed
     /// yet.
-    fn begin(&mut self, now_ms: u64) -> Option<usize> {
+    fn begin(&mut self, now_ms: u64, low_priority: bool) -> Option<usize> {
         let pauses = now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms;
         self.consumed_ms = self.allowed_ms + pauses * self.sleep_ms;
-
-        let batches = if self.burst { BATCHES_MAX } else { BATCHES_MAX.min(1 + pauses) };
+        let max_batches = if low_priority { LOW_PRIORITY_BATCHES_MAX } else { BATCHES_MAX };
+        let batches = if self.burst { BATCHES_MAX } else { max_batches.min(1 + pauses) };
         Some(self.batch.saturating_mul(batches as usize))
     }
 
     /// Schedules the next compaction pass after one that scanned `records` records.
     fn end(&mut self, records: usize) {
         // Pause long enough for the next pass to get twice as many batches as this one, at one
-        // batch per `sleep_ms`. Cap the count at what a pass may process, so that no
+        // batch per `sleep_ms`. Cap the count at what a low-priority pass may process, so that no
         // allowance is lost.
-        let batches = BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
+        let batches = LOW_PRIORITY_BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
         let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
         self.allowed_ms = self.consumed_ms.saturating_add(self.sleep_ms);
         self.due_ms = self.allowed_ms.max(self.consumed_ms + pause_ms);
@@ -175,7 +187,7 @@ impl<T> Member<T> {
             return;
         }
         let elapsed_ms = self.compaction.last_step.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
-        let steps = elapsed_ms.clamp(1, INDEX_STEPS_MAX);
+        let steps = (elapsed_ms / MS_PER_INDEX_STEP).clamp(1, INDEX_STEPS_MAX);
         self.apply
             .store_mut()
             .compact_index(self.compaction.limiter.batch.saturating_mul(steps as usize));
@@ -190,11 +202,22 @@ impl<T> Member<T> {
             && self.compaction_due_ms() <= self.now_ms
     }
 
+    /// Returns whether there are compacted records to delete, and few enough unflushed changes to
+    /// do so at low priority.
+    pub(super) fn is_sweep_low_priority(&self) -> bool {
+        self.apply.status().compaction_phase == Some(CompactionPhase::Records)
+            && self.apply.status().overlay_bytes
+                < self.config.flush_bytes.saturating_mul(LOW_PRIORITY_FACTOR)
+    }
+
     /// Returns the limit on compaction work for a flush that starts now, or `None` if none is
     /// allowed yet.
-    pub(super) fn begin_sweep(&mut self) -> Option<SweepLimit> {
+    pub(super) fn begin_sweep(&mut self, low_priority: bool) -> Option<SweepLimit> {
         let bytes = self.config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
-        self.compaction.limiter.begin(self.now_ms).map(|records| SweepLimit { records, bytes })
+        self.compaction
+            .limiter
+            .begin(self.now_ms, low_priority)
+            .map(|records| SweepLimit { records, bytes })
     }
 
     /// Records that a compaction pass is durable. Returns the compact revision if the compaction is
@@ -222,11 +245,15 @@ mod tests {
 
     /// Returns the start time and record count of the first `N` compaction passes, if each takes
     /// `duration_ms`.
-    fn sweeps<const N: usize>(mut limiter: SweepLimiter, duration_ms: u64) -> [(u64, usize); N] {
+    fn sweeps<const N: usize>(
+        mut limiter: SweepLimiter,
+        duration_ms: u64,
+        low_priority: bool,
+    ) -> [(u64, usize); N] {
         let mut now_ms = 0;
         [(); N].map(|()| {
             let begun_ms = now_ms.max(limiter.due_ms);
-            let records = limiter.begin(begun_ms).unwrap();
+            let records = limiter.begin(begun_ms, low_priority).unwrap();
             limiter.end(records);
             now_ms = begun_ms + duration_ms;
             (begun_ms, records)
@@ -244,10 +271,10 @@ mod tests {
             (620, 32_000),
             (940, 32_000),
         ];
-        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 1), doubling);
-        assert_eq!(sweeps(SweepLimiter::new(8, 5000), 1), [(0, 8), (5000, 8), (10_000, 8)]);
+        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 1, true), doubling);
+        assert_eq!(sweeps(SweepLimiter::new(8, 5000), 1, true), [(0, 8), (5000, 8), (10_000, 8)]);
         for sleep_ms in [1, 2, 7, 200, 319] {
-            let all = sweeps::<100>(SweepLimiter::new(1, sleep_ms), 1);
+            let all = sweeps::<100>(SweepLimiter::new(1, sleep_ms), 1, true);
             let records: usize = all.iter().map(|(_, records)| records).sum();
             assert_eq!(records as u64, 1 + all[99].0 / sleep_ms, "a pause of {sleep_ms} ms");
         }
@@ -256,18 +283,29 @@ mod tests {
     #[test]
     fn slow_flushes_catch_up_within_batch_limit() {
         assert_eq!(
-            sweeps(SweepLimiter::new(1000, 10), 500),
+            sweeps(SweepLimiter::new(1000, 10), 500, false),
             [(0, 1000), (500, 50_000), (1000, 50_000)]
         );
-        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 9000), [(0, 1000), (9000, 128_000)]);
+        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 9000, false), [(0, 1000), (9000, 128_000)]);
+    }
+
+    #[test]
+    fn low_priority_halves_batch_limit_unless_disk_is_full() {
+        let mut limiter = SweepLimiter::new(1000, 10);
+        assert_eq!(
+            [310, 9000].map(|now_ms| limiter.begin(now_ms, true)),
+            [Some(32_000), Some(64_000)]
+        );
+        limiter.burst = true;
+        assert_eq!(limiter.begin(9000, true), Some(128_000));
     }
 
     #[test]
     fn flush_during_pause_does_not_sweep() {
         let mut limiter = SweepLimiter::new(1000, 10);
         limiter.start(100);
-        limiter.begin(100);
+        limiter.begin(100, false);
         limiter.end(1000);
-        assert_eq!([109, 110].map(|now_ms| limiter.begin(now_ms)), [None, Some(1000)]);
+        assert_eq!([109, 110].map(|now_ms| limiter.begin(now_ms, false)), [None, Some(1000)]);
     }
 }

@@ -114,6 +114,9 @@ pub struct Config {
 /// Feature gates and rarely changed settings. The defaults match Go etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
+    /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply
+    /// backlog at which other proposals are rejected.
+    pub priority_request: bool,
     /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply
     /// the entries that do not affect it. Go etcd does not even wait for its revocation (etcd issue
     /// 20615).
@@ -141,9 +144,6 @@ pub struct Tuning {
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.
     pub stall_entries: u64,
-    /// Number of writes that a member without peers commits with one WAL sync, per millisecond that
-    /// a sync takes. It has no flag; simulations lower it.
-    pub batch_entries: u64,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -152,7 +152,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Tuning {
         Tuning {
-            batch_entries: backpressure::BATCH_ENTRIES,
+            priority_request: false,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,

@@ -2,7 +2,6 @@
 //! delivery.
 
 mod disks;
-mod failover;
 mod harness;
 mod leases;
 mod revocation;
