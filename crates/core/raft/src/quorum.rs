@@ -64,8 +64,8 @@ impl MajorityConfig {
         self.voters.clone()
     }
 
-    /// Returns the highest index that a majority has acknowledged, or `LogIndex::MAX` if there are no
-    /// voters. A missing acknowledgment counts as index 0.
+    /// Returns the highest index that a majority has acknowledged, or `LogIndex::MAX` if there are
+    /// no voters. A missing acknowledgment counts as index 0.
     pub fn committed_index(&self, acked: impl Fn(MemberId) -> Option<LogIndex>) -> LogIndex {
         let n = self.voters.len();
         let (mut small, mut large);
