@@ -277,9 +277,10 @@ fn expiry_does_not_revoke_lease_regranted_in_unapplied_entries() {
     );
 }
 
-#[test]
-fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
-    let mut cluster = Cluster::new(&[1, 2, 3]);
+/// Returns a cluster with lease 7, its leader, and the leader's apply job, which has not run.
+fn with_slow_apply(fast_lease_keep_alive: bool) -> (Cluster, u64, Box<member::ApplyJob>) {
+    let tuning = member::Tuning { fast_lease_keep_alive, ..Default::default() };
+    let mut cluster = Cluster::with_tuning(tuning, 1000, &[1, 2, 3]);
     let leader = cluster.leader();
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 3, id: 7 });
     assert!(cluster.call(leader, grant).is_ok());
@@ -294,7 +295,20 @@ fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
     node.member.on_wal_synced(node.wal.sync().unwrap());
     let mut effects = node.member.step(now_ms).unwrap();
     let Some(Output::Apply(job)) = effects.outputs.pop() else { panic!("no apply job started") };
+    (cluster, leader, job)
+}
 
+#[test]
+fn keepalive_does_not_wait_for_a_slow_write() {
+    let (mut cluster, leader, _job) = with_slow_apply(true);
+    let renewed =
+        cluster.call(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
+    assert!(matches!(renewed, Ok(Response::LeaseKeepAlive(r)) if r.ttl == 3));
+}
+
+#[test]
+fn slow_apply_costs_neither_leadership_nor_a_lease_with_a_waiting_keepalive() {
+    let (mut cluster, leader, job) = with_slow_apply(false);
     let renewal =
         cluster.submit(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     cluster.advance(5000);
