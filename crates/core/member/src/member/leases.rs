@@ -43,6 +43,9 @@ fn is_kv_write(entry: &Entry) -> bool {
 
 /// Returns the leases whose keepalives could get a different response once `entries` are applied.
 /// Returns `None` if that may be any lease, as after a change of permissions or of the leader.
+///
+/// Key writes are ignored. As in Go etcd, a keepalive is therefore authorized against the keys that
+/// its lease has in the applied state, even if an unapplied write attaches or detaches one.
 pub(super) fn affected_by(entries: &[Entry]) -> Option<BTreeSet<LeaseId>> {
     let mut leases = BTreeSet::new();
     if failpoint::mutant!("renewalOvertakesRevocation") {
