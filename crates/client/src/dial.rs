@@ -92,7 +92,7 @@ impl AsyncRead for MonitoredStream {
             Poll::Ready(Err(e)) => Err(tls::format_error(e)),
         };
         if let Some(first) = self.first_read.take() {
-            // The receiver is gone if the connection attempt timed out.
+            // Ignore a send error: it only means that the connection attempt timed out.
             let _ = first.send(preface);
         }
         outcome
@@ -277,7 +277,7 @@ async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream>
     };
     connect.await.map_err(|e| {
         io::Error::other(format!(
-            "proxy {address} from HTTPS_PROXY: {}; NO_PROXY exempts a host",
+            "proxy {address} from HTTPS_PROXY: {}; to connect directly, add the host to NO_PROXY",
             go_text(&e)
         ))
     })

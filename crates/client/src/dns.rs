@@ -324,7 +324,7 @@ fn exchange_tcp(
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
     let length = u16::try_from(question.len())
-        .map_err(|_| QueryError::Failed("the name is too long".into()))?;
+        .map_err(|_| QueryError::Failed("the name is too long for a DNS query".into()))?;
     stream.write_all(&[&length.to_be_bytes(), question].concat())?;
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;

@@ -182,7 +182,7 @@ impl KeepAlive {
             },
             None => {
                 let (sender, receiver) = mpsc::channel(1);
-                // Cannot fail, because the channel is empty.
+                // Queuing the first request cannot fail, because the channel is empty.
                 let _ = sender.try_send(request);
                 self.logins = self.client.token_source.logins();
                 (sender, self.client.stream(METHOD, ReceiverStream::new(receiver)).await?)

@@ -212,7 +212,8 @@ impl Naming {
                 if value.len() > VALUE_BYTES_MAX {
                     let size = value.len();
                     return Err(invalid(format!(
-                        "endpoint {name:?} takes {size} bytes, more than {VALUE_BYTES_MAX}"
+                        "endpoint {name:?} is {size} bytes when encoded; the limit is \
+                         {VALUE_BYTES_MAX} bytes"
                     )));
                 }
                 Op::RequestPut(pb::PutRequest {
@@ -506,7 +507,7 @@ mod tests {
             known.apply(&naming, &events),
             (vec![add("c", "3"), delete("b"), delete("a")], true)
         );
-        // Read again after a compaction: c has another address, d is new.
+        // Simulate the full read after a compaction: endpoint c changed its address, and d is new.
         assert_eq!(known.replace(all(&[("c", "4"), ("d", "5")])), [add("c", "4"), add("d", "5")]);
         assert_eq!(known.replace(all(&[("d", "5")])), [delete("c")]);
     }

@@ -155,7 +155,7 @@ impl Pool {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         loop {
             let mut dial_finished = pin!(self.setup.dial_finished.notified());
-            // Register before checking the endpoints, so that no notification is missed.
+            // Subscribe to finished dials before checking the endpoints, so that none is missed.
             dial_finished.as_mut().enable();
             let retry_at = match self.try_pick(first) {
                 Ok(conn) => return Ok(conn),

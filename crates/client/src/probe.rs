@@ -47,7 +47,7 @@ pub async fn probe_protocol(endpoint: &str, timeout: Duration) -> io::Result<Pro
 async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
     let mut stream = connect(address).await?;
     let mut bytes = [0; 5];
-    // If the server closes the connection immediately, all bytes stay zero.
+    // If the server closes the connection immediately, the response buffer stays zeroed.
     if stream.write_all(PREFACE).await.is_ok() {
         let mut filled = 0;
         while let Ok(read @ 1..) = stream.read(&mut bytes[filled..]).await {

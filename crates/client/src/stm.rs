@@ -167,7 +167,7 @@ impl Client {
                 CommitOutcome::Conflict(fetched) => run = Run { fetched, ..Run::default() },
             }
         }
-        unreachable!("the loop ends with a return")
+        unreachable!("the STM retry loop only exits by returning")
     }
 }
 
@@ -345,7 +345,7 @@ impl Stm {
             true => Ok(reads),
             false => Err(Error::Rpc {
                 code: Code::Internal,
-                message: "response count does not match the request".into(),
+                message: "stm: the server did not return one result for each requested key".into(),
             }),
         }
     }
@@ -414,7 +414,7 @@ fn conflicts(
         _ => reads.iter().map(unchanged).collect(),
     };
     if let (Isolation::SerializableSnapshot, Some(first)) = (isolation, first_read(reads)) {
-        // Keys in the read set already have a comparison.
+        // Skip written keys that were also read, because they already have a conflict check.
         let unread = writes.keys().filter(|key| !reads.contains_key(*key));
         all.extend(unread.map(|key| modified_before(key, first + 1)));
     }

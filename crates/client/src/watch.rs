@@ -133,7 +133,7 @@ impl Watch {
     async fn connect(&mut self) -> Result<(), Error> {
         let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
         let union = RequestUnion::CreateRequest(self.request.clone());
-        // Cannot fail, because the channel is empty.
+        // Queuing the first request cannot fail, because the channel is empty.
         drop(sender.try_send(pb::WatchRequest { request_union: Some(union) }));
         self.partial = None;
         self.logins = self.client.token_source.logins();

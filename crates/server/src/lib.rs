@@ -2,7 +2,11 @@
 //! threads, queues, sockets and timers.
 #![cfg_attr(
     not(test),
-    deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
+    deny(
+        clippy::print_stdout,
+        clippy::print_stderr,
+        reason = "the print macros panic on a closed pipe"
+    )
 )]
 
 pub mod arch;

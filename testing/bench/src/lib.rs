@@ -6,6 +6,7 @@
 //! commands ──► runner ── load threads: pacer → workloads → conn → wire ──► members
 //!     │          └─► samples ─► report
 //!     ├─► compare: starts the servers itself, alternating, one at a time; rows, medians, ratios
+//!     ├─► kubernetes: the load of a Kubernetes cluster, checked against a model and a pass rule
 //!     └─► floors: bare HTTP/2, bare gRPC, bare group commit
 //! ```
 //! Design rules:
@@ -52,6 +53,7 @@ pub mod conn;
 pub mod control;
 pub mod floors;
 pub mod keys;
+pub mod kubernetes;
 pub mod number;
 pub mod pacer;
 pub mod perfdash;

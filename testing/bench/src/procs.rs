@@ -53,6 +53,19 @@ impl Usage {
     }
 }
 
+/// Returns the bytes that `pids` have read through system calls (`rchar`) and from storage
+/// (`read_bytes`). Returns `None` if `pids` is empty or a counter is unavailable.
+pub fn bytes_read(pids: &[u32]) -> Option<[u64; 2]> {
+    let mut totals = [0; 2];
+    for pid in pids {
+        let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        for (total, name) in totals.iter_mut().zip(["rchar: ", "read_bytes: "]) {
+            *total += text.lines().find_map(|line| line.strip_prefix(name))?.parse::<u64>().ok()?;
+        }
+    }
+    (!pids.is_empty()).then_some(totals)
+}
+
 /// Returns the CPU time of this process, with nanosecond resolution.
 pub fn own_cpu() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);

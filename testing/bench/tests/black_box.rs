@@ -64,7 +64,7 @@ fn comparing_server_with_itself_reports_no_errors() {
     std::fs::create_dir(&dir).expect("failed to create a temporary directory");
     let rows = "put-4,range-l-4,txn-mixed-2,lease-2,open-put,open-put-watch,open-put-list,\
                 open-put-list-distinct,open-put-compact,open-put-defrag,watch-1-100,watch-2-max,\
-                load";
+                flood-8,load";
     let output = bench(&[
         "compare",
         "--dir",
@@ -110,7 +110,8 @@ fn comparing_server_with_itself_reports_no_errors() {
             "row {row} is missing from the output: {text}"
         );
     }
-    assert!(text.contains("| open-put-watch | p99 ÷ undisturbed |  | ≤ 1.20 | "), "{text}");
+    assert!(text.contains("| open-put-watch | p99 ms |  | ≤ 100 | "), "{text}");
+    assert!(text.contains("|  | keepalive p99 ÷ put p99 | "), "{text}");
     assert!(text.matches("|  | put p99 ÷ unwatched | ").count() == 1, "{text}");
     assert_eq!(
         std::fs::read_dir(&dir).expect("failed to list the test directory").count(),
@@ -226,6 +227,46 @@ fn run_survives_server_restart() {
     assert!(!watch.contains("missing") && !watch.contains("ended"), "{watch}");
     // Allow for one failed put per client during the restart.
     assert!(revision(&server.target()) > 790, "{puts}{watch}");
+}
+
+/// Runs a small Kubernetes workload, and returns its exit code and output.
+fn kubernetes(server: &RunningServer, args: &[&str]) -> (Option<i32>, String) {
+    let base = ["kubernetes", "--nodes=20", "--compact-interval=500ms", "--compactions=1"];
+    let child = spawn_bench(server, &[&base, args].concat());
+    let output = child.wait_with_output().expect("failed to wait for oxetcd-bench");
+    (output.status.code(), text(&output))
+}
+
+/// A busy machine may miss the latency limits, so this checks only correctness.
+#[test]
+fn kubernetes_workload_matches_model_in_every_list_mode() {
+    oxetcd_e2e::long_test!();
+    let server = start_server();
+    for args in [
+        &["--page-size=70"][..],
+        &["--resume", "--list=stream", "--keys-only-scans"],
+        &["--resume", "--list=plain", "--fault=0s:true a,b", "--fault-grace=100ms"],
+    ] {
+        let (code, text) = kubernetes(&server, args);
+        assert!(!text.contains("aborted") && !text.contains("failed ("), "{text}");
+        assert!(text.contains("600 pods") && text.contains("MB per list: 6,"), "{text}");
+        assert!(text.contains("interval is 500ms") && text.contains("| compaction 1 |"), "{text}");
+        assert_eq!(code, Some(i32::from(text.contains("FAIL: "))), "{text}");
+    }
+}
+
+#[test]
+fn kubernetes_workload_rejects_existing_data_and_wrong_values() {
+    let server = start_server();
+    let key = "/registry/pods/namespace-00/object-00000000000000";
+    let put = pb::PutRequest { key: key.into(), value: "wrong".into(), ..Default::default() };
+    Control::open(&server.target())
+        .and_then(|mut control| control.call::<_, pb::PutResponse>(Rpc::Put, &put))
+        .expect("failed to put the key");
+    let (code, text) = kubernetes(&server, &[]);
+    assert!(code == Some(1) && text.contains("found 1 keys under /registry/"), "{text}");
+    let (code, text) = kubernetes(&server, &["--resume"]);
+    assert!(code == Some(1) && text.contains(&format!("{key}: wrong value")), "{text}");
 }
 
 #[test]

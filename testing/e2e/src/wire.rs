@@ -306,3 +306,29 @@ impl Decoder for RawCodec {
         Ok(Some(buffer.copy_to_bytes(len)))
     }
 }
+
+/// Sends a request over HTTP/2 and never reads the response body, so that the flow-control window
+/// fills up.
+pub async fn request_without_reading(
+    address: &str,
+    path: &str,
+    request: &impl Message,
+) -> h2::client::ResponseFuture {
+    let message = request.encode_to_vec();
+    let tcp = tokio::net::TcpStream::connect(address).await.expect("failed to connect");
+    let (client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2 handshake failed");
+    tokio::spawn(connection);
+    let mut client = client.ready().await.expect("the HTTP/2 connection failed");
+    let request = http::Request::post(format!("http://{address}{path}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(())
+        .expect("invalid HTTP request");
+    let (response, mut body) =
+        client.send_request(request, false).expect("failed to send the request");
+    let mut frame = vec![0];
+    frame.extend(u32::try_from(message.len()).expect("the length is out of range").to_be_bytes());
+    frame.extend(message);
+    body.send_data(frame.into(), true).expect("failed to send the request");
+    response
+}

@@ -46,3 +46,19 @@ pub fn stored_index(disk: &SharedDisk) -> Result<u64, String> {
     let stored = store::read_consistent_index(disk.clone(), Path::new("/data/member/snap/db"));
     stored.map(u64::from).map_err(|e| format!("failed to read the backend: {e}"))
 }
+
+/// Adds an index checkpoint to `options` for three of four values of `variant`, and varies how
+/// compactions compute their hash.
+pub fn with_checkpoint(options: store::Options, variant: usize) -> store::Options {
+    let checkpoint = store::CheckpointOptions {
+        path: "/data/member/index.checkpoint".into(),
+        min_db_bytes: 0,
+        slice_bytes: 256 << (variant % 5),
+        min_free_bytes: 256 << 10,
+    };
+    store::Options {
+        checkpoint: (!variant.is_multiple_of(4)).then_some(checkpoint),
+        hash_stored_records: variant.is_multiple_of(3),
+        ..options
+    }
+}

@@ -1,7 +1,11 @@
 //! The `etcd` program.
 #![cfg_attr(
     not(test),
-    deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")
+    deny(
+        clippy::print_stdout,
+        clippy::print_stderr,
+        reason = "the print macros panic on a closed pipe"
+    )
 )]
 
 use member::Verify;

@@ -63,7 +63,7 @@ pub fn health(call: &mut Call) -> Result<(), Exit> {
         for (client, endpoint) in clients {
             let results = results.clone();
             tokio::spawn(async move {
-                // Cannot fail, because the receiver outlives all senders.
+                // Sending the result cannot fail, because the receiver outlives all senders.
                 let _ = results.send(health_of(client, endpoint, timeout).await).await;
             });
         }

@@ -33,7 +33,11 @@ const PAGE: Page = Page {
             "The client could not be created, for example because there are no endpoints or \
              authentication failed.",
         ),
-        ("3", "Invalid input to txn or watch, or existing keys under the prefix of a check."),
+        (
+            "3",
+            "Invalid input to txn or watch, or check perf or check datascale found existing keys \
+             under its --prefix.",
+        ),
         ("4", "Unsupported output format or sort order."),
         ("5", "The server canceled a watch, or a snapshot could not be saved."),
         ("128", "Invalid arguments."),

@@ -370,7 +370,7 @@ fn apply_environment(call: &mut Call) {
             continue;
         }
         let flag = inherited.iter().find(|flag| env_var_name(flag.name) == name);
-        // An empty variable sets nothing.
+        // An empty environment variable does not set its flag.
         let flag = flag.filter(|flag| !value.is_empty() || call.parsed.is_set(flag.name));
         match flag {
             None => log::warn(
@@ -399,7 +399,7 @@ fn apply_environment(call: &mut Call) {
 /// that would disable the timeout of every command.
 fn handle_invalid_env_var(call: &mut Call, flag: &'static Flag, variable: &str, reason: &str) {
     let fallback = match flag.kind {
-        // As in Go, use `false`, which is the safe value of every boolean flag.
+        // As in Go, an invalid boolean becomes `false`, the safe value of every flag.
         Kind::Bool => {
             call.parsed.set(flag, Value::Bool(false));
             "false"

@@ -13,7 +13,7 @@
 #![deny(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "they panic on a closed pipe; print through the cli crate"
+    reason = "the print macros panic on a closed pipe; print through the cli crate"
 )]
 
 mod auth;

@@ -73,7 +73,7 @@ impl Walk<'_> {
             return Err(Error::corrupt(
                 id,
                 0,
-                "the tree is too deep and probably contains a cycle",
+                "the B+tree is too deep and probably contains a cycle",
             ));
         }
         let page = self.db.page_for_scan(id, self.hwm)?;

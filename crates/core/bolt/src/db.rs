@@ -1,6 +1,5 @@
 //! The database handle: opening the file, reading pages and tracking open views.
 
-use crate::Error;
 use crate::cache::Cache;
 use crate::check::{reachable, reachable_only_from};
 use crate::freelist::Freelist;
@@ -8,6 +7,7 @@ use crate::page::{self, ELEMENT, FREELIST, HEADER, LEAF, Meta, NO_FREELIST, Page
 use crate::sync::{Mutex, MutexGuard};
 use crate::tx::WriteTx;
 use crate::view::View;
+use crate::{CommitId, Error, FreePages};
 use bytes::Bytes;
 use disk::{File, LockKind, OpenOptions, SharedDisk};
 use std::collections::BTreeMap;
@@ -93,6 +93,18 @@ impl Db {
     /// Fails if the file is locked by another process, is not a database or is corrupted, and on
     /// I/O errors.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Db, Error> {
+        Db::open_with(disk, path, options, &mut |_| None)
+    }
+
+    /// Like [`Db::open`], but first asks `free_pages` for the freelist of the file's last commit.
+    /// Only if it returns `None` are all pages read and checked. It is not called for a read-only
+    /// database.
+    pub fn open_with(
+        disk: SharedDisk,
+        path: &Path,
+        options: Options,
+        free_pages: &mut dyn FnMut(CommitId) -> Option<FreePages>,
+    ) -> Result<Db, Error> {
         let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
         let file =
             disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
@@ -134,17 +146,25 @@ impl Db {
         };
         let db = Db(Arc::new(inner));
         if !db.0.options.read_only {
-            db.rebuild_freelist(&meta, prev_meta.as_ref())?;
+            let used = match db.0.commit_id(&meta).ok().and_then(free_pages) {
+                Some(free) => free.into_used(meta.hwm),
+                None => reachable(&db.0, &meta)?,
+            };
+            db.rebuild_freelist(used, &meta, prev_meta.as_ref())?;
         }
         Ok(db)
     }
 
-    /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted
-    /// freelist is ignored and its pages are freed, because the next commit does not write one.
-    /// Pages used only by `prev_meta`, the fallback meta page, cannot be reused until that meta
-    /// page is overwritten.
-    fn rebuild_freelist(&self, meta: &Meta, prev_meta: Option<&Meta>) -> Result<(), Error> {
-        let used = reachable(&self.0, meta)?;
+    /// Rebuilds the freelist from the pages below the high-water mark that are not `used`. A
+    /// persisted freelist is ignored and its pages are freed, because the next commit does not
+    /// write one. Pages used only by `prev_meta`, the fallback meta page, cannot be reused until
+    /// that meta page is overwritten.
+    fn rebuild_freelist(
+        &self,
+        used: Vec<(u64, u64)>,
+        meta: &Meta,
+        prev_meta: Option<&Meta>,
+    ) -> Result<(), Error> {
         let stored = match meta.freelist {
             NO_FREELIST => 2..2,
             id => id..id + self.0.extent_len(id, FREELIST, meta.hwm)?,

@@ -100,6 +100,12 @@ impl Freed {
 }
 
 impl Freelist {
+    /// Returns all free and pending pages as `(start, length)`, in no particular order.
+    pub fn runs(&self) -> Vec<(u64, u64)> {
+        let pending = self.pending.values().flat_map(|freed| freed.extents.iter().copied());
+        self.extents.by_start.iter().map(|(start, len)| (*start, *len)).chain(pending).collect()
+    }
+
     /// Returns the number of free and pending pages.
     pub fn pages(&self) -> u64 {
         self.pages
@@ -174,6 +180,11 @@ impl TxFreelist {
     /// Returns whether any of the `len` pages from `start` is allocatable.
     pub fn overlaps(&self, start: u64, len: u64) -> bool {
         self.extents.overlaps(start, len)
+    }
+
+    /// Returns the extents that this transaction took from the freelist, as `(start, length)`.
+    pub fn allocated(&self) -> &[(u64, u64)] {
+        &self.allocated
     }
 
     /// Returns the extents that this transaction freed, as `(start, length)`.

@@ -17,6 +17,7 @@
 //! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead
 //!   of a signal.
 
+mod allocation;
 mod cache;
 mod check;
 mod db;
@@ -30,9 +31,10 @@ mod sync;
 mod tx;
 mod view;
 
+pub use allocation::{Allocation, CommitId, FreePages};
 pub use db::{Db, Options};
 pub use error::Error;
-pub use node::{Fill, SweepAction, SweepFilter};
+pub use node::Fill;
 pub use reverse::RangeRev;
 pub use snapshot::DbSnapshot;
 pub use tx::WriteTx;

@@ -26,18 +26,6 @@ impl Fill {
     }
 }
 
-/// The action that [`crate::WriteTx::sweep`] takes on a key-value pair.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SweepAction {
-    Keep,
-    Delete,
-    /// Keep this pair and end the sweep.
-    Stop,
-}
-
-/// Callback that receives a key and its value and decides whether a sweep deletes them.
-pub type SweepFilter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> SweepAction;
-
 #[derive(Debug)]
 pub(crate) struct Item {
     pub key: Bytes,
@@ -145,7 +133,7 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
     }
 
     /// Removes the key and returns whether it existed.
@@ -168,45 +156,48 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
     }
 
-    /// Deletes the pairs that `filter` selects in this node's subtree, starting at key `from`.
-    /// Returns whether the filter stopped the sweep.
-    fn sweep(
+    /// Deletes `keys`, which must ascend, from this node's subtree.
+    pub fn delete_sorted(
         &mut self,
         pages: &mut Pages,
-        from: &[u8],
-        filter: SweepFilter<'_>,
+        mut keys: &[Vec<u8>],
+        yield_hook: YieldHook<'_>,
         depth: usize,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"));
+            return Err(Error::corrupt(
+                0,
+                0,
+                "the B+tree is too deep and probably contains a cycle",
+            ));
         }
-        let mut stopped = false;
+        self.unbalanced = true;
+        yield_hook(self.size());
         match &mut self.kind {
-            Kind::Leaf(items) => items.retain(|item| {
-                let action = if stopped || item.key < from {
-                    SweepAction::Keep
-                } else {
-                    filter(&item.key, &item.value)
-                };
-                stopped |= action == SweepAction::Stop;
-                self.unbalanced |= action == SweepAction::Delete;
-                action != SweepAction::Delete
-            }),
+            Kind::Leaf(items) => {
+                items.retain(|item| keys.binary_search_by(|key| key[..].cmp(&item.key)).is_err());
+            }
             Kind::Branch(children) => {
-                let first = child_index(children, from);
-                for (_, child) in &mut children[first..] {
-                    stopped = child.sweep(pages, from, filter, depth + 1)?;
-                    self.unbalanced |= matches!(child, Child::Node(node) if node.unbalanced);
-                    if stopped {
-                        break;
-                    }
+                while let Some((first, later)) = keys.split_first() {
+                    let at = child_index(children, first);
+                    let end = children.get(at + 1).map(|(key, _)| key);
+                    let (inside, rest) = keys.split_at(
+                        1 + later.partition_point(|key| end.is_none_or(|end| key[..] < end[..])),
+                    );
+                    load(&mut children[at].1, pages)?.delete_sorted(
+                        pages,
+                        inside,
+                        yield_hook,
+                        depth + 1,
+                    )?;
+                    keys = rest;
                 }
             }
         }
-        Ok(stopped)
+        Ok(())
     }
 
     /// Returns the value of `key` without decoding any more pages into nodes.
@@ -224,7 +215,7 @@ impl Node {
                 },
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
@@ -247,7 +238,13 @@ impl Node {
         match (&mut self.kind, other.kind) {
             (Kind::Leaf(a), Kind::Leaf(b)) => a.extend(b),
             (Kind::Branch(a), Kind::Branch(b)) => a.extend(b),
-            _ => return Err(Error::corrupt(0, 0, "a leaf and a branch are siblings")),
+            _ => {
+                return Err(Error::corrupt(
+                    0,
+                    0,
+                    "a branch page has both leaf and branch children",
+                ));
+            }
         }
         Ok(())
     }
@@ -325,7 +322,8 @@ impl Node {
         let mut out = vec![0; if page_size == 1 { len } else { pages * page_size }];
         let overflow = if page_size == 1 { 0 } else { (pages - 1) as u32 };
         let count = u16::try_from(self.len()).ok().filter(|c| *c < u16::MAX);
-        let count = count.ok_or(Error::Misuse("a node has too many elements"))?;
+        let count = count
+            .ok_or(Error::Misuse("a B+tree node has more elements than a page header can count"))?;
         let flags = if matches!(self.kind, Kind::Leaf(_)) { LEAF } else { BRANCH };
         page::put_header(&mut out, id, flags, count, overflow);
         let mut data = HEADER + self.len() * ELEMENT;
@@ -352,7 +350,9 @@ impl Node {
             Kind::Branch(children) => {
                 for (i, (key, child)) in children.iter().enumerate() {
                     let Child::Page(child) = child else {
-                        return Err(Error::Misuse("a child was not written before its parent"));
+                        return Err(Error::Misuse(
+                            "a B+tree node was not written before its parent",
+                        ));
                     };
                     let at = HEADER + i * ELEMENT;
                     put_words(
@@ -371,30 +371,6 @@ impl Node {
             }
         }
         Ok(out)
-    }
-}
-
-impl Child {
-    /// Deletes the pairs selected by `filter`, starting at key `from`. Returns whether the filter
-    /// stopped the sweep. A page is rewritten only if something in its subtree is deleted.
-    pub fn sweep(
-        &mut self,
-        pages: &mut Pages,
-        from: &[u8],
-        filter: SweepFilter<'_>,
-        depth: usize,
-    ) -> Result<bool, Error> {
-        let page = match self {
-            Child::Node(node) => return node.sweep(pages, from, filter, depth),
-            Child::Page(id) => pages.read(*id)?,
-        };
-        let mut node = Node::decode(&page);
-        let stopped = node.sweep(pages, from, filter, depth)?;
-        if node.unbalanced {
-            pages.free(&page);
-            *self = Child::Node(Box::new(node));
-        }
-        Ok(stopped)
     }
 }
 

@@ -157,7 +157,7 @@ fn is_leaf(id: u64, flags: u16) -> Result<bool, Error> {
         LEAF => Ok(true),
         BRANCH => Ok(false),
         other => {
-            Err(Error::corrupt(id, 8, format!("flags {other:#x} are neither branch nor leaf")))
+            Err(Error::corrupt(id, 8, format!("page type {other:#x} is neither branch nor leaf")))
         }
     }
 }
@@ -194,7 +194,13 @@ pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), 
         (0..count).map(|i| extent(b, leaf, i)).map(|(start, klen, vlen)| start + klen + vlen);
     let end = ends.max().unwrap_or(HEADER);
     match overflow as usize > end / page_size {
-        true => Err(Error::corrupt(id, 12, format!("{overflow} overflow pages for {end} bytes"))),
+        true => Err(Error::corrupt(
+            id,
+            12,
+            format!(
+                "the page claims {overflow} overflow pages, too many for its {end} bytes of data"
+            ),
+        )),
         false => Ok(()),
     }
 }
@@ -253,6 +259,10 @@ impl Page {
 
     pub fn len(&self) -> usize {
         self.bytes.len()
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     pub fn key_slice(&self, i: usize) -> &[u8] {

@@ -69,7 +69,7 @@ impl RangeRev {
                 return Err(Error::corrupt(
                     page.id,
                     0,
-                    "the tree is too deep and probably contains a cycle",
+                    "the B+tree is too deep and probably contains a cycle",
                 ));
             }
             let remaining = match (&self.end, seek) {

@@ -95,12 +95,12 @@ impl DbSnapshot {
         let offset = offset + in_head as u64;
         match &self.source {
             Source::Pages(view) => view.read_raw(rest, offset),
-            Source::Copy(_, from) if offset < *from => {
-                Err(Error::Misuse("read before the spilled part of a database snapshot"))
-            }
+            Source::Copy(_, from) if offset < *from => Err(Error::Misuse(
+                "read of a database snapshot starts before the part copied to its temporary file",
+            )),
             Source::Copy(file, from) => file
                 .read_exact_at(rest, offset - from)
-                .map_err(Error::io("read the snapshot spill file")),
+                .map_err(Error::io("read the temporary copy of a database snapshot")),
         }
     }
 
@@ -118,10 +118,12 @@ impl DbSnapshot {
     ) -> Result<(), Error> {
         let file = disk
             .open(path, OpenOptions::create_new().mode(0o600))
-            .map_err(Error::io("create the snapshot spill file"))?;
-        disk.remove_file(path).map_err(Error::io("unlink the snapshot spill file"))?;
+            .map_err(Error::io("create the temporary copy of a database snapshot"))?;
+        disk.remove_file(path)
+            .map_err(Error::io("unlink the temporary copy of a database snapshot"))?;
         self.for_each_chunk(from, &mut |chunk, at| {
-            file.write_at(chunk, at - from).map_err(Error::io("write the snapshot spill file"))?;
+            file.write_at(chunk, at - from)
+                .map_err(Error::io("write the temporary copy of a database snapshot"))?;
             yield_hook(chunk.len());
             Ok(())
         })?;

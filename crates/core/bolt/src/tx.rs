@@ -2,10 +2,10 @@
 
 use crate::db::Inner;
 use crate::freelist::TxFreelist;
-use crate::node::{Child, Fill, Item, Kind, Node, SweepFilter};
+use crate::node::{Child, Fill, Item, Kind, Node};
 use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
-use crate::{Db, Error, Options, View, YieldHook};
+use crate::{Allocation, Db, Error, Options, View, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::BTreeMap;
@@ -41,12 +41,10 @@ pub(crate) struct Pages {
 
 /// Number of bytes that a large commit writes between intermediate syncs. These syncs are not
 /// needed for durability. They bound WAL sync latency, because a sync waits for all data queued on
-/// the device before it.
-const SYNC_EVERY: usize = 256 << 10;
-/// Number of bytes of contiguous pages that a commit buffers before it writes them to the file. It
-/// is small because a commit cannot yield to requests during a write, and a 256 KiB write can take
-/// 1 ms in a VM.
-const WRITE_MAX: usize = 32 << 10;
+/// the device before it: 20 ms at 200 MB/s.
+const SYNC_EVERY: usize = 4 << 20;
+/// Number of bytes of contiguous pages that a commit buffers before it writes them to the file.
+const WRITE_MAX: usize = 128 << 10;
 
 impl Pages {
     pub fn page_size(&self) -> usize {
@@ -72,7 +70,7 @@ impl Pages {
             }
             id = page.child(page.child_index(key));
         }
-        Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(id, 0, "the B+tree is too deep and probably contains a cycle"))
     }
 
     pub fn write(&mut self, id: u64, node: Node) {
@@ -105,7 +103,7 @@ impl Pages {
             return Err(Error::corrupt(
                 id,
                 0,
-                "the tree is too deep and probably contains a cycle",
+                "the B+tree is too deep and probably contains a cycle",
             ));
         }
         if let Kind::Branch(children) = self.take(id)?.kind {
@@ -314,20 +312,25 @@ impl WriteTx {
         root.delete(&mut self.pages, key)
     }
 
-    /// Passes each pair from key `from` onward to `filter` in ascending order, and deletes those it
-    /// selects. Partially emptied pages stay in memory until the commit, which merges underfull
-    /// pages and splits them according to [`Fill::Append`].
-    pub fn sweep(
+    /// Deletes `keys`, which must ascend, and reads only the pages that hold them. Those pages stay
+    /// in memory until the commit, which merges underfull pages and splits them according to
+    /// [`Fill::Append`].
+    pub fn delete_sorted(
         &mut self,
         bucket: &[u8],
-        from: &[u8],
-        filter: SweepFilter<'_>,
+        keys: &[Vec<u8>],
+        yield_hook: YieldHook<'_>,
     ) -> Result<(), Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
         bucket.fill = Fill::Append;
         bucket.changed = true;
-        bucket.root.sweep(&mut self.pages, from, filter, 0).map(drop)
+        crate::node::load(&mut bucket.root, &mut self.pages)?.delete_sorted(
+            &mut self.pages,
+            keys,
+            yield_hook,
+            0,
+        )
     }
 
     /// Commits the transaction durably. On error, the file still contains the previous state.
@@ -340,8 +343,30 @@ impl WriteTx {
     }
 
     /// Like `commit`, but calls `yield_hook` between steps so that the work can be throttled.
-    pub fn commit_throttled(mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let result = self.write_out(yield_hook);
+    pub fn commit_throttled(self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        self.commit_observed(yield_hook, None)
+    }
+
+    /// Like `commit_throttled`, but calls `observer` just before the meta page is written. From
+    /// then on, the commit either succeeds or the database must be reopened.
+    pub fn commit_observed(
+        mut self,
+        yield_hook: YieldHook<'_>,
+        observer: Option<&dyn Fn(&Allocation)>,
+    ) -> Result<(), Error> {
+        let result = self.write_out(yield_hook).and_then(|meta| {
+            if let Some(observer) = observer {
+                let (allocated, freed) =
+                    (self.pages.free.allocated().to_vec(), self.pages.free.freed().to_vec());
+                observer(&Allocation {
+                    commit: self.db.commit_id(&meta)?,
+                    is_complete: false,
+                    allocated,
+                    freed,
+                });
+            }
+            self.write_meta(&meta).map(|()| meta)
+        });
         match result {
             Ok(meta) => self.pages.commit(meta),
             Err(Error::NoSpace { .. }) => {}
@@ -435,6 +460,11 @@ impl WriteTx {
         if !failpoint::mutant!("pagesSyncSkipped") {
             self.sync()?;
         }
+        Ok(())
+    }
+
+    fn write_meta(&self, meta: &Meta) -> Result<(), Error> {
+        let size = self.db.page_size as u64;
         failpoint::point!("beforeWriteMetaError", |v| return Err(Error::io("write a meta page")(
             injected(&v)
         )));
@@ -532,7 +562,7 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
             }
         }
     }
-    Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
+    Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
 }
 
 /// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or

@@ -151,7 +151,7 @@ impl View {
             }
             page = fetch(self, page.child(page.child_index(key)))?;
         }
-        Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"))
+        Err(Error::corrupt(page.id, 0, "the B+tree is too deep and probably contains a cycle"))
     }
 
     fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
@@ -193,8 +193,10 @@ impl View {
 
     /// Like `get`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
     pub fn try_get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let roots = self.0.roots.get().ok_or(Error::NotInMemory)?;
-        match root_of(roots, bucket) {
+        if self.0.roots.get().is_none() && !self.try_page(self.0.meta.root)?.is_leaf() {
+            return Err(Error::NotInMemory);
+        }
+        match self.bucket(bucket)? {
             Some(root) => Ok(self.find(root, key, View::try_page)?.map(|(value, _)| value)),
             None => Ok(None),
         }
@@ -273,6 +275,14 @@ impl View {
     pub(crate) fn pinned_bytes(&self) -> u64 {
         let pages = self.0.db.state().free.pinned(self.0.meta.txid);
         pages * self.0.db.page_size as u64
+    }
+
+    /// Returns the size in bytes of the pages that the latest commit uses, or that cannot be reused
+    /// while this view is open.
+    pub fn occupied_bytes(&self) -> u64 {
+        let state = self.0.db.state();
+        let reusable = state.free.pages() - state.free.pinned(self.0.meta.txid);
+        (state.meta.hwm - reusable) * self.0.db.page_size as u64
     }
 
     /// Fills `buf` with the file's raw bytes at `offset`, without validation.
@@ -371,7 +381,7 @@ impl Range {
                 return Err(Error::corrupt(
                     page.id,
                     0,
-                    "the tree is too deep and probably contains a cycle",
+                    "the B+tree is too deep and probably contains a cycle",
                 ));
             }
             let from = match (&self.start, seek) {

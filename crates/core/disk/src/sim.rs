@@ -90,6 +90,7 @@ struct State {
     next_handle: u64,
     generation: u64,
     operations: u64,
+    bytes_read: u64,
     crash_at: Option<u64>,
     crashed: bool,
     fail_sync: Option<u64>,
@@ -119,6 +120,7 @@ impl SimDisk {
             next_handle: 1,
             generation: 0,
             operations: 0,
+            bytes_read: 0,
             crash_at: None,
             crashed: false,
             fail_sync: None,
@@ -144,6 +146,11 @@ impl SimDisk {
     /// Returns the number of mutating operations so far.
     pub fn operations(&self) -> u64 {
         self.state().operations
+    }
+
+    /// Returns the number of bytes that have been read from files.
+    pub fn bytes_read(&self) -> u64 {
+        self.state().bytes_read
     }
 
     /// Schedules a crash: after `n` more mutating operations, every operation fails until
@@ -686,6 +693,7 @@ impl File for SimFile {
         let start = (offset as usize).min(content.len());
         let n = buf.len().min(content.len() - start);
         buf[..n].copy_from_slice(&content[start..start + n]);
+        s.bytes_read += n as u64;
         Ok(n)
     }
 

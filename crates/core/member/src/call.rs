@@ -1,6 +1,7 @@
 //! The decisions about a client request that the network thread makes: stateless validation,
 //! encoding, and whether the request needs the consensus thread at all.
 
+use crate::fair::Flow;
 use crate::{Principal, Request};
 use api::pb::etcdserverpb as pb;
 use store::validate;
@@ -12,6 +13,9 @@ pub trait Responder {
 
     /// Returns whether the caller is a peer that forwarded the request.
     fn is_forwarded(&self) -> bool;
+
+    /// Returns the flow in which the request is queued under overload.
+    fn flow(&self) -> Flow;
 }
 
 /// Lets a plain number that identifies the call serve as the responder of a local client that never
@@ -23,6 +27,10 @@ impl Responder for u64 {
 
     fn is_forwarded(&self) -> bool {
         false
+    }
+
+    fn flow(&self) -> Flow {
+        Flow::default()
     }
 }
 

@@ -2,10 +2,11 @@
 //! file is opened.
 //!
 //! ```text
-//! DATA/                       0700
-//! DATA/member/snap/db         backend
-//! DATA/member/snap/*.snap     raft snapshots
-//! DATA/member/wal/*.wal       WAL, unless --wal-dir is set
+//! DATA/                         0700
+//! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
+//! DATA/member/snap/db           backend
+//! DATA/member/snap/*.snap       raft snapshots
+//! DATA/member/wal/*.wal         WAL, unless --wal-dir is set
 //! ```
 
 use crate::Fatal;
@@ -29,6 +30,12 @@ impl Layout {
         let snap = member.join("snap");
         let wal = wal_dir.map_or_else(|| member.join("wal"), Path::to_path_buf);
         Layout { data: data_dir.to_path_buf(), db: snap.join("db"), member, snap, wal }
+    }
+
+    /// Returns the path of the index checkpoint. It is outside `snap`, where Go etcd would warn
+    /// about an unknown file.
+    pub fn checkpoint(&self) -> PathBuf {
+        self.member.join("index.checkpoint")
     }
 
     /// Creates the directories and checks that they are writable. Returns warnings to log.

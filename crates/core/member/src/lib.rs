@@ -19,6 +19,7 @@ mod autocompact;
 pub mod call;
 pub mod coalesce;
 pub mod corruption;
+pub mod fair;
 mod fatal;
 mod ids;
 pub mod incoming;

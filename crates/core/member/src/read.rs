@@ -34,17 +34,19 @@ pub fn run(
 }
 
 /// Executes a read like [`run`], but returns a large range already encoded. Encoding a full list
-/// takes tens of milliseconds, which is too long for a network thread.
+/// takes tens of milliseconds, which is too long for a network thread. A range of more than
+/// `window_bytes` may be returned in parts; see [`Applied::range_encoded`].
 ///
 /// # Errors
 /// See [`run`].
 pub fn run_encoded(
     applied: &Applied,
     request: Request,
+    window_bytes: usize,
     keep_going: CancelCheck<'_>,
 ) -> Result<Response, Error> {
     let Request::Range(r) = request else { return run(applied, request, keep_going) };
-    Ok(match applied.range_encoded(&r, keep_going)? {
+    Ok(match applied.range_encoded(&r, window_bytes, keep_going)? {
         RangeOutput::Small(range) => Response::Range(range),
         RangeOutput::Large(range) => Response::LargeRange(range),
     })

@@ -59,7 +59,7 @@ pub enum Response {
     Range(pb::RangeResponse),
     /// A large `Range` response that was encoded in advance, so that it does not block a network
     /// thread. See [`crate::read::run_encoded`].
-    LargeRange(EncodedRange),
+    LargeRange(Box<EncodedRange>),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),

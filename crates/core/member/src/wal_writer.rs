@@ -64,6 +64,8 @@ pub struct WalSynced {
     pub free_bytes: u64,
     /// Size of the appended entries in bytes, as estimated by `max_encoded_size`.
     pub appended_bytes: u64,
+    /// How long the sync took in milliseconds, if the runtime measured it; otherwise 0.
+    pub duration_ms: u64,
 }
 
 /// Returns an upper bound on the bytes that `entries` occupy in the WAL.

@@ -69,6 +69,11 @@ pub struct Config {
     pub step_down_on_removal: bool,
     /// Whether a follower drops proposals instead of forwarding them to the leader.
     pub disable_proposal_forwarding: bool,
+    /// Whether this node's forwarded proposals carry its term, so that a leader of any other term
+    /// ignores them. A proposal that is missing from the committed entries of its term is then
+    /// known to be lost. etcd-io/raft never sets the term, but honors it. Conf changes are not
+    /// affected.
+    pub fence_proposals: bool,
     /// Whether to append a conf change without checking it, even if an earlier one is not yet
     /// applied.
     pub disable_conf_change_validation: bool,
@@ -97,6 +102,7 @@ impl Default for Config {
             max_inflight_bytes: 0,
             step_down_on_removal: false,
             disable_proposal_forwarding: false,
+            fence_proposals: false,
             disable_conf_change_validation: false,
             log_level: None,
         }

@@ -123,7 +123,16 @@ impl RawNode {
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), Error> {
         match self.raft.role {
             Role::Leader => self.raft.propose(entries),
-            _ => self.raft.step(Message { entries, ..self.local_message(MessageType::MsgProp) }),
+            _ => {
+                let is_fenced = self.raft.config.fence_proposals
+                    && entries.iter().all(|entry| entry.kind == EntryKind::Normal);
+                let term = if is_fenced { self.raft.term } else { Term(0) };
+                self.raft.step(Message {
+                    entries,
+                    term,
+                    ..self.local_message(MessageType::MsgProp)
+                })
+            }
         }
     }
 

@@ -128,7 +128,8 @@ impl Raft {
             emit!(
                 self.logs,
                 Error,
-                "{:x} ignored an acknowledgement of {} from {:x}",
+                "{:x} ignored MsgAppResp for index {} from {:x}: the index is past the end of the \
+                 leader's log",
                 self.id,
                 m.index,
                 m.from

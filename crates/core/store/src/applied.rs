@@ -4,9 +4,9 @@
 use crate::backend::{
     Backend, CancelCheck, InlineError, InlineReader, RecordReader, ThrottledReader,
 };
-use crate::encoded::{Encoder, RangeOutput};
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
+use crate::records::RecordInfo;
 use crate::tree::{Strings, Tree, Weighted};
 use crate::{Error, Event, EventVisitor, History, Prev};
 use api::pb::etcdserverpb as pb;
@@ -57,8 +57,8 @@ const INLINE_KEYS_MAX: usize = 16;
 /// serve directly on the calling thread.
 const INLINE_OPS_MAX: usize = 4;
 
-/// Number of keys from which a range counts as large. The stored records of such a range are copied
-/// into the response without re-encoding, and their backend pages are not cached.
+/// Number of keys from which a range counts as large, so that memory for all of its keys is
+/// reserved at once.
 const LARGE_RANGE_KEYS: usize = 256;
 
 /// Maximum number of index keys, including deleted ones, to scan when deciding whether a range is
@@ -185,35 +185,6 @@ impl Applied {
         Ok(response)
     }
 
-    /// Like `range_throttled`, but returns a large response already encoded as protobuf.
-    pub fn range_encoded(
-        &self,
-        r: &pb::RangeRequest,
-        cancel_check: CancelCheck<'_>,
-    ) -> Result<RangeOutput, Error> {
-        let (records, at) = (self.throttled_reader(cancel_check), self.read_revision(r.revision)?);
-        let (mut part, found) = find(&self.keys, &records, r, at);
-        part.response.header = Some(self.header());
-        part.count_all(&self.keys, r, at, at >= self.revision);
-        if found.len() < LARGE_RANGE_KEYS || r.keys_only || sorts_by_value(r) {
-            fill(&mut part.response, &records, r, found)?;
-            return Ok(RangeOutput::new(part.response, &|bytes| records.throttle(bytes)));
-        }
-        let mut encoder = Encoder::new(part.response, found.len());
-        let mut reader = self.backend.scan_reader()?;
-        for (rev, position) in in_revision_order(&records, found) {
-            let record = reader.get_record(rev)?.ok_or_else(|| missing_revision(rev))?;
-            // Decode the record only to validate it, so that corrupted data is not sent to the
-            // client.
-            decode_kv(&record)?;
-            encoder.add_pair(position, record.len(), |block| block.extend_from_slice(&record));
-            if !cancel_check(record.len()) {
-                return Err(api::Error::Canceled.into());
-            }
-        }
-        Ok(RangeOutput::Large(encoder.finish()))
-    }
-
     /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader
     /// becomes the last owner of every tree node that writes have replaced in the meantime, and
     /// freeing them all at once can take milliseconds.
@@ -297,7 +268,7 @@ impl Applied {
 
     /// Resolves the requested revision, where 0 or less means the current one. Fails if it is
     /// compacted or in the future.
-    fn read_revision(&self, requested: i64) -> Result<Revision, Error> {
+    pub(crate) fn read_revision(&self, requested: i64) -> Result<Revision, Error> {
         if requested > self.revision.0 {
             return Err(api::Error::FutureRev.into());
         }
@@ -444,7 +415,7 @@ impl Applied {
                 let history = self.keys.get(&key_of(&value)?);
                 Ok(history.and_then(|h| h.at(at)).is_some_and(|i| i.rev == rev && i.version > 0))
             };
-            hasher.add(rev, tombstone, &value, any_live, keep)?;
+            hasher.add(&RecordInfo::of(rev, tombstone, &value), any_live, keep)?;
         }
         Ok(hasher.finish())
     }
@@ -540,7 +511,7 @@ pub(crate) fn load_at<R: RecordReader>(records: &R, rev: Rev) -> Result<KeyValue
     Ok(decode_kv(&records.get_record(rev)?.ok_or_else(|| missing_revision(rev))?)?)
 }
 
-fn missing_revision(rev: Rev) -> Error {
+pub(crate) fn missing_revision(rev: Rev) -> Error {
     Error::Fatal(format!("revision {}_{} is in the index but not in the store", rev.main, rev.sub))
 }
 
@@ -559,20 +530,18 @@ impl KvHasher {
 
     pub fn add(
         &mut self,
-        rev: Rev,
-        tombstone: bool,
-        value: &[u8],
+        record: &RecordInfo,
         filtering: bool,
         keep: impl FnOnce() -> Result<bool, Error>,
     ) -> Result<(), Error> {
+        let RecordInfo { rev, tombstone, .. } = *record;
         if rev.main > self.revision || filtering && rev.main <= self.compact_revision && !keep()? {
             return Ok(());
         }
         if tombstone && rev.main == self.compact_revision {
             return Ok(());
         }
-        self.crc = crc32c::crc32c_append(self.crc, &crate::schema::revision_key(rev, tombstone));
-        self.crc = crc32c::crc32c_append(self.crc, value);
+        self.crc = record.extend_crc(self.crc);
         Ok(())
     }
 
@@ -604,8 +573,20 @@ fn sorts_by_value(r: &pb::RangeRequest) -> bool {
     r.sort_target() == SortTarget::Value
 }
 
-fn limit(r: &pb::RangeRequest) -> Option<usize> {
+pub(crate) fn limit(r: &pb::RangeRequest) -> Option<usize> {
     usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
+}
+
+/// Returns whether `item` passes the request's revision filters.
+pub(crate) fn passes_filters(r: &pb::RangeRequest, item: &Item) -> bool {
+    let inside = |v: i64, min: i64, max: i64| (min == 0 || v >= min) && (max == 0 || v <= max);
+    inside(item.rev.main.0, r.min_mod_revision, r.max_mod_revision)
+        && inside(item.created.0, r.min_create_revision, r.max_create_revision)
+}
+
+/// Returns the pair that a keys-only range reports for an index entry.
+pub(crate) fn without_value((key, item): (&[u8], Item)) -> KeyValue {
+    KeyValue { key: Bytes::copy_from_slice(key), ..item.without_value() }
 }
 
 /// A range response whose `count` may be incomplete.
@@ -616,13 +597,12 @@ struct PartialRange {
 }
 
 impl PartialRange {
-    /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision,
-    /// this visits every key.
+    /// Sets `count` to the number of keys in the range, ignoring the limit.
     fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: Revision, newest: bool) {
         let span = Span { key: &r.key, end: &r.range_end };
         if !self.counted {
             self.response.count =
-                if newest { keys.count(span) } else { keys.live(span, at).count() } as i64;
+                if newest { keys.count(span) } else { keys.count_at(span, at) } as i64;
         }
     }
 }
@@ -662,11 +642,6 @@ fn find<'a, R: RecordReader>(
         Some(limit) if is_default_order(r) && !filtered => limit + 1,
         _ => usize::MAX,
     };
-    let passes = |item: &Item| {
-        let inside = |v: i64, min: i64, max: i64| (min == 0 || v >= min) && (max == 0 || v <= max);
-        inside(item.rev.main.0, r.min_mod_revision, r.max_mod_revision)
-            && inside(item.created.0, r.min_create_revision, r.max_create_revision)
-    };
     let mut step = step_counter(records);
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
     let mut found: Found<'_> = live.by_ref().take(LARGE_RANGE_KEYS).collect();
@@ -678,7 +653,7 @@ fn find<'a, R: RecordReader>(
     }
     let counted = found.len() < fetch;
     response.count = found.len() as i64;
-    found.retain(|(_, item)| passes(item));
+    found.retain(|(_, item)| passes_filters(r, item));
     response.more = limit.is_some_and(|l| found.len() > l);
     if sorts_by_value(r) {
         return (PartialRange { response, counted }, found);
@@ -723,13 +698,6 @@ fn fill<R: RecordReader>(
         response.kvs = load_all(records, found)?;
         return Ok(());
     }
-    let without_value = |(key, item): (&[u8], Item)| KeyValue {
-        key: Bytes::copy_from_slice(key),
-        create_revision: item.created.0,
-        mod_revision: item.rev.main.0,
-        version: item.version,
-        ..KeyValue::default()
-    };
     response.kvs = found.into_iter().map(without_value).collect();
     Ok(())
 }
@@ -905,8 +873,7 @@ impl RangeStream {
         if exhausted {
             self.done = true;
             part.response.header = Some(self.header);
-            // Like Go etcd, compute the total `count` only for the stream's last response, because
-            // counting can scan the whole range.
+            // Like Go etcd, compute the total `count` only for the stream's last response.
             part.count_all(&applied.keys, r, at, at >= applied.revision);
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);

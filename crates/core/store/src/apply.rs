@@ -921,15 +921,14 @@ impl WriteTxn<'_> {
         let value = value.unwrap_or_else(|| Bytes::copy_from_slice(&r.value));
         let lease = if r.ignore_lease { kept.map_or(0, |o| o.lease) } else { r.lease };
         let rev = self.next_rev();
-        let (create_revision, version) = self.store.state.keys.put(&key, rev);
-        let kv = KeyValue {
+        let mut kv = KeyValue {
             key: key.clone(),
-            create_revision: create_revision.0,
             mod_revision: self.main.0,
-            version,
             value,
             lease,
+            ..KeyValue::default()
         };
+        self.store.state.keys.put(&key, rev, &mut kv);
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, LeaseId(lease));
         let prev = match kv.create_revision == kv.mod_revision {

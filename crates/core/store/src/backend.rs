@@ -7,6 +7,7 @@
 
 use crate::Error;
 use crate::index::Rev;
+use crate::records::RecordInfo;
 use crate::schema::{self, parse_revision, revision_key};
 use crate::tree::{Tree, Weighted};
 use api::Revision;
@@ -235,6 +236,11 @@ impl ScanReader<'_> {
 }
 
 impl Backend {
+    /// Returns the contents of `view`, without unflushed changes.
+    pub fn new(view: bolt::View) -> Backend {
+        Backend { active: Layer::default(), frozen: Layer::default(), view }
+    }
+
     pub fn scan_reader(&self) -> Result<ScanReader<'_>, Error> {
         Ok(ScanReader { backend: self, stored: self.view.scan_reader(schema::KEY.as_bytes())? })
     }
@@ -323,6 +329,11 @@ impl Revisions<'_> {
             }
         };
         Ok(())
+    }
+
+    /// Returns the size and checksum of the next record, or `None` at the end.
+    pub fn next_info(&mut self) -> Result<Option<RecordInfo>, Error> {
+        Ok(self.advance()?.map(|(rev, tombstone, value)| RecordInfo::of(rev, tombstone, &value)))
     }
 
     /// Returns the next revision, or `None` at the end.

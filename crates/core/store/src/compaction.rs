@@ -5,25 +5,33 @@
 //! apply ─► Index phase: a few keys per step ─► Records phase: a range of revisions per flush
 //! ```
 //!
-//! The index phase computes the revisions to keep (`KeepSet`), which is all that a sweep needs. The
-//! apply thread therefore neither reads pages nor records deletions for a compaction. Records that
-//! have not been swept yet are harmless, because reads below the compaction revision are rejected.
+//! The index phase collects the revisions to delete. A sweep reads only the pages that hold them,
+//! and takes the hash of the other records from the [record table](crate::records). The apply
+//! thread therefore neither reads pages nor records deletions for a compaction. Records that have
+//! not been swept yet are harmless, because reads below the compaction revision are rejected.
 //!
 //! Invariants: a sweep commits together with or after the compaction's raft entry, and
 //! `finishedCompactRev` commits with the last sweep. After a crash the compaction restarts, as in
 //! Go etcd.
 
 use crate::applied::{KvHash, KvHasher};
-use crate::backend::revision_of;
-use crate::index::{KeepSet, Rev};
+use crate::backend::Backend;
+use crate::checkpoint::Changes;
+use crate::index::{Rev, RevSet};
+use crate::records::{RecordInfo, RecordTable};
 use crate::{Error, Store, schema};
 use api::Revision;
-use bolt::{Fill, SweepAction, WriteTx, YieldHook};
+use bolt::{Fill, WriteTx, YieldHook};
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// Number of compaction hashes to retain, as in Go etcd.
 const HASHES_MAX: usize = 10;
+/// Number of surviving records that count as one toward [`SweepLimit::records`], because they are
+/// hashed without being read.
+const SKIPS_PER_RECORD: usize = 32;
+/// Bytes that deleting a record reads at least: one backend page.
+const PAGE_BYTES: usize = 4 << 10;
 
 /// The current phase of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,11 +42,12 @@ pub enum CompactionPhase {
     Records,
 }
 
-/// Limits the compaction work of one flush. At least one record is always scanned.
+/// Limits the compaction work of one flush. At least one record is always processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SweepLimit {
+    /// Maximum number of records to read or delete.
     pub records: usize,
-    /// Maximum total size of the records that one flush scans for a compaction, in bytes. It bounds
+    /// Maximum total size of the records that one flush reads for a compaction, in bytes. It bounds
     /// both the pages held in memory and the surviving records that must be rewritten.
     pub bytes: usize,
 }
@@ -48,15 +57,17 @@ pub struct SweepLimit {
 pub(crate) struct Compaction {
     revision: Revision,
     phase: CompactionPhase,
-    /// Key at which the compaction resumes: a user key while it compacts the key index, and a
-    /// revision key of the `key` bucket while it deletes records from the backend.
-    from: Bytes,
+    /// Key at which the index phase resumes.
+    next_key: Bytes,
+    /// Revision at which the next sweep resumes.
+    next_record: Rev,
     /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had
     /// finished when this one was requested.
     hasher: Option<KvHasher>,
-    /// The revisions at or below `revision` that survive the compaction. They are collected while
-    /// the key index is compacted, and then tell each flush which backend records to keep.
-    kept: Arc<KeepSet>,
+    /// Whether any record up to `revision` survives. Known after the first sweep.
+    any_kept: Option<bool>,
+    /// The revisions that the index phase has removed, whose records the sweeps delete.
+    pub dropped: Arc<RevSet>,
 }
 
 /// One batch of a compaction's record deletions, performed as part of one backend commit.
@@ -71,21 +82,15 @@ pub(crate) struct Sweep {
 #[derive(Debug)]
 pub struct SweepResult {
     revision: Revision,
-    /// Revision key at which the next flush continues deleting records, or `None` if the compaction
+    /// Revision at which the next flush continues deleting records, or `None` if the compaction
     /// is finished.
-    next: Option<Bytes>,
+    next: Option<Rev>,
     hasher: Option<KvHasher>,
-    records: usize,
-    bytes: usize,
+    any_kept: bool,
     deleted: u64,
 }
 
 impl SweepResult {
-    /// Returns the number of records scanned.
-    pub fn records(&self) -> usize {
-        self.records
-    }
-
     /// Returns the compaction's revision if this flush deleted its last batch of records.
     pub fn finished(&self) -> Option<Revision> {
         self.next.is_none().then_some(self.revision)
@@ -116,9 +121,11 @@ impl Store {
         self.compaction = Some(Compaction {
             revision,
             phase: CompactionPhase::Index,
-            from: Bytes::new(),
+            next_key: Bytes::new(),
+            next_record: Rev::default(),
             hasher,
-            kept: Arc::default(),
+            any_kept: None,
+            dropped: Arc::default(),
         });
     }
 
@@ -129,12 +136,12 @@ impl Store {
         let Some(c) = self.compaction.as_mut().filter(|c| c.phase == CompactionPhase::Index) else {
             return;
         };
-        let kept =
-            Arc::get_mut(&mut c.kept).expect("the keep set is not shared before the first sweep");
-        (c.phase, c.from) = match self.state.keys.compact(c.revision, &c.from, keys, kept) {
-            Some(next) => (CompactionPhase::Index, next),
-            None => (CompactionPhase::Records, Bytes::new()),
-        };
+        let dropped = Arc::make_mut(&mut c.dropped);
+        (c.phase, c.next_key) =
+            match self.state.keys.compact(c.revision, &c.next_key, keys, dropped) {
+                Some(next) => (CompactionPhase::Index, next),
+                None => (CompactionPhase::Records, Bytes::new()),
+            };
     }
 
     /// Advances the running compaction after a flush has durably deleted a batch of its records.
@@ -146,8 +153,9 @@ impl Store {
             .filter(|c| c.revision == swept.revision)
             .expect("a sweep must belong to the running compaction");
         self.counts.compacted += swept.deleted;
-        if let Some(from) = swept.next {
-            self.compaction = Some(Compaction { from, hasher: swept.hasher, ..c });
+        if let Some(next_record) = swept.next {
+            let (hasher, any_kept) = (swept.hasher, Some(swept.any_kept));
+            self.compaction = Some(Compaction { next_record, hasher, any_kept, ..c });
             return;
         }
         self.counts.compactions += 1;
@@ -179,27 +187,26 @@ impl Compaction {
 }
 
 impl Sweep {
-    /// Deletes compacted records in `tx`, which must contain all revisions up to the compaction
-    /// revision. Can be retried in a new transaction if `tx` fails.
-    pub fn run(&self, tx: &mut WriteTx, yield_hook: YieldHook<'_>) -> Result<SweepResult, Error> {
+    /// Deletes compacted records from `tx` and `table`, which must contain all revisions up to the
+    /// compaction revision, and notes them in `changes`. If `stored` is given, the hash is computed
+    /// from its records instead of the table.
+    pub fn run(
+        &self,
+        tx: &mut WriteTx,
+        table: &mut RecordTable,
+        stored: Option<&Backend>,
+        changes: &mut Changes,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<SweepResult, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
-        let mut swept = SweepResult {
-            revision: self.compaction.revision,
-            next: None,
-            hasher: self.compaction.hasher,
-            records: 0,
-            bytes: 0,
-            deleted: 0,
-        };
-        let mut result = Ok(());
-        tx.sweep(schema::KEY.as_bytes(), &self.compaction.from, &mut |key, value| {
-            yield_hook(value.len());
-            self.visit_record(key, value, &mut swept).unwrap_or_else(|e| {
-                result = Err(e);
-                SweepAction::Stop
-            })
-        })?;
-        result?;
+        let (swept, deleted) = self.select(table, stored, yield_hook)?;
+        let keys = Vec::from_iter(
+            deleted.iter().map(|record| schema::revision_key(record.rev, record.tombstone)),
+        );
+        tx.delete_sorted(schema::KEY.as_bytes(), &keys, yield_hook)?;
+        changes.compaction = swept.revision;
+        changes.deleted = deleted.iter().map(|record| record.rev).collect();
+        table.remove(&changes.deleted);
         if let Some(main) = swept.finished() {
             let bytes = schema::revision_key(Rev { main, sub: 0 }, false);
             failpoint::point!("compactBeforeSetFinishedCompact");
@@ -214,29 +221,61 @@ impl Sweep {
         Ok(swept)
     }
 
-    fn visit_record(
+    /// Hashes the next records up to the sweep's limit, and returns those to delete.
+    fn select(
         &self,
-        key: &[u8],
-        value: &[u8],
-        swept: &mut SweepResult,
-    ) -> Result<SweepAction, Error> {
-        let (rev, tombstone) = revision_of(key)?;
-        if rev.main > self.compaction.revision {
-            return Ok(SweepAction::Stop);
-        }
-        if swept.records > 0
-            && (swept.records >= self.limit.records || swept.bytes >= self.limit.bytes)
-        {
-            swept.next = Some(Bytes::copy_from_slice(key));
-            return Ok(SweepAction::Stop);
-        }
-        swept.records += 1;
-        swept.bytes += value.len();
-        let keep = self.compaction.kept.contains(rev);
-        if let Some(hasher) = &mut swept.hasher {
-            hasher.add(rev, tombstone, value, !self.compaction.kept.is_empty(), || Ok(keep))?;
-        }
-        swept.deleted += u64::from(!keep);
-        Ok(if keep { SweepAction::Keep } else { SweepAction::Delete })
+        table: &RecordTable,
+        stored: Option<&Backend>,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(SweepResult, Vec<RecordInfo>), Error> {
+        let Compaction { revision, next_record, mut hasher, any_kept, ref dropped, .. } =
+            self.compaction;
+        // Go etcd leaves older records out of the hash only if its `keep` map is not empty.
+        let any_kept = any_kept.unwrap_or_else(|| {
+            table
+                .iter_from(Rev::default())
+                .take_while(|record| record.rev.main <= revision)
+                .any(|record| !dropped.contains(record.rev))
+        });
+        let mut stored = stored
+            .filter(|_| hasher.is_some())
+            .map(|backend| backend.revisions(next_record))
+            .transpose()?;
+        let mut known = table.iter_from(next_record);
+        let (mut deleted, mut cost, mut bytes) = (Vec::new(), 0, 0);
+        // The size of the previous record, or `None` if it was read.
+        let mut skipped = Some(0);
+        let next = loop {
+            let record = match &mut stored {
+                Some(stored) => stored.next_info()?,
+                None => known.next(),
+            };
+            let Some(record) = record.filter(|record| record.rev.main <= revision) else {
+                break None;
+            };
+            if cost > 0
+                && (cost / SKIPS_PER_RECORD >= self.limit.records || bytes >= self.limit.bytes)
+            {
+                break Some(record.rev);
+            }
+            let (len, is_dropped) = (record.len as usize, dropped.contains(record.rev));
+            if let Some(hasher) = &mut hasher {
+                hasher.add(&record, any_kept, || Ok(!is_dropped))?;
+            }
+            deleted.extend(is_dropped.then_some(record));
+            // A deletion also reads and rewrites the records next to it, which share its page.
+            if is_dropped || stored.is_some() {
+                cost += SKIPS_PER_RECORD;
+                bytes += len + skipped.take().map_or(0, |before| PAGE_BYTES.max(before));
+            } else {
+                cost += 1;
+                bytes += skipped.replace(len).map_or(len, |_| 0);
+            }
+            yield_hook(if stored.is_some() { len } else { 0 });
+        };
+        Ok((
+            SweepResult { revision, next, hasher, any_kept, deleted: deleted.len() as u64 },
+            deleted,
+        ))
     }
 }

@@ -1,226 +1,241 @@
-//! Pre-encoded responses for large ranges.
+//! Encodes large range responses off the network threads, in bounded memory.
 //!
-//! Records are read in revision order, which is their order on disk, and sent in key order. A
-//! record is already an encoded `KeyValue`, so it is copied once and its page is released. Chunks
-//! for the wire are assembled on demand. A response takes its encoded size plus 16 bytes per pair
-//! in memory, regardless of how many clients share it.
-//!
-//! ```text
-//! blocks  [head] [pair c │ pair a │ …] [pair b │ …] [tail]      in read order
-//! spans    head, a, b, c, …, tail                               in send order
-//! ```
+//! A record is already an encoded `KeyValue`, and the key index knows its size. The length of a
+//! response, which gRPC sends first, is therefore known before any value is read. A response in key
+//! order is then produced one *window* at a time, as the client reads it. Within a window, records
+//! are read in revision order, which is their order on disk.
 
-use crate::YieldHook;
+use crate::applied::{decode_kv, limit, missing_revision, passes_filters, without_value};
+use crate::index::{Item, Span};
+use crate::{Applied, CancelCheck, Error, StatePin, YieldHook};
+use api::Revision;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message as _;
-use prost::encoding::{WireType, encode_key, encode_varint};
-use std::sync::Arc;
+use prost::encoding::{WireType, encode_key, encode_varint, message};
 
 /// Size in bytes above which a range response is encoded before it is passed to a network thread.
 const LARGE: usize = 64 << 10;
-/// Size in bytes of each buffer that holds encoded key-value pairs of a range response. A larger
-/// pair gets a buffer of its own size.
-const BLOCK: usize = 256 << 10;
 /// Protobuf field number of `RangeResponse.kvs`.
 const KVS_FIELD: u32 = 2;
-/// Maximum size of a pair's field tag and length prefix, in bytes.
-const FIELD_PREFIX_MAX: usize = 11;
 
 /// A range response, either as a message or already encoded.
 #[derive(Debug)]
 pub enum RangeOutput {
     /// A response that is small enough to encode on a network thread.
     Small(pb::RangeResponse),
-    Large(EncodedRange),
+    Large(Box<EncodedRange>),
+}
+
+/// An encoded `RangeResponse`, byte-identical to prost's output.
+#[derive(Clone, Debug, PartialEq)]
+pub struct EncodedRange {
+    /// The response without `kvs`: only the header, `more` and `count`.
+    pub without_pairs: pb::RangeResponse,
+    /// Number of key-value pairs in the whole response.
+    pub pairs: usize,
+    /// The encoded response, or its first window if `rest` is set.
+    pub first: Bytes,
+    pub rest: Option<RangeCursor>,
+}
+
+/// The part of an encoded range response that has not been read from the store yet.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RangeCursor {
+    /// The request, with its revision resolved and its key advanced past the pairs already read.
+    request: pb::RangeRequest,
+    pairs: usize,
+    /// The encoded fields that follow the pairs.
+    tail: Vec<u8>,
+    bytes: usize,
+    window_bytes: usize,
+    pin: StatePin,
+}
+
+/// Returns the encoded fields of `response` that precede and that follow its pairs.
+fn envelope(response: &pb::RangeResponse) -> (Vec<u8>, Vec<u8>) {
+    let head = pb::RangeResponse { header: response.header, ..Default::default() };
+    let tail =
+        pb::RangeResponse { more: response.more, count: response.count, ..Default::default() };
+    (head.encode_to_vec(), tail.encode_to_vec())
+}
+
+/// Returns the number of bytes that a pair takes in the response to `r`.
+fn pair_bytes(r: &pb::RangeRequest, key: &[u8], item: &Item) -> usize {
+    let field = |len: usize| 1 + prost::length_delimiter_len(len) + len;
+    field(match r.keys_only {
+        true => {
+            item.without_value().encoded_len() + if key.is_empty() { 0 } else { field(key.len()) }
+        }
+        false => item.size as usize,
+    })
 }
 
 impl RangeOutput {
     /// Wraps a response, encoding it if it is large. Calls `yield_hook` after each encoded pair.
     pub fn new(mut range: pb::RangeResponse, yield_hook: YieldHook<'_>) -> RangeOutput {
-        let mut bytes = 0;
-        let is_large = range.kvs.iter().any(|kv| {
-            bytes += kv.encoded_len();
-            bytes > LARGE
-        });
-        if !is_large {
+        let (bytes, pairs) = (range.encoded_len(), range.kvs.len());
+        if bytes <= LARGE {
             return RangeOutput::Small(range);
         }
-        let kvs = std::mem::take(&mut range.kvs);
-        let mut encoder = Encoder::new(range, kvs.len());
+        let (mut out, tail) = envelope(&range);
+        out.reserve_exact(bytes - out.len());
         // Drop each pair as soon as it is encoded, to release the backend page that it references.
-        for (position, kv) in kvs.into_iter().enumerate() {
-            encoder.add_pair(position, kv.encoded_len(), |block| kv.encode_raw(block));
-            yield_hook(kv.encoded_len());
+        for kv in std::mem::take(&mut range.kvs) {
+            message::encode(KVS_FIELD, &kv, &mut out);
+            yield_hook(kv.value.len());
         }
-        RangeOutput::Large(encoder.finish())
+        out.extend(tail);
+        RangeOutput::Large(Box::new(EncodedRange {
+            without_pairs: range,
+            pairs,
+            first: out.into(),
+            rest: None,
+        }))
     }
 }
 
-/// An encoded `RangeResponse`, byte-identical to prost's output. Clones share the bytes but
-/// [read](Self::take) them independently.
-#[derive(Clone, Debug, PartialEq)]
-pub struct EncodedRange {
-    parts: Arc<Parts>,
-    /// Position at which the next `take` continues: an index into `parts.spans`, and a byte offset
-    /// within that span.
-    next: (usize, usize),
-    remaining: usize,
-}
-
-#[derive(Debug, PartialEq)]
-struct Parts {
-    without_pairs: pb::RangeResponse,
-    blocks: Vec<Bytes>,
-    spans: Vec<Span>,
-    /// Size of the whole encoded response, in bytes.
-    bytes: usize,
-}
-
-/// The location in `Parts::blocks` of one encoded key-value pair, or of the fields before or after
-/// the pairs. 32-bit offsets suffice, because backend values are smaller than 2 GiB.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Span {
-    block: usize,
-    start: u32,
-    end: u32,
-}
-
-impl EncodedRange {
-    /// Returns the response without `kvs`: only the header, `more` and `count`.
-    pub fn without_pairs(&self) -> &pb::RangeResponse {
-        &self.parts.without_pairs
+impl Applied {
+    /// Executes a Range request, and returns a large response already encoded. If the response is
+    /// in key order, only about `window_bytes` of it are read, and [`EncodedRange::rest`] reads the
+    /// rest.
+    pub fn range_encoded(
+        &self,
+        r: &pb::RangeRequest,
+        window_bytes: usize,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<RangeOutput, Error> {
+        let whole = || {
+            Ok(RangeOutput::new(self.range_throttled(r, cancel_check)?, &|bytes| {
+                _ = cancel_check(bytes)
+            }))
+        };
+        if r.range_end.is_empty() || r.count_only || r.sort_target != 0 || r.sort_order > 1 {
+            return whole();
+        }
+        let at = self.read_revision(r.revision)?;
+        let request = pb::RangeRequest { revision: at.0, ..r.clone() };
+        let (mut pairs, mut bytes, mut more) = (0, 0, false);
+        for (key, item) in self.matching(&request, cancel_check) {
+            more = Some(pairs) == limit(r);
+            if more {
+                break;
+            }
+            (pairs, bytes) = (pairs + 1, bytes + pair_bytes(r, key, &item));
+        }
+        if bytes <= LARGE.min(window_bytes) {
+            return whole();
+        }
+        let span = Span { key: &r.key, end: &r.range_end };
+        let count =
+            if at < self.revision { self.keys.count_at(span, at) } else { self.keys.count(span) }
+                as i64;
+        let without_pairs =
+            pb::RangeResponse { header: Some(self.header()), kvs: Vec::new(), more, count };
+        let (head, tail) = envelope(&without_pairs);
+        let mut cursor = RangeCursor {
+            request,
+            pairs,
+            bytes: bytes + tail.len(),
+            tail,
+            window_bytes,
+            pin: StatePin::new(at),
+        };
+        let first = cursor.fill(head, self, cancel_check)?;
+        let rest = (cursor.bytes > 0).then_some(cursor);
+        Ok(RangeOutput::Large(Box::new(EncodedRange { without_pairs, pairs, first, rest })))
     }
 
-    /// Returns the number of key-value pairs in the response.
-    pub fn pairs(&self) -> usize {
-        self.parts.spans.len() - 2
+    /// Iterates over the keys that `r` selects at its revision, ignoring its limit.
+    fn matching<'a>(
+        &'a self,
+        r: &'a pb::RangeRequest,
+        cancel_check: CancelCheck<'a>,
+    ) -> impl Iterator<Item = (&'a [u8], Item)> {
+        let live = self.keys.live(Span { key: &r.key, end: &r.range_end }, Revision(r.revision));
+        // Cancellation takes effect at the next record that is read.
+        live.inspect(move |_| _ = cancel_check(0)).filter(|(_, item)| passes_filters(r, item))
     }
+}
 
-    /// Returns the number of bytes that `take` has not returned yet.
+impl RangeCursor {
+    /// Returns the number of bytes of the response that have not been read yet.
     pub fn bytes_left(&self) -> usize {
-        self.remaining
+        self.bytes
     }
 
-    /// Returns the next `bytes_max` bytes, or fewer at the end of the response.
-    pub fn take(&mut self, bytes_max: usize) -> Vec<u8> {
-        let bytes = bytes_max.min(self.remaining);
-        let mut chunk = Vec::with_capacity(bytes);
-        while chunk.len() < bytes {
-            let (at, offset) = self.next;
-            let span = self.parts.spans[at];
-            let rest =
-                &self.parts.blocks[span.block][span.start as usize + offset..span.end as usize];
-            let part = rest.len().min(bytes - chunk.len());
-            chunk.extend_from_slice(&rest[..part]);
-            self.next = if part == rest.len() { (at + 1, 0) } else { (at, offset + part) };
-        }
-        self.remaining -= bytes;
-        chunk
-    }
-}
-
-/// Builds an `EncodedRange` from pairs supplied in any order.
-pub(crate) struct Encoder {
-    parts: Parts,
-    block: Vec<u8>,
-}
-
-impl Encoder {
-    /// Creates an encoder for a response with `pairs` key-value pairs.
-    pub fn new(without_pairs: pb::RangeResponse, pairs: usize) -> Encoder {
-        let head = pb::RangeResponse { header: without_pairs.header, ..Default::default() };
-        let tail = pb::RangeResponse { header: None, ..without_pairs.clone() };
-        let parts = Parts {
-            without_pairs,
-            blocks: Vec::new(),
-            spans: Vec::with_capacity(pairs + 2),
-            bytes: 0,
-        };
-        let mut encoder = Encoder { parts, block: Vec::new() };
-        encoder.parts.spans.resize(pairs + 2, Span::default());
-        encoder.add(0, head.encoded_len(), |block| head.encode_raw(block));
-        encoder.add(pairs + 1, tail.encoded_len(), |block| tail.encode_raw(block));
-        encoder
+    /// Returns the pin that must be [registered](crate::StatePins::register) for the response to
+    /// outlast a compaction.
+    pub fn pin(&self) -> &StatePin {
+        &self.pin
     }
 
-    /// Adds the pair at `position` in the response. `write` must append exactly `bytes` bytes.
-    pub fn add_pair(&mut self, position: usize, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        self.add(position + 1, FIELD_PREFIX_MAX + bytes, |block| {
-            encode_key(KVS_FIELD, WireType::LengthDelimited, block);
-            encode_varint(bytes as u64, block);
-            write(block);
-        });
+    /// Reads the next window of the response. `latest` is the latest published state.
+    ///
+    /// # Errors
+    /// `Compacted` if the response's revision was compacted and its pin has expired.
+    pub fn next_window(
+        &mut self,
+        latest: &Applied,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<Bytes, Error> {
+        let pinned = self.pin.state();
+        self.fill(Vec::new(), pinned.as_deref().unwrap_or(latest), cancel_check)
     }
 
-    fn add(&mut self, span: usize, bytes_max: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.block.capacity() - self.block.len() < bytes_max {
-            let full = std::mem::replace(&mut self.block, Vec::with_capacity(bytes_max.max(BLOCK)));
-            self.parts.blocks.push(full.into());
-        }
-        let start = self.block.len();
-        write(&mut self.block);
-        let (block, end) = (self.parts.blocks.len(), self.block.len());
-        self.parts.spans[span] = Span { block, start: start as u32, end: end as u32 };
-        self.parts.bytes += end - start;
-    }
-
-    /// Returns the encoded response. All pairs must have been added.
-    pub fn finish(mut self) -> EncodedRange {
-        self.parts.blocks.push(self.block.into());
-        EncodedRange { remaining: self.parts.bytes, parts: Arc::new(self.parts), next: (0, 0) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use api::pb::mvccpb::KeyValue;
-
-    fn range(pairs: usize, value: usize) -> pb::RangeResponse {
-        let header = Some(pb::ResponseHeader { cluster_id: 7, revision: 9, ..Default::default() });
-        let pair = |n: usize| KeyValue {
-            key: format!("key{n}").into(),
-            value: vec![n as u8; value].into(),
-            version: n as i64,
-            ..Default::default()
-        };
-        pb::RangeResponse {
-            header,
-            kvs: (0..pairs).map(pair).collect(),
-            more: true,
-            count: pairs as i64,
-        }
-    }
-
-    #[test]
-    fn large_range_chunks_match_prost_encoding() {
-        let bare = pb::RangeResponse { kvs: range(9, LARGE).kvs, ..Default::default() };
-        for range in
-            [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare]
-        {
-            let (expected, pairs) = (range.encode_to_vec(), range.kvs.len());
-            let RangeOutput::Large(encoded) = RangeOutput::new(range, &|_| ()) else {
-                unreachable!("a range of {pairs} pairs must be pre-encoded")
-            };
-            assert_eq!((encoded.bytes_left(), encoded.pairs()), (expected.len(), pairs));
-            for bytes in [7, LARGE, usize::MAX] {
-                let mut cursor = encoded.clone();
-                assert!(
-                    expected.chunks(bytes).all(|chunk| cursor.take(bytes) == chunk),
-                    "encoding differs for {pairs} pairs read in {bytes}-byte chunks"
-                );
-                assert!(
-                    cursor.take(bytes).is_empty() && Arc::ptr_eq(&cursor.parts, &encoded.parts)
-                );
+    /// Appends the next window to `out`.
+    fn fill(
+        &mut self,
+        mut out: Vec<u8>,
+        applied: &Applied,
+        cancel_check: CancelCheck<'_>,
+    ) -> Result<Bytes, Error> {
+        let r = &self.request;
+        applied.read_revision(r.revision)?;
+        let start = out.len();
+        // The revision, size and offset in `out` of each record to read.
+        let (mut records, mut end, mut last_key) = (Vec::new(), start, &[][..]);
+        for (key, item) in applied.matching(r, cancel_check).take(self.pairs) {
+            match r.keys_only {
+                true => message::encode(KVS_FIELD, &without_value((key, item)), &mut out),
+                false => records.push((item.rev, item.size as usize, end)),
+            }
+            (end, last_key, self.pairs) = (end + pair_bytes(r, key, &item), key, self.pairs - 1);
+            if end - start >= self.window_bytes {
+                break;
             }
         }
-    }
-
-    #[test]
-    fn small_range_is_not_pre_encoded() {
-        assert!(
-            matches!(RangeOutput::new(range(10, 100), &|_| ()), RangeOutput::Small(small) if small == range(10, 100))
-        );
+        let next_key = [last_key, &[0]].concat();
+        out.reserve_exact(end + self.tail.len() - out.len());
+        out.resize(end, 0);
+        records.sort_unstable();
+        let mut reader = applied.backend.scan_reader()?;
+        for (rev, size, offset) in records {
+            let record = reader
+                .get_record(rev)?
+                .filter(|record| record.len() == size)
+                .ok_or_else(|| missing_revision(rev))?;
+            // Decode the record only to validate it, so that corrupted data is not sent to the
+            // client.
+            decode_kv(&record)?;
+            let mut field = &mut out[offset..];
+            encode_key(KVS_FIELD, WireType::LengthDelimited, &mut field);
+            encode_varint(size as u64, &mut field);
+            field[..size].copy_from_slice(&record);
+            if !cancel_check(size) {
+                return Err(api::Error::Canceled.into());
+            }
+        }
+        if self.pairs == 0 {
+            out.append(&mut self.tail);
+        }
+        // The sizes can only differ if a database snapshot with other contents replaced the store.
+        let left = self
+            .bytes
+            .checked_sub(out.len() - start)
+            .filter(|left| end > start && (*left == 0) == (self.pairs == 0));
+        self.bytes = left.ok_or(api::Error::Corrupt)?;
+        self.request.key = next_key.into();
+        Ok(out.into())
     }
 }

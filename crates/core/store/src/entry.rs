@@ -65,9 +65,9 @@ pub fn check_entry(entry: &Entry) -> Result<(), InvalidEntry> {
         EntryKind::Normal if is_known(&request(entry)?) => Ok(()),
         EntryKind::Normal => Err(InvalidEntry::UnknownRequest),
         EntryKind::ConfChange => check_conf_change(entry).map_err(InvalidEntry::ConfChange),
-        EntryKind::ConfChangeV2 => {
-            Err(InvalidEntry::ConfChange("etcd does not use joint consensus".into()))
-        }
+        EntryKind::ConfChangeV2 => Err(InvalidEntry::ConfChange(
+            "the entry is a ConfChangeV2 (joint consensus), which etcd never writes".into(),
+        )),
     }
 }
 
@@ -102,7 +102,7 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
         serde_json::from_slice(&change.context).map_err(|e| e.to_string())?;
     if context.member.id != change.node_id {
         return Err(format!(
-            "it names both member {:x} and member {:x}",
+            "the conf change is for member {:x}, but its context describes member {:x}",
             change.node_id, context.member.id
         ));
     }
@@ -110,10 +110,10 @@ fn check_conf_change(entry: &Entry) -> Result<(), String> {
         ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode
             if change.node_id == MemberId::NONE =>
         {
-            Err("it adds member 0".into())
+            Err("the conf change adds a member with the reserved ID 0".into())
         }
         ConfChangeKind::AddLearnerNode if context.is_promote => {
-            Err("it promotes a member to a learner".into())
+            Err("the conf change adds a learner but is marked as a promotion".into())
         }
         _ => Ok(()),
     }

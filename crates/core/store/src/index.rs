@@ -2,15 +2,21 @@
 //! revision.
 
 use crate::key_history::KeyHistory;
-use crate::tree::{Strings, Tree, Weighted};
+use crate::records::RecordInfo;
+use crate::tree::{Strings, Summary, Tree, Weighted};
 use api::Revision;
 use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
 
 /// Cost of modifying a key during index compaction, relative to scanning one. A modification copies
 /// a path through the tree.
 const SCANS_PER_CHANGE: usize = 32;
+/// Maximum number of paged lists whose counts are remembered.
+const PAST_COUNTS_MAX: usize = 128;
+/// Maximum total length of a range's start and end, in bytes, for its count to be remembered.
+const PAST_COUNT_KEY_BYTES: usize = 8 << 10;
 
 /// An MVCC revision: the main revision and the sub-revision of a change within it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,9 +32,24 @@ pub struct Item {
     pub created: Revision,
     /// The key's version at this revision, or 0 for a tombstone.
     pub version: i64,
+    /// Length of the encoded `KeyValue` in bytes, or 0 for a tombstone.
+    pub size: u32,
 }
 
 impl Item {
+    /// Returns the index entry of a record whose value decodes to `kv`.
+    pub fn of_record(record: &RecordInfo, kv: &KeyValue) -> Item {
+        match record.tombstone {
+            true => Item { rev: record.rev, ..Item::default() },
+            false => Item {
+                rev: record.rev,
+                created: Revision(kv.create_revision),
+                version: kv.version,
+                size: record.len,
+            },
+        }
+    }
+
     /// Returns a `KeyValue` with only the revisions and the version set.
     pub fn without_value(&self) -> KeyValue {
         let (create_revision, mod_revision) = (self.created, self.rev.main);
@@ -43,7 +64,21 @@ impl Item {
 
 /// An ordered map from each key to its revision history.
 #[derive(Clone, Debug, Default)]
-pub struct KeyIndex(Tree<Strings, KeyHistory>);
+pub struct KeyIndex {
+    tree: Tree<Strings, KeyHistory>,
+    /// Recent results of [`KeyIndex::count_at`], oldest first. All clones share them, because the
+    /// past does not change.
+    past_counts: Arc<Mutex<VecDeque<PastCount>>>,
+}
+
+/// The number of keys that the range `[key, end)` had at `revision`.
+#[derive(Debug)]
+struct PastCount {
+    revision: Revision,
+    key: Bytes,
+    end: Bytes,
+    count: usize,
+}
 
 /// A batch of revisions to load into the index. They are inserted in key order, so that adjacent
 /// keys share a tree traversal.
@@ -98,24 +133,36 @@ impl Span<'_> {
 }
 
 impl KeyIndex {
-    pub fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
-        self.0.get(key)
+    pub fn new(tree: Tree<Strings, KeyHistory>) -> KeyIndex {
+        KeyIndex { tree, past_counts: Arc::default() }
     }
 
-    /// Records a put and returns the key's create revision and new version.
-    pub fn put(&mut self, key: &[u8], rev: Rev) -> (Revision, i64) {
-        self.0.update(key, |slot| {
+    /// Iterates in ascending order over all keys from `from` onward, including deleted ones.
+    pub fn iter_from(&self, from: &[u8]) -> impl Iterator<Item = (&[u8], &KeyHistory)> {
+        self.tree.range_from(from)
+    }
+
+    pub fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
+        self.tree.get(key)
+    }
+
+    /// Records a put, and sets the create revision and version of `kv`.
+    pub fn put(&mut self, key: &[u8], rev: Rev, kv: &mut KeyValue) {
+        self.tree.update(key, |slot| {
             let (created, version) = match slot {
                 Some(h) if h.last.version > 0 => (h.last.created, h.last.version.wrapping_add(1)),
                 _ => (rev.main, 1),
             };
-            append(slot, Item { rev, created, version });
-            (created, version)
+            (kv.create_revision, kv.version) = (created.0, version);
+            append(
+                slot,
+                Item { rev, created, version, size: prost::Message::encoded_len(kv) as u32 },
+            );
         })
     }
 
     pub fn tombstone(&mut self, key: &[u8], rev: Rev) {
-        self.0.update(key, |slot| append(slot, Item { rev, created: Revision(0), version: 0 }));
+        self.tree.update(key, |slot| append(slot, Item { rev, ..Item::default() }));
     }
 
     /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions
@@ -125,7 +172,7 @@ impl KeyIndex {
         let key = |&(start, end, _): &(usize, usize, Item)| &keys[start..end];
         // The sort must be stable to keep each key's revisions in order.
         items.sort_by(|a, b| key(a).cmp(key(b)));
-        self.0.update_ascending(items.iter().map(|item| (key(item), item.2)), extend);
+        self.tree.update_ascending(items.iter().map(|item| (key(item), item.2)), extend);
         keys.clear();
         items.clear();
     }
@@ -136,14 +183,14 @@ impl KeyIndex {
         span: Span<'a>,
         main: Revision,
     ) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
-        self.all(span)
+        self.pruned(span, move |keys| keys.weight > 0 || keys.stable_since > main)
             .filter_map(move |(key, h)| Some((key, h.at(main)?)))
             .filter(|(_, item)| item.version > 0)
     }
 
     /// Drops the index one leaf at a time, calling `step` after each leaf that is freed.
     pub fn drop_incrementally(self, step: &dyn Fn()) {
-        self.0.drop_incrementally(step);
+        self.tree.drop_incrementally(step);
     }
 
     /// Iterates in ascending order over the keys in `span`, including deleted ones.
@@ -151,9 +198,18 @@ impl KeyIndex {
         &'a self,
         span: Span<'a>,
     ) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
+        self.pruned(span, |_| true)
+    }
+
+    /// Like [`KeyIndex::all`], but skips the subtrees whose summary `wanted` rejects.
+    fn pruned<'a>(
+        &'a self,
+        span: Span<'a>,
+        wanted: impl Fn(&Summary) -> bool + 'a,
+    ) -> impl Iterator<Item = (&'a [u8], &'a KeyHistory)> + 'a {
         // Look up a single key directly, to avoid allocating an iterator stack.
         let one = span.is_point().then(|| Some((span.key.as_ref(), self.get(span.key)?))).flatten();
-        let many = (!span.is_point()).then(|| self.0.range_from(span.key));
+        let many = (!span.is_point()).then(|| self.tree.range_from(span.key).pruned(wanted));
         let many = many.into_iter().flatten().take_while(move |(key, _)| span.contains(key));
         one.into_iter().chain(many)
     }
@@ -166,53 +222,104 @@ impl KeyIndex {
         if !span.open_ended() && span.end <= span.key {
             return 0;
         }
-        let to = if span.open_ended() { self.0.weight() } else { self.0.weight_before(span.end) };
-        to - self.0.weight_before(span.key)
+        let to =
+            if span.open_ended() { self.tree.weight() } else { self.tree.weight_before(span.end) };
+        to - self.tree.weight_before(span.key)
     }
 
-    /// Compacts part of the index at revision `main`, starting at key `from`. Scans at most `max`
-    /// keys, fewer if they need changes, and removes at most `max` groups of about 30 revisions.
-    /// Adds the surviving revisions to `kept`. Returns the key to resume at, or `None` when
-    /// finished.
+    /// Counts the keys in `span` that existed at `revision`, which must be older than the latest.
+    ///
+    /// The first page of a list visits the keys that were created or deleted since `revision`. Each
+    /// later page starts from the count of the previous one, and so costs O(log n + page).
+    pub fn count_at(&self, span: Span<'_>, revision: Revision) -> usize {
+        if span.is_point()
+            || !span.contains(span.key)
+            || span.key.len() + span.end.len() > PAST_COUNT_KEY_BYTES
+        {
+            return self.count_by_changes(span, revision);
+        }
+        let lock = || self.past_counts.lock().expect("past counts mutex poisoned");
+        let previous = {
+            let mut counts = lock();
+            let is_earlier_page =
+                |c: &PastCount| c.revision == revision && c.end == span.end && c.key <= span.key;
+            let nearest = (0..counts.len())
+                .filter(|i| is_earlier_page(&counts[*i]))
+                .max_by_key(|i| &counts[*i].key);
+            nearest.and_then(|i| counts.remove(i))
+        };
+        let count = match previous {
+            Some(page) if page.key == span.key => page.count,
+            // As the end of a range, a zero byte would mean that there is no end.
+            Some(page) if span.key[..] != [0] => {
+                page.count - self.count_by_changes(Span { key: &page.key, end: span.key }, revision)
+            }
+            _ => self.count_by_changes(span, revision),
+        };
+        let mut counts = lock();
+        if counts.len() == PAST_COUNTS_MAX {
+            counts.pop_front();
+        }
+        let (key, end) = (Bytes::copy_from_slice(span.key), Bytes::copy_from_slice(span.end));
+        counts.push_back(PastCount { revision, key, end, count });
+        count
+    }
+
+    /// Corrects the current count of `span` for the keys created or deleted after `revision`.
+    fn count_by_changes(&self, span: Span<'_>, revision: Revision) -> usize {
+        let has_changed = move |keys: &Summary| keys.stable_since > revision;
+        let changed =
+            self.pruned(span, has_changed).filter(|(_, history)| has_changed(&history.summary()));
+        changed.fold(self.count(span), |count, (_, history)| {
+            count + usize::from(history.at(revision).is_some_and(|item| item.version > 0))
+                - history.weight()
+        })
+    }
+
+    /// Compacts part of the index at revision `main`, starting at key `from`, and adds the removed
+    /// revisions to `dropped`. Skips subtrees without old revisions. Scans at most `max` keys,
+    /// fewer if they need changes, and removes at most `max` groups of about 30 revisions. Returns
+    /// the key to resume at, or `None` when finished.
     pub fn compact(
         &mut self,
         main: Revision,
-        from: &Bytes,
+        from: &[u8],
         max: usize,
-        kept: &mut KeepSet,
+        dropped: &mut RevSet,
     ) -> Option<Bytes> {
         let (mut old, mut next) = (Vec::new(), None);
-        for (n, (key, history)) in self.0.range_from(from).enumerate() {
+        for (n, (key, history)) in
+            self.tree.range_from(from).pruned(|keys| keys.compactable > 0).enumerate()
+        {
             if n + old.len() * SCANS_PER_CHANGE >= max {
                 next = Some(Bytes::copy_from_slice(key));
                 break;
             }
-            history.kept(main).into_iter().for_each(|rev| kept.insert(rev));
             if history.needs_compaction(main) {
                 old.push(Bytes::copy_from_slice(key));
             }
         }
         let mut budget = max;
         for key in old {
-            if !self
-                .0
-                .update(&key, |slot| slot.as_mut().is_none_or(|h| h.compact(main, &mut budget)))
-            {
+            if !self.tree.update(&key, |slot| {
+                slot.as_mut().is_none_or(|h| h.compact(main, &mut budget, dropped))
+            }) {
                 return Some(key);
             }
-            if self.get(&key).is_some_and(|h| h.is_fully_compacted(main)) {
-                self.0.remove(&key);
+            if let Some(history) = self.get(&key).filter(|h| h.is_fully_compacted(main)) {
+                dropped.insert(history.last.rev);
+                self.tree.remove(&key);
             }
         }
         next
     }
 }
 
-/// A sparse bitmap of the revisions at or below the compaction revision whose records must be kept.
-#[derive(Debug, Default)]
-pub struct KeepSet(BTreeMap<(i64, Option<i64>), u64>);
+/// A set of revisions, stored as a sparse bitmap.
+#[derive(Clone, Debug, Default)]
+pub struct RevSet(BTreeMap<(i64, Option<i64>), u64>);
 
-impl KeepSet {
+impl RevSet {
     /// Returns the map key of the 64-bit word that holds the bit for `rev`, and the mask of that
     /// bit. Revisions with sub-revision 0 are grouped by main revision. Others are grouped by
     /// sub-revision, because one DeleteRange can create a million of them.
@@ -223,19 +330,24 @@ impl KeepSet {
         }
     }
 
-    fn insert(&mut self, rev: Rev) {
-        let (word, bit) = KeepSet::locate(rev);
+    pub fn insert(&mut self, rev: Rev) {
+        let (word, bit) = RevSet::locate(rev);
         *self.0.entry(word).or_default() |= bit;
     }
 
     pub fn contains(&self, rev: Rev) -> bool {
-        let (word, bit) = KeepSet::locate(rev);
+        let (word, bit) = RevSet::locate(rev);
         self.0.get(&word).is_some_and(|bits| bits & bit != 0)
     }
 
-    /// Returns whether the set is empty, which is exactly when Go etcd's `keep` map is empty.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Iterates over the revisions in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = Rev> {
+        self.0.iter().flat_map(|(&(high, low), &bits)| {
+            (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| match low {
+                None => Rev { main: Revision(high * 64 + bit), sub: 0 },
+                Some(word) => Rev { main: Revision(high), sub: word * 64 + bit },
+            })
+        })
     }
 }
 
@@ -251,5 +363,58 @@ fn extend(slot: &mut Option<KeyHistory>, item: Item) {
     match slot {
         Some(history) => history.push(item),
         None => *slot = Some(KeyHistory::new(item)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tree::ITER_STEPS;
+
+    const KEYS: i64 = 50_000;
+
+    fn key(n: i64) -> Bytes {
+        format!("{n:06}").into()
+    }
+
+    /// Creates `KEYS` keys at revision 2, and deletes every `step`th one at revision 3.
+    fn index_with_deletions(step: usize) -> KeyIndex {
+        let mut index = KeyIndex::default();
+        (0..KEYS).for_each(|sub| {
+            index.put(&key(sub), Rev { main: Revision(2), sub }, &mut KeyValue::default())
+        });
+        (0..KEYS)
+            .step_by(step)
+            .for_each(|sub| index.tombstone(&key(sub), Rev { main: Revision(3), sub }));
+        index
+    }
+
+    fn keys_visited(work: impl FnOnce()) -> usize {
+        ITER_STEPS.set(0);
+        work();
+        ITER_STEPS.get()
+    }
+
+    #[test]
+    fn later_pages_at_a_past_revision_visit_only_one_page() {
+        let (index, end) = (index_with_deletions(3), key(KEYS));
+        for start in (0..KEYS).step_by(500) {
+            let span = Span { key: &key(start), end: &end };
+            let visited =
+                keys_visited(|| assert_eq!(index.count_at(span, Revision(2)) as i64, KEYS - start));
+            assert!(start == 0 || visited <= 501, "{visited} keys visited from {start}");
+        }
+    }
+
+    #[test]
+    fn count_and_compaction_skip_unchanged_keys() {
+        let (mut index, mut dropped) = (index_with_deletions(10_000), RevSet::default());
+        let span = Span { key: &key(0), end: &key(KEYS) };
+        assert!(keys_visited(|| assert_eq!(index.count_at(span, Revision(2)) as i64, KEYS)) < 500);
+        assert!(
+            keys_visited(|| drop(index.compact(Revision(4), &[], usize::MAX, &mut dropped))) < 500
+        );
+        assert_eq!(dropped.iter().count(), 10);
+        assert!(dropped.iter().all(|rev| rev.sub % 10_000 == 0 && dropped.contains(rev)));
     }
 }

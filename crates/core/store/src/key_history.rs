@@ -13,9 +13,9 @@
 //! oldest chunk are O(log n), a write after a clone copies only the tail, and dropping recurses
 //! only to the tree's height, so it cannot overflow the stack.
 
-use crate::index::{Item, Rev};
+use crate::index::{Item, Rev, RevSet};
 use crate::packed::{self, Packed};
-use crate::tree::{Tree, Weighted};
+use crate::tree::{Summary, Tree, Weighted};
 use api::Revision;
 use std::sync::Arc;
 
@@ -47,6 +47,15 @@ struct Older {
 impl Weighted for KeyHistory {
     fn weight(&self) -> usize {
         usize::from(self.last.version > 0)
+    }
+
+    fn summary(&self) -> Summary {
+        let exists = self.last.version > 0;
+        Summary {
+            weight: exists.into(),
+            compactable: (self.older.is_some() || !exists).into(),
+            stable_since: if exists { self.last.created } else { self.last.rev.main },
+        }
     }
 }
 
@@ -85,19 +94,26 @@ impl KeyHistory {
 
     /// Returns the number of revisions.
     pub fn revisions(&self) -> usize {
-        let older = self.older.as_deref();
-        let chunks = older
-            .and_then(|older| older.chunks.as_ref())
-            .into_iter()
-            .flat_map(|chunks| chunks.iter());
-        let chunked: usize = chunks.map(|(_, chunk)| packed::items(chunk).count()).sum();
-        1 + chunked + older.map_or(0, |older| packed::items(&older.tail).count())
+        1 + self.packed().flat_map(packed::items).count()
     }
 
-    /// Returns the revision at or below `main` that survives a compaction at `main`: the latest
-    /// one, unless it is a tombstone older than `main`.
-    pub fn kept(&self, main: Revision) -> Option<Rev> {
-        self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
+    /// Iterates over the packed groups of all revisions but the latest, oldest first. No group is
+    /// empty.
+    pub fn packed(&self) -> impl Iterator<Item = &[u8]> {
+        self.older.iter().flat_map(|older| {
+            let chunks =
+                older.chunks.iter().flat_map(|chunks| chunks.iter()).map(|(_, chunk)| &chunk[..]);
+            chunks.chain(Some(&older.tail[..]).filter(|tail| !tail.is_empty()))
+        })
+    }
+
+    /// Adds the next group that [`KeyHistory::packed`] returned.
+    pub fn push_packed(&mut self, group: &[u8]) {
+        let older = Arc::make_mut(self.older.get_or_insert_default());
+        let full = std::mem::replace(&mut older.tail, Packed::from_slice(group));
+        if !full.is_empty() {
+            older.add(full.as_slice().into());
+        }
     }
 
     /// Returns whether a compaction at `main` would remove any revision.
@@ -110,14 +126,15 @@ impl KeyHistory {
         self.last.rev < self.first_kept(main)
     }
 
-    /// Removes the revisions that a compaction at `main` discards, oldest first. Each group of
-    /// about 30 revisions uses up one unit of `budget`. Returns whether it finished within the
-    /// budget. `last` is never removed; check `is_fully_compacted` to drop the whole key.
-    pub fn compact(&mut self, main: Revision, budget: &mut usize) -> bool {
+    /// Removes the revisions that a compaction at `main` discards, oldest first, and adds them to
+    /// `dropped`. Each group of about 30 revisions uses up one unit of `budget`. Returns whether it
+    /// finished within the budget. `last` is never removed; check `is_fully_compacted` to drop the
+    /// whole key.
+    pub fn compact(&mut self, main: Revision, budget: &mut usize, dropped: &mut RevSet) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
         let older = Arc::make_mut(older);
-        let done = older.remove_before(first_kept, budget);
+        let done = older.remove_before(first_kept, budget, dropped);
         if older.is_empty() {
             self.older = None;
         }
@@ -186,7 +203,7 @@ impl Older {
         self.chunks.is_none() && self.tail.is_empty()
     }
 
-    fn remove_before(&mut self, first_kept: Rev, budget: &mut usize) -> bool {
+    fn remove_before(&mut self, first_kept: Rev, budget: &mut usize, dropped: &mut RevSet) -> bool {
         while let Some(chunk) = self.first_chunk().cloned()
             && let Some(first) = packed::items(&chunk).next().filter(|first| first.rev < first_kept)
         {
@@ -195,9 +212,9 @@ impl Older {
             }
             *budget -= 1;
             self.remove(first.rev);
-            self.add(repack_from(first_kept, &chunk).as_slice().into());
+            self.add(repack_from(first_kept, &chunk, dropped).as_slice().into());
         }
-        self.tail = repack_from(first_kept, &self.tail);
+        self.tail = repack_from(first_kept, &self.tail, dropped);
         true
     }
 
@@ -209,11 +226,15 @@ impl Older {
     }
 }
 
-/// Repacks the revisions at or above `first_kept`.
-fn repack_from(first_kept: Rev, revisions: &[u8]) -> Packed {
+/// Repacks the revisions at or above `first_kept`, and adds the others to `dropped`.
+fn repack_from(first_kept: Rev, revisions: &[u8], dropped: &mut RevSet) -> Packed {
     let mut kept = Packed::new();
     let mut last = Item::default();
-    for item in packed::items(revisions).filter(|item| item.rev >= first_kept) {
+    for item in packed::items(revisions) {
+        if item.rev < first_kept {
+            dropped.insert(item.rev);
+            continue;
+        }
         packed::push(&mut kept, &last, &item);
         last = item;
     }
@@ -226,7 +247,7 @@ mod tests {
     use crate::tree::floor_steps;
 
     fn item(main: i64, sub: i64, version: i64) -> Item {
-        Item { rev: Rev { main: Revision(main), sub }, created: Revision(1), version }
+        Item { rev: Rev { main: Revision(main), sub }, created: Revision(1), version, size: 100 }
     }
 
     fn history(revisions: i64) -> KeyHistory {
@@ -264,7 +285,13 @@ mod tests {
         for main in [1, 33, 150_000, 299_999] {
             let before = floor_steps();
             assert_eq!(history.at(Revision(main)).unwrap().rev.main, Revision(main));
-            assert_eq!(history.kept(Revision(main)), Some(Rev { main: Revision(main), sub: 0 }));
+            assert_eq!(
+                history
+                    .at(Revision(main))
+                    .filter(|item| survives(item, Revision(main)))
+                    .map(|item| item.rev),
+                Some(Rev { main: Revision(main), sub: 0 })
+            );
             let steps = floor_steps() - before;
             assert!(steps <= 5 * 2, "two lookups visited {steps} tree nodes");
         }
@@ -279,7 +306,7 @@ mod tests {
         loop {
             let before = items(&history).len();
             let mut budget = 10;
-            let done = history.compact(Revision(99_000), &mut budget);
+            let done = history.compact(Revision(99_000), &mut budget, &mut RevSet::default());
             // The budget allows removing 10 chunks of about `CHUNK` bytes each, and a packed
             // revision takes at least two bytes.
             assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
@@ -321,9 +348,11 @@ mod tests {
                 };
                 let last = history.last;
                 let next = match draw(5) {
-                    0 => Item { rev, created: Revision(0), version: 0 },
-                    _ if last.version == 0 => Item { rev, created: rev.main, version: 1 },
-                    _ => Item { rev, created: last.created, version: last.version + 1 },
+                    0 => Item { rev, created: Revision(0), version: 0, size: 100 },
+                    _ if last.version == 0 => {
+                        Item { rev, created: rev.main, version: 1, size: 100 }
+                    }
+                    _ => Item { rev, created: last.created, version: last.version + 1, size: 100 },
                 };
                 list.push(next);
                 history.push(next);
@@ -337,11 +366,14 @@ mod tests {
             let kept = naive(&list, main);
             assert_eq!(history.needs_compaction(Revision(main)), kept.len() < list.len());
             assert_eq!(
-                history.kept(Revision(main)),
+                history
+                    .at(Revision(main))
+                    .filter(|item| survives(item, Revision(main)))
+                    .map(|item| item.rev),
                 kept.iter().map(|i| i.rev).find(|rev| rev.main <= Revision(main))
             );
             let published = history.clone();
-            while !history.compact(Revision(main), &mut 1) {}
+            while !history.compact(Revision(main), &mut 1, &mut RevSet::default()) {}
             assert_eq!(history.is_fully_compacted(Revision(main)), kept.is_empty());
             if !kept.is_empty() {
                 assert_eq!(items(&history), kept);

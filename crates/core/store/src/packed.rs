@@ -1,4 +1,4 @@
-//! Delta encoding for the ascending revisions of one key. A revision typically takes two to five
+//! Delta encoding for the ascending revisions of one key. A revision typically takes three to seven
 //! bytes, which determines the memory cost of uncompacted history.
 //!
 //! ```text
@@ -6,6 +6,7 @@
 //! varint       main - previous main
 //! varint       sub, if sub ≥ 63
 //! two varints  created │ version, if tag is Other
+//! varint       record size
 //! ```
 
 use crate::index::{Item, Rev};
@@ -30,7 +31,7 @@ enum Tag {
 /// Escape value of the 6-bit `sub` field. Sub-revisions of 63 or more follow as a varint.
 const SUB_ESCAPE: i64 = 63;
 /// Maximum encoded size of one item, in bytes.
-const ENCODED_LEN_MAX: usize = 1 + 4 * 10;
+const ENCODED_LEN_MAX: usize = 1 + 4 * 10 + 5;
 
 /// A buffer of packed revisions. For most keys it fits inline and needs no heap allocation.
 pub type Packed = SmallVec<[u8; 16]>;
@@ -62,6 +63,7 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
         encode_varint(item.created.0 as u64, &mut rest);
         encode_varint(item.version as u64, &mut rest);
     }
+    encode_varint(item.size.into(), &mut rest);
     let len = ENCODED_LEN_MAX - rest.len();
     bytes.extend_from_slice(&buf[..len]);
 }
@@ -100,7 +102,12 @@ impl Iterator for Items<'_> {
             2 => (Revision(0), 0),
             _ => (Revision(self.read_varint()), self.read_varint()),
         };
-        self.last = Item { rev: Rev { main: Revision(main), sub }, created, version };
+        self.last = Item {
+            rev: Rev { main: Revision(main), sub },
+            created,
+            version,
+            size: self.read_varint() as u32,
+        };
         Some(self.last)
     }
 }
@@ -110,7 +117,12 @@ mod tests {
     use super::*;
 
     fn item(main: i64, sub: i64, created: i64, version: i64) -> Item {
-        Item { rev: Rev { main: Revision(main), sub }, created: Revision(created), version }
+        Item {
+            rev: Rev { main: Revision(main), sub },
+            created: Revision(created),
+            version,
+            size: 100,
+        }
     }
 
     #[test]

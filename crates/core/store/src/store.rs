@@ -8,10 +8,13 @@
 
 use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
+use crate::checkpoint::{self, Changes, CheckpointOptions, Checkpointer};
 use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
 use crate::counts::Counts;
-use crate::index::{Batch, Item, KeyIndex, Rev};
+use crate::index::{KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
+use crate::records::{RecordInfo, RecordTable};
+use crate::restore::{Derived, Restore};
 use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
@@ -22,7 +25,7 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Highest revision accepted when opening a database. It leaves about a trillion revisions before
 /// `i64` overflows.
@@ -45,6 +48,30 @@ pub struct Options {
     /// The `LeaseCheckpointPersist` feature gate: persist remaining TTLs even if the cluster
     /// version is below 3.6.
     pub lease_checkpoint_persist: bool,
+    /// Whether a compaction reads all records to compute its hash, so that comparing the hash with
+    /// peers also detects records that have been corrupted on disk (feature gate
+    /// `CompactHashCheck`). Otherwise it uses the checksums from when they were written or last
+    /// scanned.
+    pub hash_stored_records: bool,
+    /// Configuration of the index checkpoint, or `None` to neither read nor write one.
+    pub checkpoint: Option<CheckpointOptions>,
+}
+
+/// The writer of the index checkpoint. The lock is never contended, because the store uses the
+/// writer only while no flush job runs.
+#[derive(Clone, Debug, Default)]
+struct SharedCheckpointer(Option<Arc<Mutex<Checkpointer>>>);
+
+impl SharedCheckpointer {
+    fn lock(&self) -> Option<MutexGuard<'_, Checkpointer>> {
+        Some(self.0.as_ref()?.lock().expect("checkpointer mutex poisoned"))
+    }
+
+    fn record_commit(&self, changes: &Changes, pages: &bolt::Allocation) {
+        if let Some(mut checkpointer) = self.lock() {
+            checkpointer.record_commit(changes, pages);
+        }
+    }
 }
 
 /// The replicated state machine: keys, leases, auth, alarms and membership.
@@ -52,6 +79,9 @@ pub struct Store {
     pub(crate) state: Applied,
     /// Maps each key that has a lease to the lease ID. See `attached.rs`.
     pub(crate) attached: Tree<Strings, LeaseId>,
+    /// The records in the backend as of the last finished flush.
+    pub(crate) records: RecordTable,
+    checkpointer: SharedCheckpointer,
     pub(crate) options: Options,
     pub(crate) db: Db,
     pub(crate) disk: SharedDisk,
@@ -114,9 +144,23 @@ impl Store {
     /// build lacks.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
         let open = || {
-            let db = Db::open(disk.clone(), path, bolt_options(&options))?;
+            let mut loaded = None;
+            let db = Db::open_with(disk.clone(), path, bolt_options(&options), &mut |commit| {
+                let (restore, free, journal) =
+                    checkpoint::load(&*disk, &options.checkpoint.as_ref()?.path, commit)?;
+                loaded = Some((restore, journal));
+                Some(free)
+            })?;
             create_buckets(&db)?;
-            Store::read(disk, path, options, db)
+            let (restore, journal) = loaded.unzip();
+            let checkpointer = options
+                .checkpoint
+                .clone()
+                .map(|options| Checkpointer::new(disk.clone(), options, journal));
+            let checkpointer =
+                SharedCheckpointer(checkpointer.map(|writer| Arc::new(Mutex::new(writer))));
+            Store::read(disk, path, options, db, restore)
+                .map(|store| Store { checkpointer, ..store })
         };
         open().map_err(|e| e.in_file(path))
     }
@@ -127,12 +171,17 @@ impl Store {
         let options =
             bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
         let db = Db::open(self.disk.clone(), &self.path, options)?;
-        Store::read(self.disk.clone(), &self.path, self.options.clone(), db)
+        Store::read(self.disk.clone(), &self.path, self.options.clone(), db, None)
     }
 
-    fn read(disk: SharedDisk, path: &Path, options: Options, db: Db) -> Result<Store, Error> {
-        let backend =
-            Backend { active: Layer::default(), frozen: Layer::default(), view: db.view() };
+    fn read(
+        disk: SharedDisk,
+        path: &Path,
+        options: Options,
+        db: Db,
+        restore: Option<Restore>,
+    ) -> Result<Store, Error> {
+        let backend = Backend::new(db.view());
         let state = Applied {
             index: LogIndex(0),
             term: Term(0),
@@ -156,6 +205,8 @@ impl Store {
         let mut store = Store {
             state,
             attached: Tree::default(),
+            records: RecordTable::default(),
+            checkpointer: SharedCheckpointer::default(),
             options,
             db,
             disk,
@@ -174,7 +225,7 @@ impl Store {
             file,
         };
         store.restore_metadata()?;
-        store.restore_keys()?;
+        store.restore_keys(restore)?;
         store.flushed_revision = store.state.revision;
         Ok(store)
     }
@@ -310,36 +361,21 @@ impl Store {
         self.state.conf_state = Arc::new(conf);
     }
 
-    fn restore_keys(&mut self) -> Result<(), Error> {
+    /// Restores the key index from `restore`, which a checkpoint provided, or else from the
+    /// records.
+    fn restore_keys(&mut self, restore: Option<Restore>) -> Result<(), Error> {
         let compacted = |v: Option<Bytes>| v.and_then(|v| Some(schema::parse_revision(&v)?.0.main));
         let b = self.state.backend.clone();
         let finished = compacted(b.get(schema::META, schema::FINISHED_COMPACTION)?);
         let scheduled = compacted(b.get(schema::META, schema::SCHEDULED_COMPACTION)?);
-        let mut attached = std::collections::BTreeMap::new();
-        let mut revisions = b.revisions(Rev::default())?;
-        let mut last = Revision(1);
-        let mut batch = Batch::default();
-        while let Some((rev, tombstone, value)) = revisions.advance()? {
-            let kv = crate::applied::decode_kv(&value)?;
-            let item = match tombstone {
-                true => Item { rev, created: Revision(0), version: 0 },
-                false => Item { rev, created: Revision(kv.create_revision), version: kv.version },
-            };
-            match tombstone || kv.lease == 0 {
-                true => drop(attached.remove(&kv.key)),
-                // Copy the key, because it is a slice of a backend page and would keep the page in
-                // memory.
-                false => drop(attached.insert(Bytes::copy_from_slice(&kv.key), kv.lease)),
+        let Restore { derived, lease_keys, .. } = restore.map_or_else(|| Restore::scan(&b), Ok)?;
+        let Derived { keys, records, attached, dropped, revision: last } = derived;
+        (self.state.keys, self.records, self.attached) = (keys, records, attached);
+        for (id, keys) in lease_keys {
+            match self.state.lease(id) {
+                Some(_) => self.with_lease(id, |lease| lease.keys = keys),
+                None => keys.iter().for_each(|(key, _)| self.detach(key)),
             }
-            batch.push(&kv.key, item);
-            if batch.is_full() {
-                self.state.keys.restore(&mut batch);
-            }
-            last = rev.main;
-        }
-        self.state.keys.restore(&mut batch);
-        for (key, id) in attached {
-            self.attach(&key, LeaseId(id));
         }
         self.state.revision =
             [finished, scheduled].into_iter().flatten().fold(last.max(Revision(1)), Revision::max);
@@ -354,6 +390,9 @@ impl Store {
             finished.or(scheduled).map_or(Revision(-1), |f| f.max(scheduled.unwrap_or(f)));
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
             self.begin_compaction(scheduled.unwrap_or(Revision(0)), None);
+            if let Some(compaction) = &mut self.compaction {
+                compaction.dropped = dropped;
+            }
         } else if let Some(finished) = finished {
             // The last compaction finished before the restart, so there is none to resume.
             self.state.compact_revision = finished;
@@ -512,6 +551,14 @@ impl Store {
         self.counts = from.clone();
     }
 
+    /// Returns whether the index checkpoint needs a flush job even if there are no changes. Must
+    /// not be called while one runs.
+    pub fn has_checkpoint_work(&self) -> bool {
+        self.checkpointer
+            .lock()
+            .is_some_and(|c| c.is_writing_base() || c.needs_base(self.file.in_use))
+    }
+
     // ---- flush ----
 
     /// Freezes the pending changes and returns a job that flushes them, or `None` if there are
@@ -527,7 +574,7 @@ impl Store {
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
         // Skip the flush only if there is nothing to write. Entries without effects still make the
         // store dirty, because the consistent index must advance.
-        if !self.is_dirty() && sweep.is_none() {
+        if !self.is_dirty() && sweep.is_none() && !self.has_checkpoint_work() {
             return None;
         }
         self.assert_flushable();
@@ -554,7 +601,26 @@ impl Store {
             self.state.backend.frozen = Layer::default();
         }
         let revision = self.state.revision;
-        Some(Flush { layer, db: self.db.clone(), index_before, revision, sweep, swept: None })
+        let needs_base = self.checkpointer.lock().is_some_and(|c| c.needs_base(self.file.in_use));
+        let base = needs_base.then(|| Derived {
+            keys: self.state.keys.clone(),
+            records: RecordTable::default(),
+            attached: self.attached.clone(),
+            dropped: self.compaction.as_ref().map(|c| c.dropped.clone()).unwrap_or_default(),
+            revision,
+        });
+        Some(Flush {
+            layer,
+            db: self.db.clone(),
+            records: self.records.clone(),
+            hash_stored_records: self.options.hash_stored_records,
+            checkpointer: self.checkpointer.clone(),
+            base,
+            index_before,
+            revision,
+            sweep,
+            swept: None,
+        })
     }
 
     /// Asserts that the next flush neither lowers the consistent index or the revision, nor
@@ -600,6 +666,7 @@ impl Store {
         self.state.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
         self.flushed_revision = flush.revision;
+        self.records = flush.records;
         self.refresh_view();
         Ok(())
     }
@@ -614,6 +681,7 @@ impl Store {
             path: self.path.clone(),
             tmp: tmp.into(),
             options: bolt_options(&self.options),
+            checkpointer: self.checkpointer.clone(),
             new_db: None,
         }
     }
@@ -669,6 +737,12 @@ fn json_value<T: serde::de::DeserializeOwned>(bucket: &str, bytes: &[u8]) -> Res
 pub struct Flush {
     layer: Layer,
     db: Db,
+    /// The record table before the commit, and after it once `run` has succeeded.
+    records: RecordTable,
+    hash_stored_records: bool,
+    checkpointer: SharedCheckpointer,
+    /// The state to save in a new index checkpoint, if one is due. `run` adds the record table.
+    base: Option<Derived>,
     /// The consistent index written by the previous flush. `Store::abort_flush` resets
     /// `frozen_index` to it.
     index_before: LogIndex,
@@ -686,9 +760,19 @@ impl Flush {
     /// `Fatal` on other I/O errors.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         match self.write(yield_hook) {
-            Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook),
-            written => written,
+            Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook)?,
+            written => written?,
         }
+        if let Some(mut checkpointer) = self.checkpointer.lock() {
+            if let Some(base) = self.base.take() {
+                checkpointer.begin_base(
+                    Derived { records: self.records.clone(), ..base },
+                    &self.db.allocation()?,
+                );
+            }
+            checkpointer.write_slice(yield_hook);
+        }
+        Ok(())
     }
 
     /// Returns the compaction progress that `run` made, if any.
@@ -700,7 +784,7 @@ impl Flush {
     /// commits reusable.
     fn reclaim_and_retry(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         for _ in 0..2 {
-            commit(self.db.begin()?, yield_hook)?;
+            self.commit(self.db.begin()?, &Changes::default(), yield_hook)?;
         }
         self.write(yield_hook)
     }
@@ -709,7 +793,14 @@ impl Flush {
         failpoint::point!("beforeStartDBTxn");
         let mut tx = self.db.begin()?;
         failpoint::point!("afterStartDBTxn");
+        let is_journaled = self.checkpointer.lock().is_some_and(|c| c.is_active());
+        let (mut added, mut changes) = (Vec::new(), Changes::default());
         for (rev, record) in self.layer.revs.iter() {
+            let info = RecordInfo::of(*rev, record.tombstone, &record.value);
+            if is_journaled {
+                changes.add(&info, &crate::applied::decode_kv(&record.value)?);
+            }
+            added.push(info);
             let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
             yield_hook(key.len() + record.value.len());
             tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
@@ -720,29 +811,50 @@ impl Flush {
                 None => drop(tx.delete(bucket.as_bytes(), key)?),
             }
         }
+        let mut records = self.records.clone();
+        records.append(&added);
+        let stored = self
+            .hash_stored_records
+            .then(|| Backend { frozen: self.layer.clone(), ..Backend::new(self.db.view()) });
         // Delete compacted records after the puts, so that new records that are already compacted
         // never reach the disk.
-        let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, yield_hook)).transpose()?;
+        let swept = self
+            .sweep
+            .as_ref()
+            .map(|sweep| {
+                sweep.run(&mut tx, &mut records, stored.as_ref(), &mut changes, yield_hook)
+            })
+            .transpose()?;
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {
             failpoint::point!("compactBeforeCommitBatch");
         }
         failpoint::point!("beforeCommit");
-        commit(tx, yield_hook)?;
+        self.commit(tx, &changes, yield_hook)?;
         failpoint::point!("afterCommit");
         if is_batch {
             failpoint::point!("compactAfterCommitBatch");
         }
-        self.swept = swept;
+        (self.swept, self.records) = (swept, records);
         Ok(())
     }
-}
 
-/// Commits `tx`, mapping a full disk to `Refused` and any other error to `Fatal`.
-fn commit(tx: bolt::WriteTx, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-    match tx.commit_throttled(yield_hook) {
-        Err(e @ bolt::Error::NoSpace { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
-        written => Ok(written?),
+    /// Commits `tx`, mapping a full disk to `Refused` and any other error to `Fatal`.
+    fn commit(
+        &self,
+        tx: bolt::WriteTx,
+        changes: &Changes,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
+        match tx.commit_observed(
+            yield_hook,
+            Some(&|pages| self.checkpointer.record_commit(changes, pages)),
+        ) {
+            Err(e @ bolt::Error::NoSpace { .. }) => {
+                Err(api::Error::Other(e.to_string().into()).into())
+            }
+            written => Ok(written?),
+        }
     }
 }
 
@@ -755,6 +867,7 @@ pub struct Defragment {
     path: PathBuf,
     tmp: PathBuf,
     options: bolt::Options,
+    checkpointer: SharedCheckpointer,
     new_db: Option<Db>,
 }
 
@@ -782,6 +895,7 @@ impl Defragment {
                 return Err(Error::Refused(api::Error::Other(e.to_string().into())));
             }
         };
+        self.checkpointer.record_commit(&Changes::default(), &db.allocation()?);
         failpoint::point!("defragBeforeRename");
         self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {

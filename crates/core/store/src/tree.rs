@@ -12,12 +12,15 @@
 //! one is added or removed, and values and children are [`Column`]s, whose clones share most
 //! elements.
 
+use api::Revision;
 use std::iter::Peekable;
 use std::sync::Arc;
 
+mod builder;
 mod column;
 mod keys;
 
+pub use builder::Builder;
 use column::Column;
 pub use keys::{Keys, Strings};
 
@@ -48,6 +51,39 @@ pub trait Weighted {
     fn weight(&self) -> usize {
         0
     }
+
+    /// Returns the summary of a subtree that contains only this value.
+    fn summary(&self) -> Summary {
+        Summary { weight: self.weight() as u32, ..Summary::default() }
+    }
+}
+
+/// Totals over the values of a subtree, with which a search can skip that subtree.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Summary {
+    pub weight: u32,
+    /// Number of values that hold something for a future compaction to remove.
+    pub compactable: u32,
+    /// No value's weight has changed after this revision.
+    pub stable_since: Revision,
+}
+
+impl Summary {
+    fn plus(self, other: Summary) -> Summary {
+        Summary {
+            weight: self.weight + other.weight,
+            compactable: self.compactable + other.compactable,
+            stable_since: self.stable_since.max(other.stable_since),
+        }
+    }
+
+    fn minus(self, other: Summary) -> Summary {
+        Summary {
+            weight: self.weight - other.weight,
+            compactable: self.compactable - other.compactable,
+            ..self
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -67,24 +103,29 @@ struct Leaf<K, V> {
 struct Inner<K, V> {
     /// A lower bound on the keys of each child.
     lows: Arc<K>,
-    weights: Vec<usize>,
+    summaries: Vec<Summary>,
     children: Column<Arc<Node<K, V>>>,
 }
 
-/// A node and the total `Weighted::weight` of the values below it, ready to be inserted into a
-/// parent.
+/// A node and the summary of the values below it, ready to be inserted into a parent.
 struct Branch<K, V> {
-    weight: usize,
+    summary: Summary,
     node: Node<K, V>,
+}
+
+impl<K: Keys, V: Clone + Weighted + Default> Branch<K, V> {
+    fn of(node: Node<K, V>) -> Self {
+        Branch { summary: node.summary(), node }
+    }
 }
 
 /// The result of updating one key in a subtree.
 struct Updated<R> {
     result: R,
     added: bool,
-    /// The value's `Weighted::weight` before and after the update, with which each ancestor adjusts
+    /// The value's summary before and after the update, with which each ancestor adjusts
     /// its subtree total.
-    weights: (usize, usize),
+    summaries: (Summary, Summary),
 }
 
 /// A persistent ordered map.
@@ -131,19 +172,15 @@ impl<K: Keys, V> Default for Node<K, V> {
 }
 
 impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
-    fn weight(&self) -> usize {
-        (0..self.values.len()).map(|at| self.values.get(at).weight()).sum()
-    }
-
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         let found = self.keys.search(key);
         // Move the value out instead of cloning it, because a second reference would trigger a
         // needless copy-on-write.
         let mut value = found.ok().map(|at| std::mem::take(self.values.get_mut(at)));
-        let before = value.as_ref().map_or(0, Weighted::weight);
+        let before = value.as_ref().map(Weighted::summary).unwrap_or_default();
         let result = change(&mut value);
         let value = value.unwrap_or_default();
-        let weights = (before, value.weight());
+        let summaries = (before, value.summary());
         match found {
             Ok(at) => *self.values.get_mut(at) = value,
             Err(at) => {
@@ -151,7 +188,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
                 self.values.insert(at, value);
             }
         }
-        Updated { result, added: found.is_err(), weights }
+        Updated { result, added: found.is_err(), summaries }
     }
 
     fn split(&mut self, at: usize) -> Leaf<K, V> {
@@ -163,7 +200,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Leaf<K, V> {
 impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     fn new(left: Branch<K, V>, right: Branch<K, V>) -> Inner<K, V> {
         let mut inner =
-            Inner { lows: Arc::default(), weights: Vec::new(), children: Column::default() };
+            Inner { lows: Arc::default(), summaries: Vec::new(), children: Column::default() };
         inner.insert(0, left);
         inner.insert(1, right);
         inner
@@ -175,13 +212,13 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
 
     fn insert(&mut self, at: usize, branch: Branch<K, V>) {
         Arc::make_mut(&mut self.lows).insert(at, branch.node.low());
-        self.weights.insert(at, branch.weight);
+        self.summaries.insert(at, branch.summary);
         self.children.insert(at, Arc::new(branch.node));
     }
 
     fn take(&mut self, at: usize) -> Arc<Node<K, V>> {
         Arc::make_mut(&mut self.lows).remove(at);
-        self.weights.remove(at);
+        self.summaries.remove(at);
         self.children.make_mut().remove(at)
     }
 
@@ -195,10 +232,10 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         let node = Arc::make_mut(self.children.get_mut(at));
         let updated = node.update(key, change);
         let right = node.split_if_full(Some(key));
-        let (before, after) = updated.weights;
-        self.weights[at] = self.weights[at] + after - before;
+        let (before, after) = updated.summaries;
+        self.summaries[at] = self.summaries[at].plus(after).minus(before);
         if let Some(right) = right {
-            self.weights[at] -= right.weight;
+            self.summaries[at] = self.children.get(at).summary();
             self.insert(at + 1, right);
         }
         updated
@@ -226,7 +263,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         let next =
             items.peek().map(|(key, _)| *key).filter(|next| end.is_none_or(|end| *next < end));
         let right = node.split_if_full(next);
-        self.weights[at] = node.weight();
+        self.summaries[at] = node.summary();
         drop(lows);
         if let Some(right) = right {
             self.insert(at + 1, right);
@@ -237,14 +274,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
     fn split(&mut self, at: usize) -> Inner<K, V> {
         let children = split_off(self.children.make_mut(), at);
         let lows = Arc::new(Arc::make_mut(&mut self.lows).split_off(at));
-        Inner { lows, weights: split_off(&mut self.weights, at), children: children.into() }
+        Inner { lows, summaries: split_off(&mut self.summaries, at), children: children.into() }
     }
 
     fn remove(&mut self, key: &K::Key) -> Option<V> {
         let at = self.find(key);
         let node = Arc::make_mut(self.children.get_mut(at));
         let removed = node.remove(key)?;
-        self.weights[at] -= removed.weight();
+        self.summaries[at] = self.summaries[at].minus(removed.summary());
         match node.len() {
             0 => drop(self.take(at)),
             left if left < MIN => self.merge(at.saturating_sub(1)),
@@ -259,7 +296,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
         if left + 1 >= self.children.len() || len(left) + len(left + 1) > MAX {
             return;
         }
-        self.weights[left] += self.weights[left + 1];
+        self.summaries[left] = self.summaries[left].plus(self.summaries[left + 1]);
         let right = self.take(left + 1);
         match (Arc::make_mut(self.children.get_mut(left)), Arc::unwrap_or_clone(right)) {
             (Node::Leaf(a), Node::Leaf(mut b)) => {
@@ -268,7 +305,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
             }
             (Node::Inner(a), Node::Inner(mut b)) => {
                 Arc::make_mut(&mut a.lows).append(&b.lows);
-                a.weights.append(&mut b.weights);
+                a.summaries.append(&mut b.summaries);
                 a.children.make_mut().append(b.children.make_mut());
             }
             _ => unreachable!("leaves of a B+tree are all at one depth"),
@@ -277,10 +314,15 @@ impl<K: Keys, V: Clone + Weighted + Default> Inner<K, V> {
 }
 
 impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
-    fn weight(&self) -> usize {
+    fn summary(&self) -> Summary {
+        (0..self.len()).map(|at| self.summary_at(at)).fold(Summary::default(), Summary::plus)
+    }
+
+    /// Returns the summary of the value or child at index `at`.
+    fn summary_at(&self, at: usize) -> Summary {
         match self {
-            Node::Leaf(leaf) => leaf.weight(),
-            Node::Inner(inner) => inner.weights.iter().sum(),
+            Node::Leaf(leaf) => leaf.values.get(at).summary(),
+            Node::Inner(inner) => inner.summaries[at],
         }
     }
 
@@ -351,14 +393,14 @@ impl<K: Keys, V: Clone + Weighted + Default> Node<K, V> {
             Node::Leaf(leaf) => Node::Leaf(leaf.split(at)),
             Node::Inner(inner) => Node::Inner(inner.split(at)),
         };
-        Some(Branch { weight: node.weight(), node })
+        Some(Branch::of(node))
     }
 
     /// Splits an overfull root and adds a new root above the two parts.
     fn grow_if_full(&mut self, newest: Option<&K::Key>) {
         if let Some(right) = self.split_if_full(newest) {
             let node = std::mem::take(self);
-            *self = Node::Inner(Inner::new(Branch { weight: node.weight(), node }, right));
+            *self = Node::Inner(Inner::new(Branch::of(node), right));
         }
     }
 
@@ -398,7 +440,7 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
 
     /// Returns the total weight of all values.
     pub fn weight(&self) -> usize {
-        self.root.weight()
+        self.root.summary().weight as usize
     }
 
     pub fn get(&self, key: &K::Key) -> Option<&V> {
@@ -474,7 +516,10 @@ impl<K: Keys, V: Clone + Weighted + Default> Tree<K, V> {
                 }
                 Node::Inner(inner) => {
                     let at = inner.find(key);
-                    sum += inner.weights[..at].iter().sum::<usize>();
+                    sum += inner.summaries[..at]
+                        .iter()
+                        .map(|child| child.weight as usize)
+                        .sum::<usize>();
                     node = inner.children.get(at);
                 }
             }
@@ -517,10 +562,27 @@ pub struct Iter<'a, K, V> {
     stack: Vec<(&'a Node<K, V>, usize)>,
 }
 
-impl<'a, K: Keys, V: Clone> Iterator for Iter<'a, K, V> {
+impl<'a, K: Keys, V: Clone + Weighted> Iterator for Iter<'a, K, V> {
     type Item = (&'a K::Key, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
+        self.next_where(|_| true)
+    }
+}
+
+impl<'a, K: Keys, V: Clone + Weighted> Iter<'a, K, V> {
+    /// Skips the subtrees whose summary `wanted` rejects. Single entries are not filtered, so that
+    /// the caller sees where its key range ends.
+    pub fn pruned(
+        mut self,
+        wanted: impl Fn(&Summary) -> bool,
+    ) -> impl Iterator<Item = (&'a K::Key, &'a V)> {
+        std::iter::from_fn(move || self.next_where(&wanted))
+    }
+
+    fn next_where(&mut self, wanted: impl Fn(&Summary) -> bool) -> Option<(&'a K::Key, &'a V)> {
+        #[cfg(test)]
+        ITER_STEPS.set(ITER_STEPS.get() + 1);
         loop {
             let (node, next) = self.stack.last_mut()?;
             let at = *next;
@@ -530,7 +592,9 @@ impl<'a, K: Keys, V: Clone> Iterator for Iter<'a, K, V> {
                     return Some((leaf.keys.get(at), leaf.values.get(at)));
                 }
                 Node::Inner(inner) if at < inner.children.len() => {
-                    self.stack.push((inner.children.get(at), 0))
+                    if wanted(&inner.summaries[at]) {
+                        self.stack.push((inner.children.get(at), 0));
+                    }
                 }
                 _ => drop(self.stack.pop()),
             }
@@ -540,6 +604,8 @@ impl<'a, K: Keys, V: Clone> Iterator for Iter<'a, K, V> {
 
 #[cfg(test)]
 thread_local! {
+    /// Number of entries that iterators have visited on this thread.
+    pub static ITER_STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
     static FLOOR_STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 

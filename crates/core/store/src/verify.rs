@@ -4,6 +4,7 @@
 use crate::applied::{Applied, Lease, decode_kv};
 use crate::auth::Auth;
 use crate::index::{Item, Rev, Span};
+use crate::records::RecordInfo;
 use crate::{Error, Store};
 use api::pb::mvccpb::KeyValue;
 use api::{LeaseId, MemberId, Revision};
@@ -31,7 +32,26 @@ impl Store {
     /// Returns `Fatal` with the first violation found.
     pub fn verify(&self) -> Result<(), Error> {
         self.state.verify()?;
+        self.verify_record_table()?;
         self.verify_attached()
+    }
+
+    /// Checks that the record table describes exactly the records in the backend.
+    fn verify_record_table(&self) -> Result<(), Error> {
+        let flushed = crate::backend::Backend::new(self.state.backend.view.clone());
+        let (mut revisions, mut table) =
+            (flushed.revisions(Rev::default())?, self.records.iter_from(Rev::default()));
+        loop {
+            match (table.next(), revisions.next_info()?) {
+                (None, None) => return Ok(()),
+                (known, stored) if known == stored => {}
+                (known, stored) => {
+                    return violation(format!(
+                        "the record table has {known:?}, but the backend has {stored:?}"
+                    ));
+                }
+            }
+        }
     }
 
     /// Reloads the backend as a restart would, and checks that the result equals the current state.
@@ -90,10 +110,7 @@ impl Applied {
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             let key = decode_kv(&value)?;
             let known = self.keys.get(&key.key).and_then(|history| history.find(rev));
-            let item = match tombstone {
-                true => Item { rev, created: Revision(0), version: 0 },
-                false => Item { rev, created: Revision(key.create_revision), version: key.version },
-            };
+            let item = Item::of_record(&RecordInfo::of(rev, tombstone, &value), &key);
             match known {
                 // Compaction removes revisions from the index before it deletes their records.
                 None if rev.main <= self.compact_revision => {}
@@ -347,7 +364,13 @@ mod tests {
         let cases: [Case<'_>; 9] = [
             (&|s| s.state.keys.tombstone(b"b", Rev { main: Revision(9), sub: 0 }), "the index has"),
             (
-                &|s| ignore(s.state.keys.put(b"new", Rev { main: Revision(4), sub: 1 })),
+                &|s| {
+                    s.state.keys.put(
+                        b"new",
+                        Rev { main: Revision(4), sub: 1 },
+                        &mut KeyValue::default(),
+                    )
+                },
                 "the index has",
             ),
             (
@@ -414,15 +437,7 @@ mod tests {
         let mut revisions = store.state.backend.revisions(Rev::default()).unwrap();
         while let Some((rev, tombstone, value)) = revisions.advance().unwrap() {
             let kv = decode_kv(&value).unwrap();
-            let version = if tombstone { 0 } else { kv.version };
-            batch.push(
-                &kv.key,
-                Item {
-                    rev,
-                    created: if tombstone { Revision(0) } else { Revision(kv.create_revision) },
-                    version,
-                },
-            );
+            batch.push(&kv.key, Item::of_record(&RecordInfo::of(rev, tombstone, &value), &kv));
         }
         store.state.keys.restore(&mut batch);
         let text = store.verify().unwrap_err().to_string();

@@ -125,6 +125,14 @@ impl fmt::Display for WalError {
                 "wal: an earlier write or sync of {} failed. Check the disk and restart the member",
                 path.display()
             ),
+            WalError::Io { path, op, source } if path.extension().is_some_and(|e| e == "snap") => {
+                write!(
+                    f,
+                    "snap: cannot {op} {}: {source}. Check the disk's health, free space and \
+                     permissions",
+                    path.display()
+                )
+            }
             WalError::Io { path, op, source } => write!(
                 f,
                 "wal: cannot {op} {}: {source}. Check the disk's health, free space and \

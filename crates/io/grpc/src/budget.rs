@@ -159,7 +159,8 @@ impl Owner {
         self.0.remote.map(|remote| remote.ip())
     }
 
-    fn key(&self) -> usize {
+    /// Returns a number that no other open connection has.
+    pub(crate) fn key(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
 }

@@ -20,7 +20,7 @@ use crate::messages::{MessageReader, ReadError};
 use crate::methods::{Kind, Method, ServiceFuture};
 use crate::response_body::{Body, StreamOptions, error_response, ok_response, trailers_only};
 use crate::responses::{self, Unsent};
-use crate::services::status;
+use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use api::wire::DecodeError;
 use bytes::Bytes;
@@ -322,15 +322,15 @@ impl<M: MemberApi> ActiveCall<M> {
     /// concurrent calls; see [`crate::Owner::lease_lists`].
     fn list_leases(&self, caller: Caller, request: member::Request) -> Step {
         let (services, method, gzip) = (self.server.services.clone(), self.method, self.gzip);
-        let permits = self.messages.owner().lease_lists();
+        let owner = self.messages.owner().clone();
         Step::AwaitingService(Box::pin(async move {
-            let permit = permits.acquire_owned().await;
+            let permit = owner.lease_lists().acquire_owned().await;
             // The task keeps the permit if the call is canceled, because the member builds the
             // response anyway.
-            let task =
-                tokio::spawn(async move { (services.request(caller, request).await, permit) });
+            let member = services.clone();
+            let task = tokio::spawn(async move { (member.request(caller, request).await, permit) });
             let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
-            match encode(method, response, gzip)? {
+            match encode(&services, &owner, method, response, gzip)? {
                 Body::Message(Some(framed)) => Ok(framed),
                 _ => Err(Status::internal("a lease response must be a single message")),
             }
@@ -357,14 +357,20 @@ impl<M: MemberApi> ActiveCall<M> {
         result: Result<member::Response, api::Error>,
         reader: Option<Caller>,
     ) -> Step {
-        let body = match encode(self.method, result, self.gzip) {
+        let body = match encode(
+            &self.server.services,
+            self.messages.owner(),
+            self.method,
+            result,
+            self.gzip,
+        ) {
             Ok(Body::Message(Some(framed))) if reader.is_none() => {
                 return Step::ending(self.undelayed(framed));
             }
-            Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
+            Ok(body) if Unsent::counts(body.memory_bytes()) => body,
             small => return Step::ending(small),
         };
-        let bytes = body.message_bytes() as usize;
+        let bytes = body.memory_bytes();
         let owner = self.messages.owner().clone();
         let (Some(caller), Kind::Unary(codec)) = (reader, &self.method.kind) else {
             return Step::ending(Ok(body));
@@ -378,8 +384,8 @@ impl<M: MemberApi> ActiveCall<M> {
             let (permit, _exclusive) = responses::wait(&owner, bytes).await;
             let request = decode(message).map_err(|e| malformed(&e))?;
             let result = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
-            let body = encode(method, result, gzip)?;
-            let unsent = Unsent::new(&owner, body.message_bytes() as usize, Some(permit));
+            let body = encode(&services, &owner, method, result, gzip)?;
+            let unsent = Unsent::new(&owner, body.memory_bytes(), Some(permit));
             Ok(body.track(unsent))
         }))
     }
@@ -401,11 +407,19 @@ impl<M: MemberApi> Drop for ActiveCall<M> {
 }
 
 fn encode<M: MemberApi>(
+    services: &Services<M>,
+    owner: &crate::Owner,
     method: &Method<M>,
     result: Result<member::Response, api::Error>,
     gzip: bool,
 ) -> Result<Body, Status> {
     let response = result.map_err(|e| status(&e))?;
+    if let member::Response::LargeRange(range) = response {
+        let rest = range
+            .rest
+            .map(|cursor| (cursor.bytes_left(), services.0.range_rest(cursor, owner.key() as u64)));
+        return Body::from_encoded(range.first, rest, gzip);
+    }
     match &method.kind {
         Kind::Unary(codec) => (codec.encode)(response, gzip),
         _ => Err(crate::services::unexpected(&response)),

@@ -293,7 +293,8 @@ pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
     tracing::warn!(
         "remote-addr" = remote,
         suppressed,
-        "closing client connection that holds memory other clients need"
+        "closing client connection to free its buffered data for other clients; the shared memory \
+         budget is exhausted"
     );
 }
 

@@ -187,7 +187,13 @@ fn admit<M: MemberApi, B>(
     }
     let (gzip, requires_leader) = (fields.gzip(), fields.requires_leader());
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
-    let caller = Caller { common_name: fields.common_name(conn), span, ..fields.caller() };
+    let caller = Caller {
+        common_name: fields.common_name(conn),
+        span,
+        connection: conn.owner.key() as u64,
+        reads_ranges_in_parts: !gzip,
+        ..fields.caller()
+    };
     Ok(Admitted { method, call_metrics, caller, timeout: checked?, gzip, requires_leader })
 }
 
@@ -203,7 +209,6 @@ fn start_call<M: MemberApi>(
     let leader = (requires_leader && method.kind.is_stream())
         .then(|| (server.services.0.leader_known(), server.limits.no_leader_timeout()));
     let cancellation = Cancellation::new(timeout, stop, leader);
-    crate::throttle::record_call();
     let meter = call_metrics.as_ref().map(|call| call.recorder.request_meter());
     let messages =
         MessageReader::new(body, &conn.owner, server.limits.max_message(), gzip).with_meter(meter);

@@ -50,7 +50,6 @@ mod services;
 mod slow_log;
 mod spans;
 mod streams;
-mod throttle;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner};

@@ -29,6 +29,11 @@ pub struct Caller {
     pub principal: Option<Principal>,
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,
+    /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
+    pub connection: u64,
+    /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
+    /// compressed response cannot, because its length is known only at its end.
+    pub reads_ranges_in_parts: bool,
 }
 
 impl Caller {
@@ -86,6 +91,9 @@ pub trait MemberApi: Send + Sync + 'static {
         request: pb::RangeRequest,
         owner: crate::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse>;
+    /// Reads the rest of a large `KV.Range` response, at most one part ahead of the transport.
+    fn range_rest(&self, cursor: store::RangeCursor, connection: u64) -> ChunkStream<Bytes>;
+
     /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
     /// The responses have no header.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;

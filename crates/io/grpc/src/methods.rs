@@ -149,19 +149,7 @@ impl<M: MemberApi> Service<M> {
     ];
 
     const KV: &'static [Method<M>] = &[
-        Method::new(
-            "Range",
-            Access::Table,
-            Kind::Unary(UnaryCodec {
-                decode: |bytes| wire::decode(bytes).map(Request::Range),
-                encode: |response, gzip| match response {
-                    Response::Range(response) => Body::encode(&response, gzip),
-                    Response::LargeRange(encoded) => Body::from_encoded(encoded, gzip),
-                    other => Err(unexpected(&other)),
-                },
-            }),
-        )
-        .allow_on_learner(),
+        unary!(Range, RangeRequest).allow_on_learner(),
         unary!(Put, PutRequest),
         unary!(Txn, TxnRequest),
         unary!(DeleteRange, DeleteRangeRequest),

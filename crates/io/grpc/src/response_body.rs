@@ -4,9 +4,9 @@
 use crate::budget::{Claim, guarded};
 use crate::call_metrics::CallMetrics;
 use crate::cancellation::Cancellation;
+use crate::member_api::ChunkStream;
 use crate::messages::PREFIX_LEN;
 use crate::responses::{self, Unsent};
-use crate::throttle::{CHUNK_SIZE, Throttle};
 use bytes::{BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -16,17 +16,16 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use store::EncodedRange;
-use tokio_stream::Stream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Status};
 
 /// Target size in bytes of a batch of stream messages. Messages that are ready at the same time are
 /// sent together.
 pub(crate) const BATCH_BYTES: usize = 32 << 10;
 
-/// Size in bytes above which a unary response is throttled in favor of other calls. It exceeds the
-/// default maximum value size.
-const THROTTLE_THRESHOLD: usize = 2 << 20;
+/// Maximum number of bytes passed to a connection at once. The thread serves its other calls
+/// between two chunks.
+pub(crate) const CHUNK_SIZE: usize = 64 << 10;
 /// Maximum message size in bytes that grpc-go clients and servers accept.
 const MESSAGE_MAX: usize = i32::MAX as usize;
 
@@ -182,20 +181,26 @@ pub enum Body {
 
 /// A large message that is being sent in chunks.
 pub struct ChunkedMessage {
-    /// Returns the next chunk of at most the given number of bytes, or an empty chunk at the end.
-    take: Box<dyn FnMut(usize) -> Bytes + Send>,
-    /// Total size of all chunks in bytes.
+    /// The unsent bytes of the current part, and the parts that follow it.
+    part: Bytes,
+    rest: ChunkStream<Bytes>,
+    /// Total size of all parts in bytes.
     bytes: usize,
-    throttle: Option<Throttle>,
+    /// Maximum size of the parts that are in memory at the same time.
+    memory_bytes: usize,
+    unsent: Option<Arc<Unsent>>,
 }
 
 impl ChunkedMessage {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        let bytes = match &mut self.throttle {
-            Some(throttle) => ready!(throttle.poll_chunk_size(cx)),
-            None => CHUNK_SIZE,
-        };
-        Poll::Ready(Some((self.take)(bytes)).filter(|chunk| !chunk.is_empty()))
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, api::Error>>> {
+        while self.part.is_empty() {
+            match ready!(self.rest.as_mut().poll_next(cx)) {
+                Some(Ok(part)) => self.part = part,
+                end => return Poll::Ready(end),
+            }
+        }
+        let chunk = self.part.split_to(self.part.len().min(CHUNK_SIZE));
+        Poll::Ready(Some(Ok(guarded(chunk, self.unsent.clone()))))
     }
 }
 
@@ -227,9 +232,8 @@ impl Body {
         Body::Message(Some(framed))
     }
 
-    fn chunked(take: impl FnMut(usize) -> Bytes + Send + 'static, bytes: usize) -> Body {
-        let throttle = (bytes > THROTTLE_THRESHOLD).then(Throttle::for_unary);
-        Body::Chunked(Box::new(ChunkedMessage { take: Box::new(take), bytes, throttle }))
+    fn chunked(part: Bytes, rest: ChunkStream<Bytes>, bytes: usize, memory_bytes: usize) -> Body {
+        Body::Chunked(Box::new(ChunkedMessage { part, rest, bytes, memory_bytes, unsent: None }))
     }
 
     /// Converts a message of more than `CHUNK_SIZE` bytes to a body that is sent in several frames.
@@ -237,8 +241,8 @@ impl Body {
         if let Body::Message(Some(framed)) = self
             && framed.len() > CHUNK_SIZE
         {
-            let (bytes, mut framed) = (framed.len(), std::mem::take(framed));
-            *self = Body::chunked(move |bytes| framed.split_to(bytes.min(framed.len())), bytes);
+            let (bytes, framed) = (framed.len(), std::mem::take(framed));
+            *self = Body::chunked(framed, Box::pin(tokio_stream::empty()), bytes, bytes);
         }
     }
 
@@ -247,11 +251,10 @@ impl Body {
     pub(crate) fn track(self, unsent: Unsent) -> Body {
         match self {
             Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
-            Body::Chunked(chunked) => {
-                let (unsent, mut take) = (Arc::new(unsent), chunked.take);
-                let take = Box::new(move |bytes| guarded(take(bytes), unsent.clone()));
-                Body::Chunked(Box::new(ChunkedMessage { take, ..*chunked }))
-            }
+            Body::Chunked(chunked) => Body::Chunked(Box::new(ChunkedMessage {
+                unsent: Some(Arc::new(unsent)),
+                ..*chunked
+            })),
             other => other,
         }
     }
@@ -267,22 +270,34 @@ impl Body {
         framed.saturating_sub(PREFIX_LEN) as u64
     }
 
-    /// Creates a body that sends a pre-encoded range response, followed by trailers with status OK.
-    pub(crate) fn from_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
+    /// Creates a body that sends an encoded message, followed by trailers with status OK. `rest` is
+    /// the length and the parts of what follows `first`, and must be `None` with `gzip`.
+    pub(crate) fn from_encoded(
+        first: Bytes,
+        rest: Option<(usize, ChunkStream<Bytes>)>,
+        gzip: bool,
+    ) -> Result<Body, Status> {
+        let mut prefix = Vec::new();
         if gzip {
-            let mut out = Vec::new();
-            append_compressed(&mut out, &message.take(usize::MAX))?;
-            return Ok(Body::Message(Some(out.into())));
+            assert!(rest.is_none(), "a message must be complete before it is compressed");
+            append_compressed(&mut prefix, &first)?;
+            return Ok(Body::message(prefix.into()));
         }
-        let mut prefix = Vec::with_capacity(PREFIX_LEN);
-        prefix.put_u8(0);
-        prefix.put_u32(checked_len(message.bytes_left())?);
-        let bytes = PREFIX_LEN + message.bytes_left();
-        let mut prefix = Some(prefix);
-        Ok(Body::chunked(
-            move |bytes| prefix.take().unwrap_or_else(|| message.take(bytes)).into(),
-            bytes,
-        ))
+        let (rest_bytes, rest) = rest.unwrap_or_else(|| (0, Box::pin(tokio_stream::empty())));
+        let bytes = first.len() + rest_bytes;
+        append_partial(&mut prefix, &[], bytes)?;
+        // One part is being sent while the next is read.
+        let memory_bytes = bytes.min(2 * first.len());
+        let parts = Box::pin(tokio_stream::once(Ok(first)).chain(rest));
+        Ok(Body::chunked(prefix.into(), parts, PREFIX_LEN + bytes, memory_bytes))
+    }
+
+    /// Returns the memory that a unary response holds until it is sent, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        match self {
+            Body::Chunked(chunked) => chunked.memory_bytes,
+            _ => self.message_bytes() as usize,
+        }
     }
 }
 
@@ -304,7 +319,8 @@ impl http_body::Body for Body {
                 None => Frame::trailers(ok_trailers()),
             },
             Body::Chunked(chunked) => match ready!(chunked.poll_next(cx)) {
-                Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                Some(Err(e)) => Frame::trailers(trailers(&crate::services::status(&e))),
+                Some(Ok(chunk)) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
                 None => Frame::trailers(ok_trailers()),
             },
         };
@@ -353,9 +369,6 @@ pub(crate) struct StreamEncoder<S, T> {
     last_batch_len: usize,
     /// The bytes currently being passed to the connection.
     sending: Bytes,
-    /// Slows the sending of messages larger than `CHUNK_SIZE` in favor of the thread's other calls.
-    /// Unsynced watchers and RangeStream produce many such messages in a row.
-    throttle: Throttle,
     /// Returns whether the stream has a request in flight whose response is expected soon.
     response_pending: fn(&S) -> bool,
     has_responded: bool,
@@ -422,7 +435,6 @@ where
             rest: Bytes::new(),
             last_batch_len: 0,
             sending: Bytes::new(),
-            throttle: Throttle::for_stream(),
             response_pending,
             has_responded: false,
             gzip,
@@ -493,13 +505,10 @@ where
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        let mut chunk_len = CHUNK_SIZE;
         if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
             self.sending = std::mem::take(&mut self.rest);
         }
-        if !self.sending.is_empty() {
-            chunk_len = ready!(self.throttle.poll_chunk_size(cx));
-        } else if self.data.is_empty() && self.advance(cx).is_err() {
+        if self.sending.is_empty() && self.data.is_empty() && self.advance(cx).is_err() {
             return Poll::Pending;
         }
         if !self.data.is_empty() {
@@ -515,7 +524,7 @@ where
         }
         Poll::Ready(match self.sending.len() {
             0 => self.trailers().map(Frame::trailers),
-            length => Some(Frame::data(self.sending.split_to(length.min(chunk_len)))),
+            length => Some(Frame::data(self.sending.split_to(length.min(CHUNK_SIZE)))),
         })
     }
 

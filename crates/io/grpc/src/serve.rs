@@ -292,7 +292,7 @@ pub async fn serve<M: MemberApi>(
     drop(connections);
     tokio::select! {
         () = graceful.shutdown() => {}
-        () = tokio::time::sleep(STOP_TIMEOUT) => tracing::warn!("closing client connections whose calls did not end in time"),
+        () = tokio::time::sleep(STOP_TIMEOUT) => tracing::warn!("closing client connections whose RPCs did not finish within the shutdown timeout"),
     }
 }
 

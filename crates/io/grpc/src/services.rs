@@ -43,9 +43,10 @@ impl<M: MemberApi> Services<M> {
     }
 
     pub async fn request(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
+        let caller = Caller { reads_ranges_in_parts: false, ..caller };
         match self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
-            Response::LargeRange(mut encoded) => {
-                let range = pb::RangeResponse::decode(encoded.take(usize::MAX).as_slice());
+            Response::LargeRange(encoded) => {
+                let range = pb::RangeResponse::decode(encoded.first);
                 range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
             }
             response => Ok(response),

@@ -73,7 +73,7 @@ impl LogRecord {
     pub fn set_response(&mut self, result: &Result<Response, api::Error>) {
         self.summary = match result {
             Ok(Response::Range(r)) => ResponseSummary(r.count),
-            Ok(Response::LargeRange(r)) => ResponseSummary(r.without_pairs().count),
+            Ok(Response::LargeRange(r)) => ResponseSummary(r.without_pairs.count),
             Ok(Response::Put(_)) => ResponseSummary(0),
             Ok(Response::DeleteRange(r)) => ResponseSummary(r.deleted),
             Ok(Response::Txn(r)) => ResponseSummary::txn(r.succeeded),

@@ -3,10 +3,9 @@
 
 use crate::member_api::WatchOutput;
 use crate::messages::{MessageReader, PREFIX_LEN, ReadError};
-use crate::response_body::{BATCH_BYTES, append, append_chunks, append_partial};
+use crate::response_body::{BATCH_BYTES, CHUNK_SIZE, append, append_chunks, append_partial};
 use crate::services::status;
 use crate::spans::WatchSpans;
-use crate::throttle::CHUNK_SIZE;
 use crate::watch_ledger::WatchLedger;
 use api::pb::etcdserverpb as pb;
 use api::wire::DecodeError;

@@ -188,6 +188,16 @@ table! {
         "etcd_server_range_duration_seconds",
         "The latency distributions of txn.Range";
 
+    PROPOSALS_RETRIED: Counter = Counter::new(),
+        "oxetcd_proposals_retried_total",
+        "The total number of proposals that were lost in a leader change and proposed again.";
+    BACKGROUND_SLICE: Histogram = from_100us(),
+        "oxetcd_background_slice_cpu_seconds",
+        "The CPU time of each time slice of background work. The sum is its total CPU time.";
+    BACKGROUND_YIELD: Histogram = from_100us(),
+        "oxetcd_background_yield_duration_seconds",
+        "How long background work waited each time that it yielded the CPU to requests.";
+
     LEASE_EXPIRED: Counter = Counter::new(),
         "etcd_debugging_server_lease_expired_total",
         "The total number of expired leases.";

@@ -42,8 +42,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the peer may take to store the database snapshot and respond. Go etcd has no such
 /// timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The shortest time for which the rate limiter sleeps.
-const MIN_SLEEP: Duration = Duration::from_millis(5);
 /// Timeout for reading the response body (Go etcd's `snapResponseReadTimeout`).
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -192,7 +190,7 @@ async fn post(
         }
     };
     let feeding = async {
-        feed(&chunks, head.freeze(), db, link.shared.snapshot_rate).await;
+        feed(&chunks, head.freeze(), db).await;
         drop(chunks);
         tokio::time::sleep(RESPONSE_TIMEOUT).await;
     };
@@ -202,19 +200,16 @@ async fn post(
     }
 }
 
-/// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes
-/// per second.
+/// Writes `head` and then the database snapshot to the request body.
 async fn feed(
     chunks: &mpsc::Sender<io::Result<Bytes>>,
     head: Bytes,
     db: &Arc<dyn DbSnapshotSource>,
-    rate: u64,
 ) {
-    let mut limiter = RateLimiter::new(rate);
     let mut withheld = head;
     let mut offset = 0;
     while offset < db.len() {
-        let len = CHUNK_SIZE.min(rate).max(1).min(db.len() - offset);
+        let len = CHUNK_SIZE.min(db.len() - offset);
         let mut reading = tokio::task::spawn_blocking({
             let db = db.clone();
             move || read(&*db, offset, len)
@@ -238,7 +233,6 @@ async fn feed(
             return;
         }
         offset += len;
-        limiter.consume(len).await;
     }
     // If the receiver was dropped, the request has failed and reports its own error.
     let _ = chunks.send(Ok(withheld)).await;
@@ -248,33 +242,6 @@ fn read(db: &dyn DbSnapshotSource, offset: u64, len: u64) -> io::Result<Bytes> {
     let mut chunk = vec![0; usize::try_from(len).map_err(io::Error::other)?];
     db.read_at(offset, &mut chunk)?;
     Ok(chunk.into())
-}
-
-/// Limits throughput to a number of bytes per second.
-struct RateLimiter {
-    rate: u64,
-    begin: Instant,
-    passed: u64,
-}
-
-impl RateLimiter {
-    fn new(rate: u64) -> RateLimiter {
-        RateLimiter { rate: rate.max(1), begin: Instant::now(), passed: 0 }
-    }
-
-    /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not
-    /// allow a later burst.
-    async fn consume(&mut self, len: u64) {
-        self.passed = self.passed.saturating_add(len);
-        let due = Duration::from_micros(self.passed.saturating_mul(1_000_000) / self.rate);
-        let spent = self.begin.elapsed();
-        match due.checked_sub(spent) {
-            // Skip very short sleeps, which the timer's millisecond granularity would inflate.
-            Some(early) if early >= MIN_SLEEP => tokio::time::sleep(early).await,
-            Some(_) => {}
-            None => (self.begin, self.passed) = (Instant::now(), 0),
-        }
-    }
 }
 
 #[cfg(test)]

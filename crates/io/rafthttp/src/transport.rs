@@ -52,8 +52,6 @@ pub struct Config {
     /// Timeout for connecting to a peer, including the TLS handshake. Go etcd uses one second plus
     /// the election timeout.
     pub dial_timeout: Duration,
-    /// Maximum rate for sending a database snapshot, in bytes per second per peer.
-    pub snapshot_rate: u64,
     pub timeouts: Timeouts,
 }
 
@@ -96,7 +94,6 @@ pub(crate) struct Shared {
     /// The headers that identify this member in outgoing requests.
     pub identity_headers: HeaderMap,
     pub dialer: Dialer,
-    pub snapshot_rate: u64,
     pub timeouts: Timeouts,
     pub meters: Meters,
     pub bodies: BodyBudget,
@@ -365,7 +362,6 @@ impl Transport {
             identity,
             local,
             dialer: Dialer { connector: config.connector, timeout: config.dial_timeout },
-            snapshot_rate: config.snapshot_rate.max(1),
             timeouts: config.timeouts,
             meters: Meters::default(),
             bodies: BodyBudget::default(),

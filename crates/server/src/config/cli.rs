@@ -253,8 +253,8 @@ fn warn_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, logs: &mut 
         }
     }
     if config.drops_v2_data() {
-        let text = "oxetcd does not ignore this value of --v2-deprecation: any v2 keys in the \
-                    data directory are discarded";
+        let text =
+            "this value of --v2-deprecation makes oxetcd discard any v2 keys in the data directory";
         logs.push(LogRecord::new(Level::Warn, text));
     }
 }

@@ -48,6 +48,7 @@ gates! {
     /// Persists lease checkpoints even while the cluster version is below 3.6.
     LeaseCheckpointPersist: Alpha = false,
     /// Lease revocations are still admitted when other requests are rejected because of overload.
+    /// oxetcd always does this.
     PriorityRequest: Alpha = false,
     /// Connections to peers use the advertised peer address as their source address.
     SetMemberLocalAddr: Alpha = false,

@@ -82,10 +82,11 @@ impl Config {
             .unwrap_or(DEFAULT_COMPACTION_BATCH)
     }
 
-    /// Returns the sleep interval between compaction batches.
+    /// Returns the sleep interval between compaction batches. It is zero unless one of the two
+    /// compaction flags is set, because the background scheduler protects requests instead.
     pub fn compaction_sleep(&self) -> Duration {
         match self.compaction_sleep_interval {
-            Duration::ZERO => DEFAULT_COMPACTION_SLEEP,
+            Duration::ZERO if self.compaction_batch_limit > 0 => DEFAULT_COMPACTION_SLEEP,
             d => d,
         }
     }

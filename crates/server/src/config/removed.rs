@@ -171,8 +171,11 @@ impl Removed {
 /// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it
 /// and starts, so we do too.
 pub fn not_applied(error: String) -> LogRecord {
-    LogRecord::new(Level::Warn, "ignoring a setting that Go etcd also ignores")
-        .with_str("error", &error)
+    LogRecord::new(
+        Level::Warn,
+        "ignoring an environment variable or configuration file key that cannot be applied",
+    )
+    .with_str("error", &error)
 }
 
 /// Records which flag, environment variable or file key set each setting, so that a conflict

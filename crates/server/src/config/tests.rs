@@ -212,8 +212,14 @@ fn invalid_configs_are_rejected() {
         ),
         ("--cipher-suites=TLS_AES_128_GCM_SHA256,foo", "unexpected TLS cipher suite \"foo\""),
         ("--max-learners=-1", "membership: too many learner members in cluster"),
-        ("--auth-token=foo", "auth: invalid auth options"),
-        ("--auth-token=simple,x", "auth: invalid auth options"),
+        (
+            "--auth-token=foo",
+            "auth: invalid auth options: the --auth-token type must be simple or jwt",
+        ),
+        (
+            "--auth-token=simple,x",
+            "auth: invalid auth options: --auth-token options must be NAME=VALUE, each name once",
+        ),
         (
             "--enable-log-rotation",
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",

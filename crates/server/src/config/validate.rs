@@ -60,6 +60,10 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
     if config.max_learners < 0 {
         return Err("membership: too many learner members in cluster".into());
     }
+    if !(1..=100).contains(&config.background_cpu_percent) {
+        let given = config.background_cpu_percent;
+        return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
+    }
     add_warnings(config, logs);
     Ok(())
 }
@@ -203,9 +207,12 @@ fn check_auth_token(text: &str) -> Result<(), String> {
         None => false,
     });
     match kind {
-        _ if !well_formed => Err("auth: invalid auth options".into()),
+        _ if !well_formed => Err(
+            "auth: invalid auth options: --auth-token options must be NAME=VALUE, each name once"
+                .into(),
+        ),
         "" | "simple" | "jwt" => Ok(()),
-        _ => Err("auth: invalid auth options".into()),
+        _ => Err("auth: invalid auth options: the --auth-token type must be simple or jwt".into()),
     }
 }
 

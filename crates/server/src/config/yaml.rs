@@ -212,7 +212,7 @@ impl<'a> Reader<'a> {
         if lenient_setting(flag, value, &mut changed).is_err() {
             return match is_security {
                 true => Err(LoadError::Verify(format!(
-                    "invalid value for {path}, which stands for {}",
+                    "invalid value for configuration file key {path} (interpreted as {})",
                     flag.file_key()
                 ))),
                 false => Ok(ignored(path, Some(flag))),

@@ -12,7 +12,6 @@ use super::reply_batcher::ReplyBatcher;
 use super::responder::Responder;
 use super::shared::Shared;
 use super::stats::MetricsRecorder;
-use super::throttle::ActivityObserver;
 use super::wal_thread::WalHandle;
 use api::MemberId;
 use member::{Effects, Fatal, Input, Member, Output, Verify};
@@ -23,12 +22,6 @@ use tracing::{info, warn};
 /// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit,
 /// but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Bytes of changes waiting for the next backend flush above which the running flush is no longer
-/// throttled, because throttling would only stall writes later. A typical flush is 4 MiB.
-const FLUSH_LAG_BYTES: usize = 16 << 20;
-/// Bytes of unflushed changes above which a running defragmentation is no longer throttled. No
-/// flush can start until it ends, and writes are rejected once 512 MiB are unflushed.
-const DEFRAG_LAG_BYTES: usize = 128 << 20;
 /// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
@@ -49,11 +42,6 @@ pub struct Core {
     pub apply_jobs: queue::Sender<Box<member::ApplyJob>>,
     pub clock: Clock,
     pub recorder: MetricsRecorder,
-    /// Tracks request activity in order to throttle key index compaction.
-    pub activity: ActivityObserver,
-    /// How long to sleep after a compaction step, so that network threads can use the CPU. A new
-    /// message ends the sleep.
-    pub compaction_sleep: Duration,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
     /// load balancers avoid this member.
     pub stop_grpc_on_defrag: bool,
@@ -107,11 +95,10 @@ impl Core {
     /// Waits for input or for the member's next timer, and passes a batch of inputs to the member.
     /// Returns the current time.
     fn receive_inputs(&mut self) -> Result<u64, Fatal> {
-        let sleep = std::mem::take(&mut self.compaction_sleep);
         let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
-        let wait = match self.peers.has_input() || timer_ms == 0 && self.member.has_backlog() {
+        let wait = match self.peers.has_input() {
             true => Duration::ZERO,
-            false => Duration::from_millis(timer_ms).max(sleep),
+            false => Duration::from_millis(timer_ms),
         };
         // Let network threads serve linearizable reads directly only while the core thread is
         // waiting for input. A core thread that is blocked on its disk must not appear to be
@@ -120,7 +107,7 @@ impl Core {
         let first = self.inbox.recv_timeout(wait).ok();
         self.shared.status.set_can_read_locally(false);
         if first.is_some() {
-            self.shared.activity.record();
+            self.shared.scheduler.record_request(Instant::now());
         }
         let now = self.clock.now_ms();
         if self.member.has_peers() && self.member.next_tick_ms() <= now {
@@ -214,8 +201,8 @@ impl Core {
         }
         if compacts {
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
-            self.compaction_sleep =
-                self.activity.core_sleep_time(took, started + took, &self.shared.activity);
+            // Requests need this thread too, so it does not yield.
+            self.shared.scheduler.charge(took, started + took);
         }
         self.dispatch(now, effects)
     }
@@ -236,20 +223,6 @@ impl Core {
         self.hub.resync_if_needed(self.member.applied());
         self.recorder.publish_status(&self.member, &self.shared.stats);
         self.shared.status.set_leader(self.member.leader());
-        self.update_flush_backlog();
-    }
-
-    fn update_flush_backlog(&mut self) {
-        let stats = self.member.stats();
-        let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
-        let defragmenting = self.member.is_defragmenting();
-
-        let is_behind = if defragmenting {
-            new > DEFRAG_LAG_BYTES
-        } else {
-            frozen > 0 && new > FLUSH_LAG_BYTES
-        };
-        self.shared.status.set_flush_lagging(is_behind);
     }
 
     /// Updates the overall gRPC health status.

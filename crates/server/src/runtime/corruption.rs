@@ -9,8 +9,7 @@
 use super::inbox::Inbox;
 use super::responder::Responder;
 use super::shared::Shared;
-use super::threads::background;
-use super::throttle::Throttle;
+use super::threads::thread;
 use crate::config::Config;
 use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
@@ -214,7 +213,6 @@ struct Monitor {
     checker: Checker,
     shared: Arc<Shared>,
     core: Inbox,
-    throttle: Throttle,
     /// The latest compact revision whose hash matched on all members.
     checked: Revision,
 }
@@ -245,11 +243,11 @@ pub fn start(
     }
     let (shared, core) = (shared.clone(), core.clone());
     let run = move || {
-        let throttle = Throttle::new(shared.activity.clone());
-        Monitor { checker, shared, core, throttle, checked: Revision(0) }.run(data, compactions);
+        Monitor { checker, shared, core, checked: Revision(0) }.run(data, compactions);
     };
     // The thread is detached and runs until the process exits.
-    background("corruption".into(), run)
+    thread("corruption".into())
+        .spawn(run)
         .map(drop)
         .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))
 }
@@ -283,8 +281,7 @@ impl Monitor {
     }
 
     fn hash(&self, applied: &Applied) -> Result<KvHash, Fatal> {
-        self.throttle.begin();
-        hash(applied, &|bytes| self.throttle.step(bytes))
+        hash(applied, &|bytes| self.shared.scheduler.step(bytes))
     }
 
     fn check_data(&mut self) -> Result<(), Fatal> {

@@ -13,11 +13,11 @@
 use crossbeam_channel::{Receiver, Sender, bounded};
 use disk::RealDisk;
 use parking_lot::Mutex;
+use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 use store::DbSnapshot;
 
 /// An open database snapshot keeps freed backend pages from being reused. While those total fewer
@@ -164,7 +164,7 @@ impl DbSnapshots {
             if state.lock().finished {
                 release(state);
             } else if idle(state) >= IDLE_MAX {
-                abort(state, "the receiver has been idle for too long");
+                abort(state, "the receiver has not read any snapshot data for too long");
             }
         }
         // The most recently read snapshots get spool space first.
@@ -183,12 +183,20 @@ impl DbSnapshots {
             let is_stalled = idle(state) >= STALLED;
             for other in open[position + 1..].iter().rev() {
                 if !is_stalled && !fits() && idle(other) >= STALLED && other.lock().spooled > 0 {
-                    abort(other, "another snapshot needs its spool space");
+                    abort(
+                        other,
+                        "the receiver stalled, and another snapshot transfer needs its temporary \
+                         disk space",
+                    );
                 }
             }
             if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned
             {
-                abort(state, "it pins too much of the backend quota and cannot be spooled");
+                abort(
+                    state,
+                    "the stalled transfer keeps too many database pages from being reused, and \
+                     the snapshot cannot be copied to a temporary file",
+                );
             }
         }
         self.open.lock().retain(|state| state.lock().source.is_some());
@@ -207,10 +215,13 @@ impl DbSnapshots {
             self.dir.join(format!("tmp.spool.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
         // Not throttled, because the database file grows until the copy is complete.
         if let Err(error) = source.spill_to(&*disk, &path, offset, &|_| ()) {
-            tracing::warn!(path = %path.display(), %error, "failed to spool database snapshot");
+            tracing::warn!(path = %path.display(), %error, "failed to copy database snapshot to a temporary file");
             return false;
         }
-        tracing::info!(bytes = rest, "spooled database snapshot for a slow receiver");
+        tracing::info!(
+            bytes = rest,
+            "copied database snapshot to a temporary file for a slow receiver"
+        );
         let mut state = state.lock();
         state.spooled = rest;
         let pages = state.source.replace(Arc::new(source));
@@ -267,16 +278,6 @@ impl Drop for OutgoingSnapshot {
         // slow and `drop` may run on a network thread.
         self.state.lock().finished = true;
         wake(&self.wake);
-    }
-}
-
-impl rafthttp::DbSnapshotSource for OutgoingSnapshot {
-    fn len(&self) -> u64 {
-        self.size
-    }
-
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.read(offset, buffer).map_err(|e| io::Error::other(e.to_string()))
     }
 }
 

@@ -2,15 +2,9 @@
 
 use super::inbox::Inbox;
 use super::shared::Shared;
-use super::throttle::Throttle;
 use member::{Input, JobKind};
 use std::sync::Arc;
 use std::time::Instant;
-
-/// Multiplier for the work time that the throttle charges to a low-priority compaction pass, which
-/// therefore gets half the usual background CPU share. With the full share on one busy CPU,
-/// compaction raised put p99 latency by 20%.
-const LOW_PRIORITY_WEIGHT: u32 = 2;
 
 /// Runs the flush thread, which executes flush jobs one at a time.
 pub fn run(
@@ -19,22 +13,12 @@ pub fn run(
     shared: Arc<Shared>,
 ) {
     super::memory::use_background_arena();
-    let throttle = Throttle::new(shared.activity.clone());
     for job in jobs {
-        throttle.begin();
-        if job.is_low_priority() {
-            throttle.set_weight(LOW_PRIORITY_WEIGHT);
-        }
         let (started, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
         let syncs = metrics::COMMIT_WRITE.sum();
         metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));
         metrics::SNAPSHOT_APPLY.set(i64::from(kind == JobKind::Install));
-        let yield_hook = |bytes| {
-            if !shared.status.is_flush_lagging() {
-                throttle.step(bytes);
-            }
-        };
-        match job.run(&yield_hook) {
+        match job.run(&|bytes| shared.scheduler.step(bytes)) {
             Ok(done) => {
                 let took = started.elapsed().as_secs_f64();
                 shared.db_snapshots.committed();

@@ -154,7 +154,8 @@ impl Client {
     /// the stream is open.
     async fn principal(&self) -> Principal {
         while !self.shared.status.catch_up().await {}
-        match self.caller == Caller::default() {
+        match matches!(self.caller, Caller { token: None, common_name: None, principal: None, .. })
+        {
             true => Principal::Anonymous,
             false => {
                 self.shared

@@ -67,9 +67,11 @@ fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String>
         return Ok(Bootstrap { initial: InitialCluster::default(), remotes: Vec::new() });
     }
     if uses_discovery(config) || !config.discovery_srv.is_empty() {
-        return Err("the WAL is empty, and discovery is not repeated for an existing WAL; remove \
-                    the data directory"
-            .into());
+        return Err(
+            "an earlier start left an empty WAL, and cluster discovery only runs without a \
+                    WAL; remove the data directory"
+                .into(),
+        );
     }
     from_initial_members(config, &config::initial_members(config)?, &config.initial_cluster_token)
 }

@@ -33,6 +33,7 @@ pub mod readers;
 mod reclaim;
 pub mod reply_batcher;
 mod responder;
+pub mod scheduler;
 pub mod security;
 mod shared;
 mod slow;
@@ -43,7 +44,6 @@ mod status;
 mod streams;
 mod summary;
 mod threads;
-pub mod throttle;
 mod trace;
 mod wal_thread;
 

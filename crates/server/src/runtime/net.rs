@@ -29,10 +29,6 @@ const RESERVED_DESCRIPTORS: u64 = 150;
 /// Maximum number of network threads. More would only take CPU time from the core thread.
 const NETWORK_THREADS_MAX: usize = 4;
 
-/// Rate limit for sending a database snapshot to a peer, in bytes per second. It sends 1 GB in 10 s
-/// and leaves half of a fast disk's bandwidth free.
-const SNAPSHOT_RATE: u64 = 100 << 20;
-
 /// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -283,7 +279,6 @@ fn peer_settings(config: &Config, credentials: &Credentials) -> rafthttp::Config
     rafthttp::Config {
         connector: credentials.connector.clone(),
         dial_timeout: Duration::from_secs(1) + Duration::from_millis(config.election_timeout),
-        snapshot_rate: SNAPSHOT_RATE,
         timeouts: rafthttp::Timeouts {
             read: config.raft_read_timeout,
             write: config.raft_write_timeout,

@@ -183,7 +183,10 @@ impl Peers {
         if let Some(transport) = &self.transport {
             transport.send_snapshot(
                 message,
-                Arc::new(self.shared.db_snapshots.open(|| applied.db_snapshot())),
+                Arc::new(ScheduledSnapshot(
+                    self.shared.db_snapshots.open(|| applied.db_snapshot()),
+                    self.shared.clone(),
+                )),
             );
         }
     }
@@ -495,7 +498,21 @@ impl LocalMember for PeerHandler {
         let snapshot = message
             .snapshot
             .as_ref()
-            .ok_or_else(|| io::Error::other("no snapshot in the message"))?;
+            .ok_or_else(|| io::Error::other("the raft message carries no snapshot"))?;
         self.snapshots.begin(snapshot.metadata.index).map(incoming::sink)
+    }
+}
+
+/// A database snapshot for a peer, which is read as background work.
+struct ScheduledSnapshot(super::db_snapshot::OutgoingSnapshot, Arc<Shared>);
+
+impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
+    fn len(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
+        self.1.scheduler.step(buffer.len());
+        self.0.read(offset, buffer).map_err(|e| std::io::Error::other(e.to_string()))
     }
 }

@@ -117,12 +117,17 @@ impl<T> Sender<T> {
     }
 
     /// Sends a message without waking a receiver, so that several sends can share one wakeup.
-    /// Returns `true` if the caller must call [`Sender::wake`].
+    /// Returns `true` if the caller must call [`Sender::wake`]. The message may use `reserve` slots
+    /// beyond the queue's limit.
     ///
     /// # Errors
     /// See [`Sender::try_send`].
-    pub fn try_send_without_wake(&self, message: T) -> Result<bool, TrySendError<T>> {
-        self.0.push(message, self.0.limit).map(|state| state.woken < state.asleep)
+    pub fn try_send_without_wake(
+        &self,
+        message: T,
+        reserve: usize,
+    ) -> Result<bool, TrySendError<T>> {
+        self.0.push(message, self.0.limit + reserve).map(|state| state.woken < state.asleep)
     }
 
     /// Wakes a sleeping receiver if a message is queued.
@@ -271,7 +276,7 @@ mod tests {
         for round in 0..2000 {
             sender.try_send(round).unwrap();
             sender.send(round).unwrap();
-            if sender.try_send_without_wake(round).unwrap() {
+            if sender.try_send_without_wake(round, 0).unwrap() {
                 sender.wake();
             }
             assert_eq!(done_rx.recv_timeout(Duration::from_secs(60)), Ok(round));

@@ -12,16 +12,15 @@ use super::queue::{Sender, queue};
 use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
-use super::threads::background;
-use super::throttle::Throttle;
+use super::threads::thread;
 use api::pb::etcdserverpb as pb;
 use member::Responder as _;
 use member::coalesce::{self, RangeCoalescer};
+use member::fair::{FairQueue, Flow};
 use member::{Outcome, Principal, Request, Response, read};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
 use store::{Applied, CancelCheck, Error, Kind, YieldHook};
@@ -33,11 +32,11 @@ const QUEUE_MAX: usize = 16_384;
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
-/// Multiplier for the work time that the background throttle charges to a watch history read. The
-/// extra charge accounts for the CPU that the hub and network threads spend forwarding the events.
-const HISTORY_WEIGHT: u32 = 2;
-/// Work charged to the throttle, in equivalent bytes read, for each additional client that receives
-/// the result of a coalesced range read.
+/// Bytes of a large Range response that are read at a time. A response holds two such parts in
+/// memory.
+const RANGE_WINDOW_BYTES: usize = 4 << 20;
+/// Work charged to the scheduler, in equivalent bytes read, for each additional client that
+/// receives the result of a coalesced range read.
 const RESPONSE_COST_BYTES: usize = 4 << 10;
 
 /// A job for a reader thread.
@@ -65,14 +64,38 @@ enum Task {
 /// A client that waits for the result of a unary read.
 type Waiter = (Responder, Principal);
 
+/// The queue of a reader pool, which serves clients in rotation.
+#[derive(Clone)]
+struct Pool {
+    tasks: Arc<Mutex<FairQueue<Task>>>,
+    /// Carries one message per queued task, to wake a thread.
+    wakeups: Sender<()>,
+    limit: usize,
+}
+
+impl Pool {
+    /// Queues a task regardless of the limit.
+    fn push(&self, flow: Flow, task: Task) {
+        self.tasks.lock().push(flow, task);
+        // The threads run for as long as this sender exists.
+        let _ = self.wakeups.send(());
+    }
+
+    /// Returns whether to reject a new read. A client that has none queued may exceed the limit.
+    fn is_full(&self, flow: Flow) -> bool {
+        let tasks = self.tasks.lock();
+        tasks.len() >= if tasks.contains(flow) { self.limit } else { 2 * self.limit }
+    }
+}
+
 /// A handle to the reader thread pools.
 #[derive(Clone)]
 pub struct Readers {
-    lists: Sender<Task>,
-    keys: Sender<Task>,
-    history: Sender<Task>,
-    hashes: Sender<Task>,
-    snapshots: Sender<Task>,
+    lists: Pool,
+    keys: Pool,
+    history: Pool,
+    hashes: Pool,
+    snapshots: Pool,
     coalescer: Arc<Mutex<RangeCoalescer<Waiter>>>,
 }
 
@@ -83,7 +106,7 @@ impl Readers {
     /// # Errors
     /// A thread could not be spawned.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
-        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(QUEUE_MAX)));
+        let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * QUEUE_MAX)));
         let pool =
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
         Ok(Readers {
@@ -98,10 +121,14 @@ impl Readers {
 
     /// Queues a read.
     pub fn run(&self, job: Job) {
+        let flow = match &job {
+            Job::Read { responder, .. } => responder.flow(),
+            _ => Flow::default(),
+        };
         let pool = match job {
             // Watch history reads must not be dropped, so they bypass the limit. Only one is in
             // flight at a time.
-            Job::History { .. } => return drop(self.history.send(Task::Job(job))),
+            Job::History { .. } => return self.history.push(flow, Task::Job(job)),
             Job::Read { responder, principal, request: Request::Range(range) }
                 if coalesce::is_list(&range) =>
             {
@@ -111,24 +138,24 @@ impl Readers {
             Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
             Job::Read { .. } | Job::Step(_) => &self.lists,
         };
-        self.queue(pool, Task::Job(job));
+        self.queue(pool, flow, Task::Job(job));
     }
 
     fn list(&self, range: pb::RangeRequest, waiter: Waiter) {
+        let flow = waiter.0.flow();
         let joined = self.coalescer.lock().join(range, waiter);
         match joined {
-            Ok(Some(range)) => self.queue(&self.lists, Task::List(range)),
+            Ok(Some(range)) => self.queue(&self.lists, flow, Task::List(range)),
             Ok(None) => {}
             Err((responder, _)) => responder.respond(Err(api::Error::RequestTooManyRequests)),
         }
     }
 
-    fn queue(&self, pool: &Sender<Task>, task: Task) {
-        let (task, error) = match pool.try_send(task) {
-            Ok(()) => return,
-            Err(TrySendError::Full(task)) => (task, api::Error::RequestTooManyRequests),
-            Err(TrySendError::Disconnected(task)) => (task, api::Error::Stopped),
-        };
+    fn queue(&self, pool: &Pool, flow: Flow, task: Task) {
+        if !pool.is_full(flow) {
+            return pool.push(flow, task);
+        }
+        let error = api::Error::RequestTooManyRequests;
         match task {
             Task::Job(job) => job.reject(error),
             Task::List(range) => {
@@ -140,12 +167,14 @@ impl Readers {
         }
     }
 
-    /// Runs `step`, which reads the next part of a RangeStream response, on a reader thread.
+    /// Runs `step`, which reads the next part of a Range or RangeStream response, on a reader
+    /// thread.
     pub async fn range_step<T: Send + 'static>(
         &self,
+        flow: Flow,
         step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
-        run_step(&self.lists, step).await
+        run_step(&self.lists, flow, step).await
     }
 
     /// Runs `step`, which reads the next part of a database snapshot for a Snapshot RPC. Snapshots
@@ -154,12 +183,13 @@ impl Readers {
         &self,
         step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
-        run_step(&self.snapshots, step).await
+        run_step(&self.snapshots, Flow::default(), step).await
     }
 }
 
 async fn run_step<T: Send + 'static>(
-    pool: &Sender<Task>,
+    pool: &Pool,
+    flow: Flow,
     step: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
 ) -> Result<T, api::Error> {
     let (out, result) = oneshot::channel();
@@ -168,9 +198,9 @@ async fn run_step<T: Send + 'static>(
             drop(out.send(step(yield_hook)));
         }
     }));
-    // Bypass the queue limit with `send`. The queue stays bounded, because each open RangeStream or
+    // Bypass the queue limit. The queue stays bounded, because each open RangeStream or
     // Snapshot stream queues at most one job at a time.
-    pool.send(Task::Job(job)).map_err(|_| api::Error::Stopped)?;
+    pool.push(flow, Task::Job(job));
     result.await.unwrap_or(Err(api::Error::Stopped))
 }
 
@@ -189,27 +219,27 @@ fn pool(
     waiting_max: usize,
     shared: &Arc<Shared>,
     coalescer: &Arc<Mutex<RangeCoalescer<Waiter>>>,
-) -> std::io::Result<Sender<Task>> {
-    let (tasks, waiting) = queue(waiting_max);
+) -> std::io::Result<Pool> {
+    let (wakeups, waiting) = queue(usize::MAX);
+    let tasks = Arc::new(Mutex::new(FairQueue::new(1)));
     for n in 0..threads {
         let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
-        background(format!("{name}-{n}"), move || {
+        let tasks = tasks.clone();
+        thread(format!("{name}-{n}")).spawn(move || {
             super::memory::use_background_arena();
-            let throttle = Throttle::new(shared.activity.clone());
-            for task in waiting.iter() {
-                throttle.begin();
+            for task in waiting.iter().filter_map(|()| tasks.lock().pop()) {
                 track_open_read(|| match task {
-                    Task::Job(job) => run_job(&shared, job, &throttle),
+                    Task::Job(job) => run_job(&shared, job),
                     Task::List(range) => {
                         let (waiters, applied) =
                             coalescer.lock().start(&range, || shared.applied.load_full());
-                        serve_read(&shared, applied, waiters, &Request::Range(range), &throttle);
+                        serve_read(&shared, applied, waiters, &Request::Range(range));
                     }
                 });
             }
         })?;
     }
-    Ok(tasks)
+    Ok(Pool { tasks, wakeups, limit: waiting_max })
 }
 
 fn track_open_read(read: impl FnOnce()) {
@@ -218,43 +248,29 @@ fn track_open_read(read: impl FnOnce()) {
     metrics::OPEN_READS.add(-1);
 }
 
-fn run_job(shared: &Shared, job: Job, throttle: &Throttle) {
-    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
+fn run_job(shared: &Shared, job: Job) {
+    let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
     match job {
         Job::Read { responder, principal, request } => {
             let applied = shared.applied.load_full();
-            serve_read(shared, applied, vec![(responder, principal)], &request, throttle)
+            serve_read(shared, applied, vec![(responder, principal)], &request)
         }
         Job::Step(step) => step(yield_hook),
         Job::History { job, reply } => {
-            throttle.set_weight(HISTORY_WEIGHT);
             let applied = shared.applied.load_full();
-            let current_revision = || shared.applied.load().revision();
-            let result: HistoryResult =
-                match job.run_throttled(&*applied, yield_hook, &current_revision) {
-                    Ok(result) => result,
-                    Err(e) => shared.fatal.raise(e.into()),
-                };
-            let until = result.throttle_until();
+            let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
+                Ok(result) => result,
+                Err(e) => shared.fatal.raise(e.into()),
+            };
             reply(result);
-            applied.drop_throttled(&|bytes| {
-                if current_revision() <= until {
-                    yield_hook(bytes);
-                }
-            });
+            applied.drop_throttled(yield_hook);
         }
     }
 }
 
 /// Executes `request` once and sends the result to all `waiters`.
-fn serve_read(
-    shared: &Shared,
-    applied: Arc<Applied>,
-    mut waiters: Vec<Waiter>,
-    request: &Request,
-    throttle: &Throttle,
-) {
-    let yield_hook: YieldHook<'_> = &|bytes| throttle.step(bytes);
+fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, request: &Request) {
+    let yield_hook: YieldHook<'_> = &|bytes| shared.scheduler.step(bytes);
     // Skip canceled reads, so that they do not compete with their own retries.
     waiters.retain(|(responder, _)| !responder.is_canceled());
     let (responders, denied) = coalesce::authorize(waiters, request, &applied);
@@ -275,11 +291,20 @@ fn serve_read(
             canceled.get() < responders.len()
         };
         let started = Instant::now();
-        let outcome =
-            read::run_encoded(&applied, request.clone(), keep_going).map_err(|e| match e {
+        let in_parts = responders
+            .iter()
+            .all(|r| matches!(r, Responder::Unary { reads_ranges_in_parts: true, .. }));
+        let window_bytes = if in_parts { RANGE_WINDOW_BYTES } else { usize::MAX };
+        let outcome = read::run_encoded(&applied, request.clone(), window_bytes, keep_going)
+            .map_err(|e| match e {
                 Error::Refused(e) => e,
                 e @ Error::Fatal(_) => shared.fatal.raise(e.into()),
             });
+        if let Ok(Response::LargeRange(range)) = &outcome
+            && let Some(rest) = &range.rest
+        {
+            shared.applied.register(rest.pin(), &applied);
+        }
         for (n, (outcome, responder)) in
             std::iter::repeat_n(outcome, responders.len()).zip(responders).enumerate()
         {

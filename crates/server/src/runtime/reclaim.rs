@@ -43,7 +43,7 @@ impl Reclaimer {
     /// The thread could not be spawned.
     pub fn start() -> io::Result<Reclaimer> {
         let (thread, files) = channel();
-        super::threads::background("release".into(), move || run(&files))?;
+        super::threads::thread("release".into()).spawn(move || run(&files))?;
         Ok(Reclaimer { thread, unsynced: Mutex::default() })
     }
 

@@ -12,6 +12,8 @@ use super::readers::{Job, Readers, observe};
 use super::responder::{Responder, WorkerId};
 use super::shared::Shared;
 use super::trace;
+use member::Responder as _;
+use member::fair::{FairQueue, Flow};
 use member::{Outcome, Principal, Request, access, read};
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,6 +22,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
 /// before polling sockets and timers.
 const BATCH_MAX: usize = 64;
+/// Number of one client's responses that are sent together, so that they share a packet.
+const CLIENT_QUANTUM: usize = 16;
 
 /// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
@@ -35,13 +39,13 @@ pub enum Delivery {
 }
 
 /// The channel on which a network thread receives batches from the core thread.
-pub type Deliveries = mpsc::UnboundedReceiver<Vec<Delivery>>;
+pub type Deliveries = mpsc::UnboundedReceiver<Vec<(Flow, Delivery)>>;
 
 /// Collects responses and reads for each network thread until [`ReplyBatcher::flush`].
 #[derive(Debug)]
 pub struct ReplyBatcher {
-    workers: Arc<[mpsc::UnboundedSender<Vec<Delivery>>]>,
-    batches: Vec<Vec<Delivery>>,
+    workers: Arc<[mpsc::UnboundedSender<Vec<(Flow, Delivery)>>]>,
+    batches: Vec<Vec<(Flow, Delivery)>>,
 }
 
 /// Creates a reply batcher and one receiver for each of `workers` network threads.
@@ -57,8 +61,8 @@ impl ReplyBatcher {
     /// immediately.
     pub fn respond(&mut self, responder: Responder, result: Outcome) {
         match responder {
-            Responder::Unary { out, worker, started } => {
-                self.push(worker, Delivery::Response { out, result, started })
+            Responder::Unary { out, worker, started, flow, .. } => {
+                self.push(worker, flow, Delivery::Response { out, result, started })
             }
             stream => stream.respond(result),
         }
@@ -76,12 +80,12 @@ impl ReplyBatcher {
         else {
             return Some((responder, principal, request));
         };
-        self.push(*worker, Delivery::Read { responder, principal, request });
+        self.push(*worker, responder.flow(), Delivery::Read { responder, principal, request });
         None
     }
 
-    fn push(&mut self, worker: WorkerId, delivery: Delivery) {
-        self.batches[usize::from(worker.0)].push(delivery);
+    fn push(&mut self, worker: WorkerId, flow: Flow, delivery: Delivery) {
+        self.batches[usize::from(worker.0)].push((flow, delivery));
     }
 
     /// Sends the collected batches. Errors are ignored, because a network thread that has exited
@@ -96,25 +100,37 @@ impl ReplyBatcher {
 }
 
 /// Receives batches on a network thread, completing calls and running cheap reads inline.
+///
+/// When the thread is overloaded, the backlog forms here and is served fairly. Clients send new
+/// requests as they get responses, so the thread's other queues stay short.
 pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
+    let complete = |delivery, now| match delivery {
+        Delivery::Response { out, result, started } => {
+            if let Ok(response) = &result {
+                trace::log_write(response, started, now);
+            }
+            // Ignore the error if the client has canceled the call.
+            drop(out.send(result));
+        }
+        Delivery::Read { responder, principal, request } => {
+            run_read(&shared, &readers, responder, principal, request)
+        }
+    };
+    let mut backlog = FairQueue::new(CLIENT_QUANTUM);
     while let Some(batch) = deliveries.recv().await {
-        let now = Instant::now();
-        for (n, delivery) in batch.into_iter().enumerate() {
-            match delivery {
-                Delivery::Response { out, result, started } => {
-                    if let Ok(response) = &result {
-                        trace::log_write(response, started, now);
-                    }
-                    // Ignore the error if the client has canceled the call.
-                    drop(out.send(result));
-                }
-                Delivery::Read { responder, principal, request } => {
-                    run_read(&shared, &readers, responder, principal, request)
-                }
+        batch.into_iter().for_each(|(flow, delivery)| backlog.push(flow, delivery));
+        loop {
+            while let Ok(batch) = deliveries.try_recv() {
+                batch.into_iter().for_each(|(flow, delivery)| backlog.push(flow, delivery));
             }
-            if n % BATCH_MAX == BATCH_MAX - 1 {
-                tokio::task::yield_now().await;
+            let now = Instant::now();
+            std::iter::from_fn(|| backlog.pop())
+                .take(BATCH_MAX)
+                .for_each(|delivery| complete(delivery, now));
+            if backlog.is_empty() {
+                break;
             }
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -127,7 +143,8 @@ pub fn run_read(
     principal: Principal,
     request: Request,
 ) {
-    shared.activity.record();
+    let started = Instant::now();
+    shared.scheduler.record_request(started);
     if let Responder::RangeStream { out, .. } = responder {
         // A RangeStream performs its own reads and only needs the signal to start.
         return drop(out.send(Ok(principal)));
@@ -136,7 +153,6 @@ pub fn run_read(
     if let Err(e) = access::check_read(&principal, &request, &applied) {
         return responder.respond(Err(e));
     }
-    let started = Instant::now();
     let outcome = match read::try_inline(&applied, &request) {
         Some(Ok(response)) => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
@@ -170,12 +186,12 @@ mod tests {
             "nothing should be sent before the flush"
         );
         batcher.flush();
-        let texts = |batch: Vec<Delivery>| -> Vec<String> {
+        let texts = |batch: Vec<(Flow, Delivery)>| -> Vec<String> {
             let text = |delivery| match delivery {
                 Delivery::Response { result, .. } => result.unwrap_err().to_string(),
                 Delivery::Read { .. } => unreachable!("no reads were queued"),
             };
-            batch.into_iter().map(text).collect()
+            batch.into_iter().map(|(_, delivery)| text(delivery)).collect()
         };
         assert_eq!(texts(deliveries[0].try_recv().unwrap()), ["1"]);
         assert_eq!(texts(deliveries[1].try_recv().unwrap()), ["0", "2", "3"]);
@@ -186,7 +202,11 @@ mod tests {
     #[test]
     fn only_client_reads_go_to_network_threads() {
         let (mut batcher, _deliveries) = channels(1);
-        let stream = Responder::RangeStream { out: oneshot::channel().0, worker: WorkerId(0) };
+        let stream = Responder::RangeStream {
+            out: oneshot::channel().0,
+            flow: Flow::default(),
+            worker: WorkerId(0),
+        };
         let request = Request::Range(Default::default());
         assert!(
             batcher

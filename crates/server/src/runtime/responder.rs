@@ -1,6 +1,7 @@
 //! Delivers the result of a request to the network thread or task that waits for it.
 
 use super::db_snapshot;
+use member::fair::Flow;
 use member::{Outcome, Principal, Response};
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -17,9 +18,16 @@ pub enum Responder {
         worker: WorkerId,
         /// When the request was received.
         started: Instant,
+        flow: Flow,
+        /// See [`grpc::Caller::reads_ranges_in_parts`].
+        reads_ranges_in_parts: bool,
     },
     /// A RangeStream. Receives its principal once the published state is new enough to read from.
-    RangeStream { out: oneshot::Sender<Result<Principal, api::Error>>, worker: WorkerId },
+    RangeStream {
+        out: oneshot::Sender<Result<Principal, api::Error>>,
+        worker: WorkerId,
+        flow: Flow,
+    },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
     Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
     /// An internal or peer request. The callback runs on the thread that produces the result.
@@ -36,9 +44,33 @@ impl std::fmt::Debug for Callback {
 }
 
 impl Responder {
-    /// Creates the responder for a unary call that network thread `worker` has just received.
+    /// Creates the responder for a call that the member makes itself on network thread `worker`.
     pub fn unary(out: oneshot::Sender<Outcome>, worker: WorkerId) -> Responder {
-        Responder::Unary { out, worker, started: Instant::now() }
+        Responder::Unary {
+            out,
+            worker,
+            started: Instant::now(),
+            flow: Flow::default(),
+            reads_ranges_in_parts: false,
+        }
+    }
+
+    /// Creates the responder for a client's `request` that network thread `worker` has just
+    /// received.
+    pub fn for_client(
+        out: oneshot::Sender<Outcome>,
+        worker: WorkerId,
+        caller: &grpc::Caller,
+        request: &member::Request,
+    ) -> Responder {
+        let flow = Flow { client: caller.connection, class: member::fair::Class::of(request) };
+        Responder::Unary {
+            out,
+            worker,
+            started: Instant::now(),
+            flow,
+            reads_ranges_in_parts: caller.reads_ranges_in_parts,
+        }
     }
 
     /// Returns when a unary call was received, or `None` for other requests, which are not traced.
@@ -85,6 +117,13 @@ impl member::Responder for Responder {
             Responder::RangeStream { out, .. } => out.is_closed(),
             Responder::Snapshot(out) => out.is_closed(),
             Responder::Callback(_) => false,
+        }
+    }
+
+    fn flow(&self) -> Flow {
+        match self {
+            Responder::Unary { flow, .. } | Responder::RangeStream { flow, .. } => *flow,
+            Responder::Snapshot(_) | Responder::Callback(_) => Flow::default(),
         }
     }
 

@@ -1,13 +1,15 @@
 //! The state that the threads of a member share.
 
+use super::clock::Clock;
 use super::fatal::FatalSender;
+use super::scheduler::Scheduler;
 use super::status::Status;
-use super::{auth, db_snapshot, security, stats, throttle};
+use super::{auth, db_snapshot, security, stats};
 use parking_lot::Mutex;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
-use store::{Applied, Published};
+use store::{Applied, Published, StatePin, StatePins};
 use tokio::sync::watch;
 
 /// Handles to the components that several threads use.
@@ -17,8 +19,8 @@ pub struct Shared {
     pub status: Status,
     pub limits: Limits,
     pub fatal: FatalSender,
-    /// Tracks request activity, so that background work knows when to yield the CPU.
-    pub activity: Arc<throttle::Activity>,
+    /// Shares the CPU between requests and background work.
+    pub scheduler: Scheduler,
     /// The token provider and the password hashing pool.
     pub auth: auth::Auth,
     /// The database snapshots that are being sent.
@@ -53,14 +55,21 @@ pub struct Limits {
 /// The applied state that readers see.
 pub struct AppliedState {
     state: Published,
+    pins: Mutex<StatePins>,
+    clock: Clock,
     /// Signaled after publishing a state in which users or roles have changed, or auth was enabled
     /// or disabled.
     auth_changed: watch::Sender<()>,
 }
 
 impl AppliedState {
-    pub fn new(applied: Arc<Applied>) -> AppliedState {
-        AppliedState { state: Published::new(applied), auth_changed: watch::Sender::new(()) }
+    pub fn new(applied: Arc<Applied>, quota_bytes: i64, clock: Clock) -> AppliedState {
+        AppliedState {
+            state: Published::new(applied),
+            pins: Mutex::new(StatePins::new(quota_bytes)),
+            clock,
+            auth_changed: watch::Sender::new(()),
+        }
     }
 
     /// Borrows the latest state for a short read.
@@ -79,11 +88,20 @@ impl AppliedState {
         self.auth_changed.subscribe()
     }
 
+    /// Keeps the revision of a response that was begun in the state `read` readable.
+    pub fn register(&self, pin: &StatePin, read: &Arc<Applied>) {
+        let mut pins = self.pins.lock();
+        pins.register(self.clock.now_ms(), pin, read, &self.state.load());
+    }
+
     /// Makes `applied` the state that all threads read.
     pub fn publish(&self, applied: Arc<Applied>) {
         let version = |applied: &Applied| (applied.auth().is_enabled(), applied.auth().revision());
         let auth_changed = version(&self.state.load()) != version(&applied);
+        let mut pins = self.pins.lock();
+        pins.before_publish(self.clock.now_ms(), &self.state.load(), &applied);
         self.state.store(applied);
+        drop(pins);
         if auth_changed {
             self.auth_changed.send_replace(());
         }

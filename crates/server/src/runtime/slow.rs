@@ -71,7 +71,11 @@ fn response_summary(response: &Response) -> String {
             format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len())
         }
         Response::LargeRange(r) => {
-            format!("range_response_count:{} size:{}", r.pairs(), r.bytes_left())
+            format!(
+                "range_response_count:{} size:{}",
+                r.pairs,
+                r.first.len() + r.rest.as_ref().map_or(0, store::RangeCursor::bytes_left)
+            )
         }
         Response::Txn(r) => format!("responses:{} size:{}", r.responses.len(), r.encoded_len()),
         _ => String::new(),

@@ -10,13 +10,13 @@ use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
 use super::queue::queue;
 use super::readers::{Job, Readers};
+use super::scheduler::Scheduler;
 use super::security::Credentials;
 use super::shared::{AppliedState, Limits, Shared};
 use super::spans::Collector;
 use super::stats::MetricsRecorder;
 use super::status::Status;
-use super::threads::{background, spawn};
-use super::throttle::{Activity, ActivityObserver};
+use super::threads::spawn;
 use super::wal_thread::WalHandle;
 use super::{core, db_snapshot, events, hub, join, net, peers, reply_batcher};
 use crate::config::gates::Gate;
@@ -49,6 +49,12 @@ const MAX_UNWRITTEN_BYTES: usize = 512 << 20;
 /// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the
 /// kernel's page cache and costs a few microseconds.
 const PAGE_CACHE_BYTES: usize = 96 << 20;
+/// Database size in bytes from which an index checkpoint is kept. A smaller database is read, and
+/// thereby checked, in a fraction of a second.
+const CHECKPOINT_MIN_DB_BYTES: u64 = 64 << 20;
+/// Free disk space in bytes below which no index checkpoint is kept. It is enough for all unflushed
+/// changes, in both the WAL and the backend.
+const CHECKPOINT_MIN_FREE_BYTES: u64 = 2 * MAX_UNWRITTEN_BYTES as u64;
 /// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per
 /// CPU.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
@@ -117,10 +123,10 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     let snap_dir = config.data_path().join("member/snap");
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let shared = Arc::new(Shared {
-        applied: AppliedState::new(member.applied().clone()),
+        applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
         status: Status::new(&member, timeout),
         fatal,
-        activity: Arc::new(Activity::new(cpus)),
+        scheduler: Scheduler::new(config.background_cpu_percent, cpus),
         auth: Auth::new(config, clock, timeout)?,
 
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
@@ -161,17 +167,15 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     let runner =
         hub::Runner::new(hub_config, hub_queue, hooks, feed.clone(), shared.clone(), clock);
     let spooler = shared.clone();
-    background("spooler".into(), move || {
+    spawn("spooler", move || {
         let in_use = || spooler.stats.lock().db_in_use;
         db_snapshot::run_spooler(&spooler.db_snapshots, spooler.limits.quota, in_use)
-    })
-    .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
+    })?;
     spawn("watch-hub", move || runner.run())?;
     let (flusher_inbox, flusher_shared) = (inbox.clone(), shared.clone());
-    background("backend-writer".into(), move || {
+    spawn("backend-writer", move || {
         super::flusher::run(&job_queue, &flusher_inbox, flusher_shared)
-    })
-    .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
+    })?;
     let (replies, deliveries) = reply_batcher::channels(net::threads());
     let peer_identity = PeerIdentity {
         member: identity.member_id,
@@ -213,8 +217,6 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
         flush_jobs: jobs,
         clock,
         recorder: MetricsRecorder::default(),
-        activity: ActivityObserver::default(),
-        compaction_sleep: Duration::ZERO,
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
     };
@@ -283,6 +285,13 @@ fn boot_config(
             min_lease_ttl: config.min_lease_ttl(),
             max_learners: usize::try_from(config.max_learners).unwrap_or(0),
             lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
+            hash_stored_records: config.enabled(Gate::CompactHashCheck),
+            checkpoint: Some(store::CheckpointOptions {
+                path: member::Layout::new(&config.data_path(), None).checkpoint(),
+                min_db_bytes: CHECKPOINT_MIN_DB_BYTES,
+                slice_bytes: FLUSH_BYTES,
+                min_free_bytes: CHECKPOINT_MIN_FREE_BYTES,
+            }),
         },
         member: member::Config {
             name: config.name.clone(),
@@ -332,7 +341,6 @@ fn tuning(config: &Config) -> Tuning {
         config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
     Tuning {
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
-        priority_request: config.enabled(Gate::PriorityRequest),
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
         flush_entries: u64::try_from(config.backend_batch_limit)
@@ -417,7 +425,6 @@ mod tests {
         assert_eq!(member.client_urls, ["http://a:1"]);
         assert!(boot.force_new_cluster.is_some() && default.force_new_cluster.is_none());
         let tuning = Tuning {
-            priority_request: true,
             fast_lease_keep_alive: false,
             downgrade_check_ms: 25,
             flush_entries: Some(23),

@@ -130,6 +130,7 @@ impl MetricsRecorder {
         metrics::SLOW_READ_INDEX.set(counters.slow_reads);
         metrics::FAILED_READ_INDEX.set(counters.reads_failed);
         metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
+        metrics::PROPOSALS_RETRIED.set(counters.proposals_retried);
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
         for (reason, count) in stats.promote_failures {
             metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);

@@ -27,8 +27,6 @@ pub struct Status {
     /// directly ([`member::Member::can_skip_read_index`]). Such reads then need not wake the core
     /// thread.
     can_read_locally: AtomicBool,
-    /// Whether backend flushes are falling behind writes, in which case they are not throttled.
-    flush_lagging: AtomicBool,
     /// The server-side request timeout.
     timeout: Duration,
 }
@@ -44,7 +42,6 @@ impl Status {
             started: Instant::now(),
             removed: AtomicBool::new(false),
             can_read_locally: AtomicBool::new(false),
-            flush_lagging: AtomicBool::new(false),
             timeout,
         }
     }
@@ -90,14 +87,6 @@ impl Status {
 
     pub fn set_can_read_locally(&self, value: bool) {
         self.can_read_locally.store(value, Ordering::SeqCst);
-    }
-
-    pub fn is_flush_lagging(&self) -> bool {
-        self.flush_lagging.load(Ordering::Relaxed)
-    }
-
-    pub fn set_flush_lagging(&self, value: bool) {
-        self.flush_lagging.store(value, Ordering::Relaxed);
     }
 
     pub fn is_removed(&self) -> bool {

@@ -1,11 +1,12 @@
-//! The server side of `KV.RangeStream` and `Maintenance.Snapshot`.
+//! The server side of `KV.RangeStream`, large `KV.Range` responses and `Maintenance.Snapshot`.
 //!
-//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client
+//! All are pulled by the transport: a bounded step runs on a reader thread only when the client
 //! can accept its result. While the client is not reading, a stream uses no thread and holds no
 //! [`Applied`]. A RangeStream then pins nothing, and [`super::db_snapshot`] bounds the pages that a
 //! Snapshot stream pins.
 //!
-//! Every step checks the caller's current permissions, so revoking them ends the stream.
+//! Every step of a streaming RPC checks the caller's current permissions, so revoking them ends the
+//! stream.
 
 use super::db_snapshot::{OutgoingSnapshot, ReadError};
 use super::events::SnapshotSave;
@@ -15,13 +16,14 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use grpc::{ChunkStream, Owner, StreamStep, Unsent};
+use member::fair::Flow;
 use member::{Principal, Request, access};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Instant;
-use store::{Applied, RangeStream, YieldHook};
-use tokio::sync::oneshot;
+use store::{Applied, RangeCursor, RangeStream, YieldHook};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 /// Bytes of RangeStream response messages after which one job on a reader thread ends. A job may
@@ -41,6 +43,7 @@ pub fn range(
     admitted: oneshot::Receiver<Result<Principal, api::Error>>,
     request: pb::RangeRequest,
     owner: Owner,
+    flow: Flow,
 ) -> ChunkStream<pb::RangeStreamResponse> {
     let start = async move {
         let principal = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
@@ -61,6 +64,7 @@ pub fn range(
             request,
             cursor,
             owner,
+            flow,
         });
         let rest =
             stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
@@ -97,6 +101,7 @@ struct RangeReader {
     request: Request,
     cursor: RangeStream,
     owner: Owner,
+    flow: Flow,
 }
 
 impl RangeReader {
@@ -105,7 +110,8 @@ impl RangeReader {
         readers: Readers,
     ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>, Unsent), api::Error> {
         let permit = StreamStep::acquire(&self.owner).await;
-        let (chunks, reader) = readers.range_step(move |yield_hook| self.step(yield_hook)).await?;
+        let (chunks, reader) =
+            readers.range_step(self.flow, move |yield_hook| self.step(yield_hook)).await?;
         let unsent = permit.finish(chunks.iter().map(pb::RangeResponse::encoded_len).sum());
         Ok((chunks, reader, unsent))
     }
@@ -131,6 +137,43 @@ impl RangeReader {
         }
         Ok((chunks, (!self.cursor.is_done()).then_some(self)))
     }
+}
+
+/// Returns the remaining parts of a large Range response. Each is read while the one before it is
+/// being sent.
+pub fn range_rest(
+    shared: Arc<Shared>,
+    readers: Readers,
+    mut cursor: RangeCursor,
+    flow: Flow,
+) -> ChunkStream<Bytes> {
+    let (sender, mut parts) = mpsc::channel(1);
+    let mut read_ahead = Some(async move {
+        while cursor.bytes_left() > 0
+            && let Ok(slot) = sender.reserve().await
+        {
+            let shared = shared.clone();
+            let read = readers.range_step(flow, move |yield_hook| {
+                let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
+                    yield_hook(bytes);
+                    true
+                });
+                Ok((part.map_err(|e| client_error(&shared, e))?, cursor))
+            });
+            cursor = match read.await {
+                Ok((part, cursor)) => {
+                    slot.send(Ok(part));
+                    cursor
+                }
+                Err(e) => return slot.send(Err(e)),
+            };
+        }
+    });
+    Box::pin(stream::poll_fn(move |cx| {
+        // Start only now, because a response may be discarded before it is sent.
+        drop(read_ahead.take().map(tokio::spawn));
+        parts.poll_recv(cx)
+    }))
 }
 
 /// Returns the error for the client, or stops the member if the backend has failed.

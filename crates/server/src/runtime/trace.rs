@@ -42,7 +42,7 @@ pub fn log_read(
     };
     let pairs = match response {
         Some(Response::Range(r)) => Some(r.kvs.len()),
-        Some(Response::LargeRange(r)) => Some(r.pairs()),
+        Some(Response::LargeRange(r)) => Some(r.pairs),
         _ => None,
     };
     if let Some(pairs) = pairs {
@@ -72,7 +72,7 @@ pub fn log_write(response: &Response, received: Instant, ended: Instant) {
 fn revision(response: &Response) -> String {
     let header = match response {
         Response::Range(r) => &r.header,
-        Response::LargeRange(r) => &r.without_pairs().header,
+        Response::LargeRange(r) => &r.without_pairs.header,
         Response::Put(r) => &r.header,
         Response::DeleteRange(r) => &r.header,
         Response::Txn(r) => &r.header,

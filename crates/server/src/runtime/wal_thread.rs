@@ -63,7 +63,9 @@ impl WalHandle {
             .as_mut()
             .ok_or_else(|| Fatal::Internal("the WAL writer is not running".into()))?;
         tasks.into_iter().try_for_each(|task| writer.execute(task))?;
-        writer.sync().map(Some)
+        let started = std::time::Instant::now();
+        let done = writer.sync()?;
+        Ok(Some(WalSynced { duration_ms: started.elapsed().as_millis() as u64, ..done }))
     }
 
     /// Waits for pending writes and returns the WAL writer.

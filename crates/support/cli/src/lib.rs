@@ -11,7 +11,11 @@
 //! * `out` handles all output to stdout and stderr.
 //! * [`completion`] implements shell completion.
 //! * [`table`] draws tables, [`prompt`] reads passwords, and [`terminal`] sets terminal modes.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")]
+#![deny(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "the print macros panic on a closed pipe"
+)]
 
 pub mod advice;
 pub mod completion;

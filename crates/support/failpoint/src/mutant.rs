@@ -42,6 +42,13 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "renewalOvertakesRevocation",
         "a keepalive does not wait for the committed revocation of its lease",
     ),
+    ("proposalNotFenced", "a delayed copy of a retried proposal is appended in a later term"),
+    ("retriedBeforeCompletion", "a proposal is retried although the same batch applied it"),
+    ("retriedAfterSnapshot", "a proposal is retried although a database snapshot may contain it"),
+    (
+        "journalLosesLeases",
+        "a restart from the index checkpoint detaches recent keys from their leases",
+    ),
     (
         "olderSnapshotRecorded",
         "a local raft snapshot is recorded after a newer one from the leader",

@@ -50,7 +50,7 @@ pub fn start() -> Result<(), String> {
 }
 
 fn listen(address: &str) -> std::io::Result<()> {
-    // Go takes ":port" as every interface.
+    // As in Go, the address ":port" means listening on all interfaces.
     let listener = match address.strip_prefix(':') {
         Some(port) => TcpListener::bind(format!("[::]:{port}"))
             .or_else(|_| TcpListener::bind(format!("0.0.0.0:{port}"))),

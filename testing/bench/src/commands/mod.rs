@@ -1,7 +1,8 @@
 //! The command line: the commands and flags of etcd's `benchmark` tool, plus `compare`, `floors`,
-//! open-loop mode and process usage reporting.
+//! `kubernetes`, open-loop mode and process usage reporting.
 
 mod compare;
+mod kubernetes;
 mod kv;
 mod lease;
 mod mvcc;
@@ -177,6 +178,12 @@ fn entries() -> Vec<Entry> {
             "Run the minimal server that the floors command measures, until terminated",
             &[],
             compare::floor_server,
+        ),
+        load(
+            "kubernetes [flags]",
+            "Check whether etcd sustains the load of a Kubernetes cluster",
+            kubernetes::FLAGS,
+            kubernetes::run,
         ),
         load("lease-keepalive [flags]", "Benchmark lease keepalive", lease::FLAGS, lease::run),
         load(

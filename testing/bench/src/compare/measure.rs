@@ -1,6 +1,7 @@
 //! Runs one benchmark once against one server.
 
 use super::background::{self, BackgroundLoad, BackgroundStats};
+use super::flood;
 use super::rows::{Dataset, Kind, REFERENCE_CLIENTS, Row, Sizes};
 use super::seeds::Seeds;
 use super::server::{RunningServer, ServerEnv, ServerSpec};
@@ -35,6 +36,8 @@ const VALUE_SEED: u64 = 1;
 /// Number of streams that the watch benchmarks spread their watchers over.
 const WATCH_STREAMS: usize = 10;
 const WATCH_CONNS: usize = 10;
+/// Number of keys that a flood writes. One stream watches all of them.
+const FLOOD_KEYS: usize = 100;
 /// Maximum measurement time, even if the background workload runs longer.
 const BACKGROUND_RUN_MAX: Duration = Duration::from_secs(120);
 /// Pause when a run switches between its baseline and its phase with watchers or background load,
@@ -176,6 +179,16 @@ pub const P99_TO_BASELINE: &str = "p99 ÷ undisturbed";
 pub const P99_TO_BASELINE_AFTER: &str = "p99 ÷ undisturbed after";
 /// Name of the metric that divides the put p99 with watchers by the put p99 without them.
 pub const PUT_P99_TO_BASELINE: &str = "put p99 ÷ unwatched";
+/// Name of the metric for the speed of a background workload: lists, compactions, defrags or
+/// replayed events per second.
+pub const BACKGROUND_RATE: &str = "disturbance rate /s";
+/// Names of the metrics for a bystander's keepalives: p50, p99, and each divided by the flood's.
+pub const KEEPALIVE: [&str; 4] =
+    ["keepalive p50 ms", "keepalive p99 ms", "keepalive p50 ÷ put p50", "keepalive p99 ÷ put p99"];
+/// Names of the metrics for a bystander's Gets, in the order of [`KEEPALIVE`].
+pub const GET: [&str; 4] = ["Get p50 ms", "Get p99 ms", "Get p50 ÷ put p50", "Get p99 ÷ put p99"];
+/// Name of the metric for the time from sending a put to receiving its event during a flood.
+pub const LAG_P99: &str = "watch lag p99 ms";
 const BASELINE: [&str; 3] = ["baseline: p50 ms", "baseline: p90 ms", "baseline: p99 ms"];
 const AFTER: [&str; 3] = ["after: p50 ms", "after: p90 ms", "after: p99 ms"];
 pub const PUT_P99: &str = "put p99 ms";
@@ -196,6 +209,7 @@ impl RowRunner {
         };
         let (started, stolen) = (Instant::now(), procs::steal_time());
         let mut stats = match row.kind {
+            Kind::Flood => self.measure_flood(row, &server),
             Kind::Load => self.measure_bulk_load(row, &mut server),
             Kind::Watch { keys, rate } => self.measure_watch(row, &server, keys, rate),
             Kind::OpenLoop { background } => self.measure_open_loop(row, &server, background),
@@ -283,7 +297,7 @@ impl RowRunner {
             ),
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
-            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Load => {
+            Kind::OpenLoop { .. } | Kind::Watch { .. } | Kind::Flood | Kind::Load => {
                 Err(io::Error::other("row is not a closed-loop benchmark"))
             }
         }
@@ -409,6 +423,47 @@ impl RowRunner {
         }
         stats.push("disturbance s", background_stats.took.as_secs_f64());
         stats.push("disturbance count", background_stats.count as f64);
+        let seconds = background_stats.took.as_secs_f64().max(f64::MIN_POSITIVE);
+        stats.push(BACKGROUND_RATE, background_stats.count as f64 / seconds);
+        Ok(stats)
+    }
+
+    /// Measures a put flood, the lag of a stream that watches it, and a bystander's latency.
+    fn measure_flood(&self, row: &Row, server: &RunningServer) -> io::Result<RunStats> {
+        let plan = watch::Plan {
+            target: server.target(),
+            conns: row.conns(),
+            streams: 1,
+            watchers_per_stream: FLOOD_KEYS,
+            keys: self.first_keys(FLOOD_KEYS),
+            prev_kv: false,
+            value_size: self.sizes.value,
+            put_clients: row.clients,
+            puts: None,
+            duration: Some(self.duration),
+            pace: Pace::Unlimited,
+            origin: LatencyOrigin::Sent,
+            sample: false,
+            servers: server.pids(),
+        };
+        let warmup = watch::Plan { duration: Some(self.warmup), streams: 0, ..plan.clone() };
+        watch::run(&warmup)?;
+        let (outcome, bystander) = flood::run(&plan)?;
+        let mut stats = RunStats::default();
+        stats.add_rate_and_latency(&outcome.puts, outcome.puts_took);
+        let milliseconds = |samples: &Samples| {
+            let distribution = samples.distribution();
+            [50.0, 99.0].map(|percentile| distribution.percentile(percentile) * 1e3)
+        };
+        let [put_p50, put_p99] = milliseconds(&outcome.puts);
+        for (names, samples) in [KEEPALIVE, GET].into_iter().zip(&bystander) {
+            let [p50, p99] = milliseconds(samples);
+            stats.metrics.extend(names.into_iter().zip([p50, p99, p50 / put_p50, p99 / put_p99]));
+            stats.add_errors(samples);
+        }
+        stats.push(LAG_P99, milliseconds(&outcome.events)[1]);
+        stats.add_errors(&outcome.events);
+        stats.add_usage(&outcome.servers, outcome.own_cpu, outcome.puts.len());
         Ok(stats)
     }
 

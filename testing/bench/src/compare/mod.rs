@@ -3,6 +3,7 @@
 
 pub mod background;
 pub mod copy;
+mod flood;
 pub mod measure;
 pub mod rows;
 pub mod seeds;

@@ -4,7 +4,7 @@ use super::background::BackgroundLoad;
 use std::fmt;
 
 /// The benchmarks selected by `--rows all`, in table order.
-pub const ALL: [&str; 30] = [
+pub const ALL: [&str; 31] = [
     "put-1",
     "put-64",
     "put-1000",
@@ -34,6 +34,7 @@ pub const ALL: [&str; 30] = [
     "put-16000",
     "range-s-16000",
     "range-l-16000",
+    "flood-4000",
     "load",
 ];
 
@@ -80,6 +81,8 @@ pub enum Kind {
         keys: usize,
         rate: Option<u64>,
     },
+    /// Unthrottled puts to watched keys, beside a bystander that sends keepalives and Gets.
+    Flood,
     /// Writes many keys, restarts the server, and measures the time to the first read.
     Load,
 }
@@ -140,7 +143,11 @@ impl Row {
         let history = match self.kind {
             Kind::OpenLoop { background } => background.map_or(0, BackgroundLoad::history),
             Kind::Put { single: false } | Kind::Range { .. } | Kind::TxnMixed => 0,
-            Kind::Put { single: true } | Kind::Lease | Kind::Watch { .. } | Kind::Load => {
+            Kind::Put { single: true }
+            | Kind::Lease
+            | Kind::Watch { .. }
+            | Kind::Flood
+            | Kind::Load => {
                 return None;
             }
         };
@@ -150,7 +157,7 @@ impl Row {
     /// Returns the fraction of measured requests that wait for a disk sync.
     pub fn write_fraction(&self) -> f64 {
         match self.kind {
-            Kind::Put { .. } | Kind::OpenLoop { .. } | Kind::Load => 1.0,
+            Kind::Put { .. } | Kind::OpenLoop { .. } | Kind::Flood | Kind::Load => 1.0,
             Kind::TxnMixed => 0.5,
             Kind::Range { .. } | Kind::Lease | Kind::Watch { .. } => 0.0,
         }
@@ -189,6 +196,7 @@ fn closed_loop_kind(name: &str) -> Option<Kind> {
         "put-one" => Kind::Put { single: true },
         "range-s" => Kind::Range { serializable: true },
         "range-l" => Kind::Range { serializable: false },
+        "flood" => Kind::Flood,
         "lease" => Kind::Lease,
         "txn-mixed" => Kind::TxnMixed,
         _ => return None,

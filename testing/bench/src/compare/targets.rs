@@ -1,15 +1,15 @@
-//! oxetcd's performance targets, expressed as bounds on measured ratios. A ratio compares the first
-//! server either with the second one or with its own baseline from the same run.
+//! oxetcd's performance targets, expressed as bounds on a metric of the first server or on its
+//! ratio to the same metric of the second server.
 
 use super::measure::{
-    P50, P99, P99_TO_BASELINE, P99_TO_BASELINE_AFTER, PUT_P99_TO_BASELINE, RATE, RATE_TO_REFERENCE,
-    RESTART, RSS_ANON, RSS_ANON_RESTARTED, RunStats, SERVER_CPU, STOLEN,
+    BACKGROUND_RATE, GET, KEEPALIVE, LAG_P99, P50, P99, PUT_P99_TO_BASELINE, RATE,
+    RATE_TO_REFERENCE, RESTART, RSS_ANON, RSS_ANON_RESTARTED, RunStats, SERVER_CPU, STOLEN,
 };
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
 use std::fmt::Write;
 
-/// A lower or upper bound on a measured ratio.
+/// A lower or upper bound on a metric or a ratio.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bound {
     AtLeast(f64),
@@ -54,8 +54,11 @@ const AGAINST_SECOND: &[Target] = &[
     (&["range-*"], SERVER_CPU, AtMost(0.6)),
     (&["lease-*"], RATE, AtLeast(2.0)),
     (&["txn-mixed-*"], RATE, AtLeast(2.0)),
-    (&["open-put*"], P99, AtMost(HALF)),
-    (&["open-put*"], "p99.9 ms", AtMost(HALF)),
+    (&["open-put"], P99, AtMost(HALF)),
+    (&["open-put"], "p99.9 ms", AtMost(HALF)),
+    (&["open-put-*"], BACKGROUND_RATE, AtLeast(1.0)),
+    (&["open-put-*"], P99, AtMost(1.0)),
+    (&["flood-4000"], LAG_P99, AtMost(1.0)),
     (&["watch-1-500", "watch-100-500"], P99, AtMost(HALF)),
     (&["watch-1-max"], RATE, AtLeast(1.0)),
     (&["watch-100-max"], RATE, AtLeast(4.0)),
@@ -64,11 +67,14 @@ const AGAINST_SECOND: &[Target] = &[
     (&["load"], RESTART, AtMost(THIRD)),
 ];
 
-/// Performance targets that compare the `--a` server with itself: p99 latency with versus without
-/// background load or watchers, and throughput with 16,000 versus 1,000 clients.
+/// Performance targets for the `--a` server alone: latency beside background work, a flood or
+/// watchers, and throughput with 16,000 versus 1,000 clients.
 const AGAINST_ITSELF: &[Target] = &[
-    (&["open-put-*"], P99_TO_BASELINE, AtMost(1.2)),
-    (&["open-put-compact"], P99_TO_BASELINE_AFTER, AtMost(1.2)),
+    (&["open-put-*"], P99, AtMost(100.0)),
+    (&["flood-4000"], KEEPALIVE[2], AtMost(0.1)),
+    (&["flood-4000"], KEEPALIVE[3], AtMost(0.1)),
+    (&["flood-4000"], GET[2], AtMost(0.1)),
+    (&["flood-4000"], GET[3], AtMost(0.1)),
     (&["watch-1-500", "watch-100-500"], PUT_P99_TO_BASELINE, AtMost(1.2)),
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_REFERENCE, AtLeast(0.8)),
 ];
@@ -105,7 +111,7 @@ pub fn table(results: &Results, members: usize) -> String {
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| applies_to(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
-            // This goal is a ratio between two measurements of the `--a` server, so errors in the
+            // This target depends only on measurements of the `--a` server, so errors in the
             // `--b` server's runs do not fail it.
             let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
             write_line(&mut lines, target, &row.name, "", median(&values), &runs);
@@ -200,6 +206,12 @@ mod tests {
     }
 
     #[test]
+    fn slower_background_work_misses_target() {
+        let results = vec![result("open-put-list", BACKGROUND_RATE, &[(1.0, 2.0)])];
+        assert!(table(&results, 1).contains("| ≥ 1.00 | 0.500 | **missed** |"));
+    }
+
+    #[test]
     fn clusters_use_separate_targets() {
         let results = vec![result("put-1000", RATE, &[(2.7, 1.0)])];
         assert!(table(&results, 1).contains("| ≥ 3.00 | 2.70 | **missed** |"));
@@ -219,19 +231,19 @@ mod tests {
     #[test]
     fn baseline_targets_ignore_second_server_errors() {
         let mut results = vec![
-            result("open-put-defrag", P99_TO_BASELINE, &[(1.1, 9.0), (1.0, 3.0), (1.3, 7.0)]),
+            result("open-put-defrag", P99, &[(1.1, 9.0), (1.0, 3.0), (1.3, 7.0)]),
             result("range-s-16000", RATE_TO_REFERENCE, &[(0.7, 1.0)]),
         ];
         results[0].1[0].1.errors.insert("refused".to_owned(), 1);
         let found = target_lines(&results);
         for line in [
-            "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | met |",
+            "| open-put-defrag | p99 ms |  | ≤ 100 | 1.10 | met |",
             "| range-s-16000 | rate ÷ that of 1000 clients |  | ≥ 0.800 | 0.700 | **missed** |",
         ] {
             assert!(found.contains(&line.to_owned()), "{found:?}");
         }
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
-        let line = "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | **errors** |";
+        let line = "| open-put-defrag | p99 ms |  | ≤ 100 | 1.10 | **errors** |";
         assert!(target_lines(&results).contains(&line.to_owned()), "{:?}", target_lines(&results));
     }
 

@@ -127,6 +127,8 @@ pub enum Rpc {
     Compact,
     DeleteRange,
     Watch,
+    /// A Watch stream that the server ends when its member has no leader.
+    WatchRequiringLeader,
     LeaseGrant,
     LeaseRevoke,
     LeaseKeepAlive,
@@ -140,7 +142,7 @@ pub enum Rpc {
 }
 
 impl Rpc {
-    const ALL: [Rpc; 17] = [
+    const ALL: [Rpc; 18] = [
         Rpc::Put,
         Rpc::Range,
         Rpc::RangeStream,
@@ -148,6 +150,7 @@ impl Rpc {
         Rpc::Compact,
         Rpc::DeleteRange,
         Rpc::Watch,
+        Rpc::WatchRequiringLeader,
         Rpc::LeaseGrant,
         Rpc::LeaseRevoke,
         Rpc::LeaseKeepAlive,
@@ -168,7 +171,7 @@ impl Rpc {
             Rpc::Txn => "/etcdserverpb.KV/Txn",
             Rpc::Compact => "/etcdserverpb.KV/Compact",
             Rpc::DeleteRange => "/etcdserverpb.KV/DeleteRange",
-            Rpc::Watch => "/etcdserverpb.Watch/Watch",
+            Rpc::Watch | Rpc::WatchRequiringLeader => "/etcdserverpb.Watch/Watch",
             Rpc::LeaseGrant => "/etcdserverpb.Lease/LeaseGrant",
             Rpc::LeaseRevoke => "/etcdserverpb.Lease/LeaseRevoke",
             Rpc::LeaseKeepAlive => "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -390,18 +393,21 @@ fn builder() -> h2::client::Builder {
 fn requests(address: &str, token: Option<&str>) -> Result<Rc<[Request<()>]>, Failure> {
     // Send no token with Authenticate, because an expired one would make the login fail.
     let token = |rpc: &Rpc| token.filter(|_| *rpc != Rpc::Authenticate);
-    Rpc::ALL.iter().map(|rpc| request(address, rpc.path(), token(rpc))).collect()
+    Rpc::ALL.iter().map(|rpc| request(address, *rpc, token(rpc))).collect()
 }
 
-fn request(address: &str, path: &'static str, token: Option<&str>) -> Result<Request<()>, Failure> {
+fn request(address: &str, rpc: Rpc, token: Option<&str>) -> Result<Request<()>, Failure> {
     let invalid = |error: &dyn fmt::Display| Failure::Transport(format!("{address}: {error}"));
-    let uri = Uri::builder().scheme("http").authority(address).path_and_query(path);
+    let uri = Uri::builder().scheme("http").authority(address).path_and_query(rpc.path());
     let mut request = Request::builder()
         .version(Version::HTTP_2)
         .method(Method::POST)
         .uri(uri.build().map_err(|error| invalid(&error))?)
         .header("content-type", "application/grpc")
         .header("te", "trailers");
+    if rpc == Rpc::WatchRequiringLeader {
+        request = request.header("hasleader", "true");
+    }
     if let Some(token) = token {
         request = request.header("token", token);
     }

@@ -482,7 +482,7 @@ fn corrupted_wal_does_not_count_toward_quorum() {
     server.kill();
     let intact = utl(&dir, "recover data", "");
     assert!(
-        intact.out.contains("(quorum): the first directory has all acknowledged writes"),
+        intact.out.contains("(quorum): the most up-to-date directory has all acknowledged writes"),
         "{intact:?}"
     );
     let path = dir.join("data/member/wal/0000000000000000-0000000000000000.wal");

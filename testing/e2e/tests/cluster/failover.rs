@@ -2,10 +2,13 @@
 //! after `kill -9`. Timings are printed, and only generous upper bounds are asserted. Set
 //! `OXETCD_FAILOVERS=50` for more rounds.
 
+use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
-use oxetcd_e2e::paths::{env_count, oxetcd_binary};
+use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
 use oxetcd_e2e::recorder::{Recorder, WorkloadConfig, verify_history};
+use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
+use oxetcd_e2e::wire::Wire;
 use std::time::{Duration, Instant};
 
 const BOUND: Duration = Duration::from_secs(10);
@@ -106,4 +109,36 @@ async fn a_leader_that_is_killed_is_replaced() {
     );
     let summary = verify_history(&cluster, &load.finish().await).await;
     println!("{summary:?}");
+}
+
+/// Go etcd would fail these writes after 7 s. Go members must tolerate the term that oxetcd sets in
+/// forwarded proposals.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_sent_to_a_dead_leader_are_applied_exactly_once() {
+    const WRITES: usize = 20;
+    oxetcd_e2e::long_test!();
+    for peer in [Some(oxetcd_binary()), go_etcd("3.7")].into_iter().flatten() {
+        let dir = TempDir::for_cluster("retry");
+        let flags = ["--election-timeout=500", "--heartbeat-interval=50"];
+        let mut cluster =
+            TestCluster::bootstrap(&[peer.clone(), oxetcd_binary(), peer], dir.path(), &flags);
+        cluster.ensure_leader(0).await;
+        cluster.kill(0);
+        let mut puts = tokio::task::JoinSet::new();
+        for _ in 0..WRITES {
+            let wire = Wire::lazy(&cluster.url(1), ELECTION_BOUND);
+            puts.spawn(async move { wire.unary(request::PUT, &request::put("k", "v")).await });
+        }
+        for result in puts.join_all().await {
+            let _: pb::PutResponse = result.unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
+        }
+        cluster.start(0);
+        cluster.assert_consistent().await;
+        let read: pb::RangeResponse = cluster
+            .retrying(0)
+            .unary(request::RANGE, &request::get("k"))
+            .await
+            .expect("get failed");
+        assert_eq!(read.kvs[0].version, WRITES as i64);
+    }
 }

@@ -5,34 +5,9 @@ use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
-use oxetcd_e2e::wire::Wire;
+use oxetcd_e2e::wire::{Wire, request_without_reading};
 use prost::Message as _;
 use tonic::Status;
-
-/// Sends a request over HTTP/2 and never reads the response body, so that the flow-control window
-/// fills up.
-async fn send_without_reading(
-    address: &str,
-    path: &str,
-    message: Vec<u8>,
-) -> h2::client::ResponseFuture {
-    let tcp = tokio::net::TcpStream::connect(address).await.expect("failed to connect");
-    let (client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2 handshake failed");
-    tokio::spawn(connection);
-    let mut client = client.ready().await.expect("the HTTP/2 connection failed");
-    let request = http::Request::post(format!("http://{address}{path}"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(())
-        .expect("invalid HTTP request");
-    let (response, mut body) =
-        client.send_request(request, false).expect("failed to send the request");
-    let mut frame = vec![0];
-    frame.extend(u32::try_from(message.len()).expect("the length is out of range").to_be_bytes());
-    frame.extend(message);
-    body.send_data(frame.into(), true).expect("failed to send the request");
-    response
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_streams_do_not_block_reads_or_writes() {
@@ -54,25 +29,13 @@ async fn stalled_streams_do_not_block_reads_or_writes() {
             ..request::watch(request::FROM, request::FROM)
         };
         stalled.push(
-            send_without_reading(
-                &address,
-                request::SNAPSHOT,
-                pb::SnapshotRequest {}.encode_to_vec(),
-            )
-            .await,
+            request_without_reading(&address, request::SNAPSHOT, &pb::SnapshotRequest {}).await,
         );
         stalled.push(
-            send_without_reading(
-                &address,
-                request::RANGE_STREAM,
-                request::all_keys().encode_to_vec(),
-            )
-            .await,
+            request_without_reading(&address, request::RANGE_STREAM, &request::all_keys()).await,
         );
-        stalled.push(
-            send_without_reading(&address, request::WATCH, request::create(watch).encode_to_vec())
-                .await,
-        );
+        stalled
+            .push(request_without_reading(&address, request::WATCH, &request::create(watch)).await);
     }
     // Wait for the response headers, which show that every stream has started.
     let mut bodies = Vec::new();

@@ -3,6 +3,7 @@
 mod configuration;
 mod data_dir;
 mod debug;
+mod large_database;
 mod metrics;
 mod startup;
 mod tls;

@@ -1,16 +1,18 @@
-//! Fuzzes the on-disk formats: WAL segments and their file names, `.snap` files, and backend pages.
+//! Fuzzes the on-disk formats: WAL segments and their file names, `.snap` files, backend pages and
+//! the index checkpoint.
 
-use super::fixtures::{DB, disk, entry, read, write};
+use super::fixtures::{DB, disk, entry, read, store_options, write};
 use super::peers::snapshot;
 use super::{EMPTY, checked_ok, texts};
 use crate::{Shape, Target};
-use api::pb::{snappb, walpb};
+use api::pb::{etcdserverpb as pb, snappb, walpb};
 use api::raft::{ConfState, Entry, EntryKind, HardState};
 use api::{LogIndex, MemberId, Term};
 use bolt::Fill;
 use bytes::Bytes;
 use prost::Message as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use wal::{Wal, WalOptions, WalSnapshot};
 
 pub const WAL_SEGMENT: Target = Target {
@@ -93,6 +95,14 @@ pub const BACKEND: Target = Target {
     }),
     run: backend,
     shape: Shape::Bytes,
+};
+
+pub const CHECKPOINT: Target = Target {
+    name: "index-checkpoint",
+    covers: &["store/checkpoint/load.rs::load"],
+    corpus: || vec![CHECKPOINTED.1.clone()],
+    run: checkpoint,
+    ..EMPTY
 };
 
 const WAL: &str = "/wal";
@@ -370,4 +380,51 @@ fn fix_meta_checksum(file: &mut [u8], page: usize) {
         .iter()
         .fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3));
     meta[56..64].copy_from_slice(&sum.to_le_bytes());
+}
+
+const CHECKPOINT_PATH: &str = "/db/index.checkpoint";
+
+fn open_with_checkpoint(disk: &disk::SharedDisk) -> store::Store {
+    let checkpoint = Some(store::CheckpointOptions {
+        path: CHECKPOINT_PATH.into(),
+        min_db_bytes: 0,
+        slice_bytes: 4096,
+        min_free_bytes: 0,
+    });
+    store::Store::open(
+        disk.clone(),
+        Path::new(DB),
+        store::Options { checkpoint, ..store_options() },
+    )
+    .expect("no checkpoint may prevent a start")
+}
+
+/// A database file, and its index checkpoint with a base and a journal.
+static CHECKPOINTED: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
+    let disk = disk();
+    write(&disk, Path::new(DB), &[]);
+    let mut store = open_with_checkpoint(&disk);
+    for index in 1..=40 {
+        let put = pb::PutRequest { key: format!("key{}", index % 7).into(), ..Default::default() };
+        let header = Some(pb::RequestHeader { id: index, ..Default::default() });
+        let request = pb::InternalRaftRequest { header, put: Some(put), ..Default::default() };
+        store.apply(&entry(index, request.encode_to_vec())).expect("failed to apply a put");
+        if index % 5 == 0 {
+            let mut flush = store.freeze().expect("the store has changes");
+            flush.run(&|_| ()).expect("failed to flush");
+            store.finish_flush(flush).expect("failed to finish a flush");
+        }
+    }
+    (read(&disk, Path::new(DB)), read(&disk, Path::new(CHECKPOINT_PATH)))
+});
+
+/// Starts a store with the input as its index checkpoint. Whether the store uses or ignores the
+/// file, its state must match the database.
+fn checkpoint(input: &[u8]) -> bool {
+    let disk = disk();
+    write(&disk, Path::new(DB), &CHECKPOINTED.0);
+    write(&disk, Path::new(CHECKPOINT_PATH), input);
+    let store = open_with_checkpoint(&disk);
+    store.verify().and(store.verify_pages()).expect("the state should match the database");
+    !store.has_checkpoint_work()
 }

@@ -55,6 +55,7 @@ pub static TARGETS: &[Target] = &[
     files::WAL_NAMES,
     files::SNAP,
     files::BACKEND,
+    files::CHECKPOINT,
     apply::ENTRIES,
     apply::CONF_CHANGES,
     apply::V2_ENTRIES,

@@ -96,6 +96,10 @@ impl MemberApi for StubMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
+    fn range_rest(&self, _: store::RangeCursor, _: u64) -> ChunkStream<Bytes> {
+        unreachable!("this member returns whole ranges")
+    }
+
     fn snapshot(&self, _: Caller) -> ChunkStream<pb::SnapshotResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
@@ -741,7 +745,6 @@ fn requests(input: &[u8]) -> bool {
         let config = Config {
             connector: Arc::new(FailingConnector),
             dial_timeout: Duration::from_secs(1),
-            snapshot_rate: u64::MAX,
             timeouts: Timeouts::default(),
         };
         Transport::start(config, Arc::new(StubPeerHandler))

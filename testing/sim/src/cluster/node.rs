@@ -20,6 +20,7 @@ use crate::rng::Rng;
 use crate::streams::Streams;
 use api::{ClusterId, MemberId};
 use disk::{SimDisk, SimOptions};
+use member::fair::{Class, Flow};
 use member::{
     ApplyJob, BootConfig, Config, Fatal, FlushJob, InitialCluster, InitialMember, JobKind, Member,
     Output, Policy, Tuning, WalTask, WalWriter,
@@ -55,6 +56,14 @@ impl member::Responder for Responder {
     /// Every 16th client gives up when it has to wait for a leader.
     fn is_canceled(&self) -> bool {
         matches!(self, Responder::Client(call) if call.is_multiple_of(16))
+    }
+
+    /// Spreads the calls over three connections.
+    fn flow(&self) -> Flow {
+        match self {
+            Responder::Client(call) => Flow { client: call % 3, class: Class::Write },
+            _ => Flow::default(),
+        }
     }
 
     fn is_forwarded(&self) -> bool {
@@ -251,7 +260,10 @@ impl Node {
                 segment_bytes: plan.segment_bytes,
                 ..wal::WalOptions::default()
             },
-            store: store_options(plan),
+            store: crate::files::with_checkpoint(
+                store_options(plan),
+                self.id as usize % 60 + plan.compaction_batch,
+            ),
             member: self.member_config(rng, plan),
             initial: Ok(InitialCluster {
                 cluster_id: ClusterId(CLUSTER_ID),
@@ -291,6 +303,7 @@ impl Node {
                 deletes_per_step: plan.keys_per_step,
                 stall_bytes: plan.stall.0,
                 stall_entries: plan.stall.1,
+                batch_entries: plan.stall.1.div_ceil(2),
                 ..Tuning::default()
             },
             flush_bytes: plan.flush_bytes,

@@ -28,6 +28,8 @@ const QUEUED_US: u64 = 100_000;
 
 /// RangeStream chunk size, small enough that the larger test values exceed it.
 const CHUNK_BYTES: usize = 4 << 10;
+/// Size of the parts in which a Range response is read. It is small so that most have several.
+const WINDOW_BYTES: usize = 100;
 
 /// A call, with its ID, and the principal on whose behalf it reads.
 type Waiter = ((u64, PendingCall), Principal);
@@ -231,11 +233,18 @@ fn run_read_paths(
         }
         _ => None,
     };
+    let windowed = match read::run_encoded(state, request.clone(), WINDOW_BYTES, &|_| true)? {
+        Response::LargeRange(range) => Some(collect_windows(state, *range)?),
+        _ => None,
+    };
     let normalized = |mut response| {
         normalize(&mut response);
         response
     };
-    Ok((normalized(primary), quick.into_iter().chain(streamed).map(normalized).collect()))
+    Ok((
+        normalized(primary),
+        quick.into_iter().chain(streamed).chain(windowed).map(normalized).collect(),
+    ))
 }
 
 /// Runs a RangeStream and merges its chunks, as a client would.
@@ -250,4 +259,17 @@ fn collect_range_stream(
         whole = pb::RangeResponse { kvs: whole.kvs, ..chunk };
     }
     Ok(Response::Range(whole))
+}
+
+/// Reads and decodes all parts of a large Range response.
+fn collect_windows(
+    state: &Applied,
+    mut range: store::EncodedRange,
+) -> Result<Response, store::Error> {
+    let mut wire = range.first.to_vec();
+    while let Some(rest) = range.rest.as_mut().filter(|rest| rest.bytes_left() > 0) {
+        wire.extend(rest.next_window(state, &|_| true)?);
+    }
+    let decoded = prost::Message::decode(&wire[..]).map_err(|e| store::Error::Fatal(e.to_string()));
+    decoded.map(Response::Range)
 }

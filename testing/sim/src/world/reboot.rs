@@ -102,6 +102,7 @@ impl World {
     fn boot(&mut self) -> Result<(), String> {
         let boot = self.boot_config();
         let (member, wal, _warnings) = Member::boot(boot).map_err(|e| e.to_string())?;
+        member.verify(member::Verify { files: true, state: true }).map_err(|e| e.to_string())?;
         (self.member, self.wal) = (Some(member), Some(wal));
         Ok(())
     }
@@ -215,7 +216,7 @@ impl World {
             data_dir: "/data".into(),
             wal_dir: None,
             wal: wal::WalOptions { segment_bytes: SEGMENT_BYTES, ..wal::WalOptions::default() },
-            store: self.store_options(),
+            store: crate::files::with_checkpoint(self.store_options(), self.plan.flush_ms as usize),
             member,
             initial: Ok(InitialCluster {
                 cluster_id: ClusterId(CLUSTER_ID),

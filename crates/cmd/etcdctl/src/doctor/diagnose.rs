@@ -181,8 +181,8 @@ fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             "members hold different data: the revision at raft index {index} is {}",
             sides.join("; ")
         );
-        let remedy = "they may have been restored from different snapshots. Save a snapshot of \
-                      each member, choose one, and restore all members from it";
+        let remedy = "the members may have been restored from different snapshots. Save a \
+                      snapshot of each member, choose one, and restore all members from it";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
     }
 }
@@ -199,11 +199,11 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         match servers[..] {
             [member] if !member.is_listed && Some(cluster) == listed_cluster => {
                 let problem = format!(
-                    "it runs as member {id:x}, which the cluster no longer lists: its data is \
-                     stale"
+                    "this server runs as member {id:x}, which the cluster no longer lists: its \
+                     data is stale"
                 );
-                let remedy = "stop it and take it out of all endpoint lists; do not recover from \
-                              its data directory";
+                let remedy = "stop this server and remove it from all endpoint lists; do not \
+                              recover from its data directory";
                 findings.push(member.finding(Critical, "unlisted", problem, remedy));
             }
             [_] => {}
@@ -215,9 +215,9 @@ fn check_identities(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
                      replicate to each other",
                     endpoints.join(", ")
                 );
-                let remedy = "stop them all, save a snapshot of the one whose data you want, and \
-                              restore it for each member with its own --name and \
-                              --initial-advertise-peer-urls and a common --initial-cluster";
+                let remedy = "stop all these servers, save a snapshot of the one whose data you \
+                              want, and restore the snapshot for each member with its own --name \
+                              and --initial-advertise-peer-urls and a common --initial-cluster";
                 findings.push(cluster_finding(Critical, "duplicate-id", problem, remedy));
             }
         }
@@ -309,8 +309,8 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         ));
     }
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
-        let problem =
-            "it has no leader although other members do: it is cut off, and its data is stale";
+        let problem = "this member has no leader although other members do: it is cut off, and \
+                       its data is stale";
         let remedy =
             "run the check again; if this persists, check its log and the network to its peer URLs";
         findings.push(member.finding(Critical, "leader", problem, remedy));
@@ -371,7 +371,8 @@ fn check_reachable(member: &Member, findings: &mut Vec<Finding>) {
         return;
     }
     if member.is_listed && member.name.is_empty() {
-        let remedy = format!("start it, or remove it: etcdctl member remove {:x}", member.id);
+        let remedy =
+            format!("start the member, or remove it: etcdctl member remove {:x}", member.id);
         let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
         findings.push(member.finding(
             Critical,
@@ -449,11 +450,12 @@ fn check_status(
     }
     if member.is_learner {
         let remedy = format!(
-            "when it has caught up: etcdctl member promote {:x} ; then run this check again",
+            "when the learner has caught up with the leader, run: etcdctl member promote {:x} ; \
+             then run this check again",
             member.id
         );
-        let problem = "it is a learner: it has no vote, and its data was not compared because \
-                       learners serve no hashes";
+        let problem = "this member is a learner: it has no vote, and its data was not compared \
+                       because learners serve no hashes";
         findings.push(member.finding(Note, "learner", problem, remedy));
     }
     let own = state
@@ -500,7 +502,8 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
     };
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
-        let problem = format!("its clock is {:.0} s {direction} this host's", offset.abs());
+        let problem =
+            format!("the member's clock is {:.0} s {direction} this host's", offset.abs());
         findings.push(member.finding(
             Warning,
             "clock",
@@ -624,7 +627,7 @@ fn check_hashes(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
             for member in members {
                 let problem = format!(
-                    "its data differs from that of {} (hash {hash}, not {good})",
+                    "this member's data differs from that of {} (hash {hash}, not {good})",
                     names(majority.clone())
                 );
                 let remedy = format!(
@@ -667,7 +670,8 @@ fn check_cluster_size(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         ));
     } else if count > 1 && count.is_multiple_of(2) {
         let problem = format!(
-            "the cluster has {count} voters, which tolerate no more failures than {}",
+            "the cluster has {count} voters; an even number adds no fault tolerance compared with \
+             {}",
             count - 1
         );
         findings.push(cluster_finding(

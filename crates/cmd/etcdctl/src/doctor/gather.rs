@@ -22,8 +22,8 @@ const ENDPOINTS_MAX: usize = 64;
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 /// Message for a client URL that reaches a different member, in the `cause; remedy` format of
 /// hints.
-const WRONG_MEMBER_HINT: &str = "its advertised client URL leads to another member; set a \
-                                 distinct --advertise-client-urls on each member, and until then \
+const WRONG_MEMBER_HINT: &str = "this member's advertised client URL leads to another member; set \
+                                 a distinct --advertise-client-urls on each member, and until then \
                                  pass all addresses: --endpoints=HOST1:2379,HOST2:2379";
 
 /// Collects the status, metrics, alarms and hashes of all members.
@@ -426,7 +426,7 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
                     Some(Hash { hash: hash.hash, revision, compacted: hash.compact_revision });
             }
             Err(e) => diagnostics.unhashed.push(format!(
-                "{} did not return its hash ({e})",
+                "{} did not return a hash of its data ({e})",
                 diagnostics.members[n].display_name()
             )),
         }
@@ -502,11 +502,9 @@ mod tests {
             summary(&result),
             [(1, "m1".into(), false), (2, "m2".into(), true), (3, "m3".into(), false)]
         );
-        assert!(
-            result[0].state.as_ref().is_err_and(
-                |reason| reason.starts_with("its advertised client URL leads to another")
-            )
-        );
+        assert!(result[0].state.as_ref().is_err_and(|reason| {
+            reason.starts_with("this member's advertised client URL leads to another")
+        }));
         // A member becomes reachable when the user passes its real address.
         let result = query(&["c:1".into()], &[2, 2, 2, 3]);
         assert_eq!(summary(&result)[2], (3, "m3".into(), true));

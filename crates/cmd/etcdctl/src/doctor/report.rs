@@ -29,9 +29,11 @@ fn lines(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
     }
     let [critical, warnings, notes] = [Severity::Critical, Severity::Warning, Severity::Note]
         .map(|severity| count(findings, severity));
+    let warnings = format!("{warnings} warning{}", if warnings == 1 { "" } else { "s" });
+    let notes = format!("{notes} note{}", if notes == 1 { "" } else { "s" });
     match findings.is_empty() {
         true => out + "no problems found\n",
-        false => out + &format!("{critical} critical, {warnings} warnings, {notes} notes\n"),
+        false => out + &format!("{critical} critical, {warnings}, {notes}\n"),
     }
 }
 
@@ -54,7 +56,8 @@ fn summary(member: &Member, state: &State) -> String {
     };
     let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
     format!(
-        "{} ({}): {role}, version {}, revision {}, raft index {}, {} of {}, {} in use",
+        "{} ({}): {role}, version {}, revision {}, raft index {}, database {} of {} quota, {} in \
+         use",
         member.display_name(),
         member.endpoint,
         state.version,

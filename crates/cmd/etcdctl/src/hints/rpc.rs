@@ -91,7 +91,8 @@ fn timeout_hint(context: &HintContext, probe: &Probe) -> String {
         ),
         None if probe.responds => format!(
             "this member is running but did not complete the request within {}: it has no leader, \
-             or it is overloaded. Its status needs a login, which needs a leader; run {doctor}",
+             or it is overloaded. Its status could not be read, because logging in requires a \
+             leader; run {doctor}",
             gocompat::format_duration(context.timeout)
         ),
         None => format!(

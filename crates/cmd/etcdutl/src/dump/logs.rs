@@ -361,7 +361,7 @@ impl Decoder {
         let mut child = started.map_err(|e| failed(gocompat::format_os_error(&e)))?;
         let pipes = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (Some(stdin), Some(stdout), Some(mut stderr)) = pipes else {
-            return Err(failed("failed to open its standard streams".into()));
+            return Err(failed("failed to open pipes to the -stream-decoder process".into()));
         };
         let stderr = std::thread::spawn(move || {
             let mut text = Vec::new();
@@ -391,7 +391,10 @@ impl Decoder {
         let Decoder { mut child, stdin, stdout, stderr } = self;
         drop((stdin, stdout));
         let failed = |e: std::io::Error| {
-            fatal(format!("failed to wait for the decoder: {}", gocompat::format_os_error(&e)))
+            fatal(format!(
+                "failed to wait for the -stream-decoder process: {}",
+                gocompat::format_os_error(&e)
+            ))
         };
         let status = child.wait().map_err(failed)?;
         let stderr = stderr.join().expect("reading a pipe does not panic").map_err(failed)?;

@@ -23,7 +23,8 @@ const FLAGS: &[Flag] = &[
         name: "download-ver",
         kind: Kind::Text,
         default: "",
-        help: "not supported: start that etcd version and pass its metrics URL in -addr",
+        help: "downloading etcd is not supported; start the version you want and pass its metrics \
+               URL in -addr",
     },
     Flag {
         name: "debug",
@@ -227,11 +228,13 @@ fn dump_temp_cluster(debug: bool) -> Result<(), Exit> {
             && text.contains("\netcd_network_active_peers{")
     }) {
         if Instant::now() > end {
-            return Err(fatal("the two members did not connect to each other within a minute"));
+            return Err(fatal(
+                "the two temporary etcd members did not connect to each other within a minute",
+            ));
         }
         std::thread::sleep(POLL);
     }
-    debug_log(debug, "started a cluster of two members");
+    debug_log(debug, "started a temporary two-member cluster to collect metrics from");
     let outcome = dump(&format!("{address}/metrics"), debug);
     drop(members);
     outcome

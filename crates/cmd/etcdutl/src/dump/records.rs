@@ -85,7 +85,8 @@ fn lease(key: &[u8], value: &[u8]) -> Result<String, String> {
 
 fn number(value: &[u8]) -> Result<u64, String> {
     let head = value.get(..8).and_then(|head| head.try_into().ok());
-    head.map(u64::from_be_bytes).ok_or_else(|| "the value is shorter than 8 bytes".to_owned())
+    head.map(u64::from_be_bytes)
+        .ok_or_else(|| "the stored value is too short to be an 8-byte integer".to_owned())
 }
 
 fn auth(key: &[u8], value: &[u8]) -> Result<String, String> {

@@ -266,7 +266,7 @@ impl RawDb {
         }
         self.page_size = meta.page_size.into();
         self.high_water_mark = meta.end;
-        // Allow enough reads for several walks over the whole file.
+        // Limit page reads to several passes over the file, so that a cycle cannot hang a walk.
         self.read_budget.set(8 * (self.bytes / self.page_size) + 4 * PAGES_PAST_EOF_MAX);
         Ok(self)
     }

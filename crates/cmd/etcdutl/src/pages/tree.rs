@@ -67,7 +67,7 @@ impl RawDb {
     fn walk_below(&self, id: u64, ancestors: &mut Vec<u64>, visit: Visit) -> Result<(), String> {
         ancestors.push(id);
         let page = match ancestors.len() > DEPTH_MAX {
-            true => Err("the tree is too deep".to_owned()),
+            true => Err("the B+tree is too deep and probably contains a cycle".to_owned()),
             false => self.page(id),
         };
         match page {

@@ -47,7 +47,7 @@ fn remark(assessment: &Assessment, at: usize) -> String {
     }
     if let Some((count, first, last)) = divergent_entries(best, state) {
         remarks.push(format!(
-            "has {count} entries not in the first directory, indexes {first} to {last}"
+            "has {count} entries not in the most up-to-date directory, indexes {first} to {last}"
         ));
     }
     if let Some(damage) = &state.damage {
@@ -138,8 +138,8 @@ fn describe_loss(assessment: &Assessment) -> String {
     };
     let mut text = match assessment.is_quorum() {
         true => format!(
-            "{present} of {voters} voters are present{intact} (quorum): the first directory has \
-             all acknowledged writes."
+            "{present} of {voters} voters are present{intact} (quorum): the most up-to-date \
+             directory has all acknowledged writes."
         ),
         false => format!(
             "{present} of {voters} voters are present{intact} (no quorum, {missing} {absent}): \
@@ -162,8 +162,8 @@ fn describe_loss(assessment: &Assessment) -> String {
     if present < voters && best.entries.iter().any(|entry| entry.index > best.hard_state.commit) {
         let unknown = index - best.hard_state.commit;
         text += &format!(
-            " The last {unknown} entries of the first directory may not have been committed. They \
-             would be kept, because the commit index in a WAL can lag."
+            " The last {unknown} entries of the most up-to-date directory may not have been \
+             committed. They would be kept, because the commit index in a WAL can lag."
         );
     }
     text
@@ -290,12 +290,13 @@ mod tests {
         assert_eq!(remark(&assessment, 0), "most up to date");
         assert_eq!(
             remark(&assessment, 1),
-            "has 3 entries not in the first directory, indexes 3 to 5"
+            "has 3 entries not in the most up-to-date directory, indexes 3 to 5"
         );
         assert_eq!(
             describe_loss(&assessment),
-            "2 of 3 voters are present (quorum): the first directory has all acknowledged writes. \
-             m2 has 3 entries, indexes 3 to 5, that would be discarded: they were never committed."
+            "2 of 3 voters are present (quorum): the most up-to-date directory has all \
+             acknowledged writes. m2 has 3 entries, indexes 3 to 5, that would be discarded: they \
+             were never committed."
         );
     }
 
@@ -306,8 +307,8 @@ mod tests {
         assert!(text.starts_with("1 of 3 voters are present (no quorum, 2 missing): "));
         assert!(
             text.contains(
-                "after term 1, index 3 would be lost. The last 2 entries of the first directory \
-                 may not"
+                "after term 1, index 3 would be lost. The last 2 entries of the most up-to-date \
+                 directory may not"
             ),
             "{text}"
         );

@@ -225,7 +225,7 @@ impl Services {
                 };
                 tokio::select! {
                     result = result => if let Err(status) = result {
-                        // The client may have disconnected.
+                        // Ignore a send error: it only means that the client has disconnected.
                         drop(out.send(Err(status)).await);
                     },
                     () = out.closed() => {}

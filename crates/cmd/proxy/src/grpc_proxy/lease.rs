@@ -237,7 +237,7 @@ impl SharedStream {
             completed
         };
         for waiter in completed.into_iter().flat_map(|pending| pending.waiters) {
-            // The client may have disconnected.
+            // Ignore a send error: it only means that the client has disconnected.
             drop(waiter.send(Ok(response)));
         }
     }

@@ -1,7 +1,7 @@
 //! Compares the backend with an in-memory map under random transactions, long-lived views and a
 //! crash at every disk operation.
 
-use bolt::{Db, Fill, Options, SweepAction, View};
+use bolt::{Db, Fill, Options, View};
 use bytes::Bytes;
 use disk::{Crash, OpenOptions, SharedDisk, SimDisk, SimOptions};
 use std::collections::BTreeMap;
@@ -64,8 +64,7 @@ fn random_txn(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error
     (next, result)
 }
 
-/// Sweeps part of the `key` bucket, deleting a random share of the pairs, and checks that the
-/// filter sees exactly the expected pairs.
+/// Deletes a random share of the pairs in a part of the `key` bucket.
 fn sweep(
     tx: &mut bolt::WriteTx,
     map: &mut BTreeMap<Bytes, Bytes>,
@@ -74,20 +73,10 @@ fn sweep(
 ) -> Result<(), bolt::Error> {
     let (count, share) =
         (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
-    let pairs: Vec<_> =
-        map.range(from.clone()..).take(count + 1).map(|(k, v)| (k.clone(), v.clone())).collect();
-    let mut visited = 0;
-    tx.sweep(b"key", &from, &mut |key, value| {
-        assert_eq!((key, value), (&pairs[visited].0[..], &pairs[visited].1[..]));
-        visited += 1;
-        match visited > count {
-            true => SweepAction::Stop,
-            false if rng.below(20) < share => map.remove(key).map(|_| SweepAction::Delete).unwrap(),
-            false => SweepAction::Keep,
-        }
-    })?;
-    assert_eq!(visited, pairs.len());
-    Ok(())
+    let keys = map.range(from..).take(count).filter(|_| rng.below(20) < share);
+    let keys = Vec::from_iter(keys.map(|(key, _)| key.to_vec()));
+    keys.iter().for_each(|key| drop(map.remove(&key[..])));
+    tx.delete_sorted(b"key", &keys, &|_| ())
 }
 
 fn content(view: &View) -> Map {
@@ -370,10 +359,7 @@ fn sweep_rewrites_only_modified_pages() {
     tx.commit().unwrap();
     let before = db.size();
     let mut tx = db.begin().unwrap();
-    tx.sweep(b"key", b"", &mut |key, _| {
-        if key == b"05000" { SweepAction::Delete } else { SweepAction::Keep }
-    })
-    .unwrap();
+    tx.delete_sorted(b"key", &[b"05000".into()], &|_| ()).unwrap();
     tx.commit().unwrap();
     assert!(
         db.size() - before <= 4 * 4096,
@@ -491,7 +477,7 @@ fn excessive_overflow_count_is_rejected() {
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
         match Db::open(disk.clone(), Path::new("/db"), options(4096)) {
             Err(bolt::Error::Corrupt { page, offset: 12, reason })
-                if reason.contains("overflow pages for") =>
+                if reason.contains("overflow pages, too many") =>
             {
                 assert_eq!(page, id);
                 refused += 1;

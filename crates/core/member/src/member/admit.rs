@@ -6,6 +6,7 @@ use super::proposals::Held;
 use super::read_index::PendingRead;
 use super::{Internal, Member, Output, Waiter, request_timeout_ms};
 use crate::call::{Body, Call};
+use crate::fair::Class;
 use crate::{Principal, Request, Response, access};
 use api::MemberId;
 use api::pb::etcdserverpb as pb;
@@ -16,8 +17,8 @@ use store::validate;
 /// Maximum number of committed but unapplied entries before proposals are rejected (etcd
 /// `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_GAP_MAX: u64 = 5000;
-/// Maximum number of committed but unapplied entries before prioritized lease revocations are
-/// rejected (etcd `maxPriorityGap`).
+/// Maximum number of committed but unapplied entries before lease revocations, compactions and
+/// alarms are rejected (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 impl<T> Member<T> {
@@ -46,7 +47,7 @@ impl<T> Member<T> {
         let admitted = match body {
             Body::Invalid(e) => Err((responder, e)),
             Body::WriteTxn(txn) => self.propose_within(
-                APPLY_GAP_MAX,
+                Class::Write,
                 responder,
                 &principal,
                 Waiter::Client,
@@ -86,24 +87,31 @@ impl<T> Member<T> {
             }
             Request::Compact(r) => {
                 let wrap = if r.physical { Waiter::Physical } else { Waiter::Client };
-                self.propose_with(responder, principal, wrap, |q| q.compaction = Some(r))
-            }
-            Request::LeaseGrant(r) => self.admit_grant(responder, principal, r),
-            Request::LeaseRevoke(r) => {
-                let gap = if self.config.tuning.priority_request {
-                    APPLY_GAP_PRIORITY_MAX
-                } else {
-                    APPLY_GAP_MAX
-                };
-                self.propose_within(gap, responder, principal, Waiter::Client, &[], |q| {
-                    q.lease_revoke = Some(r)
+                self.propose_within(Class::Control, responder, principal, wrap, &[], |q| {
+                    q.compaction = Some(r)
                 })
             }
+            Request::LeaseGrant(r) => self.admit_grant(responder, principal, r),
+            Request::LeaseRevoke(r) => self.propose_within(
+                Class::Control,
+                responder,
+                principal,
+                Waiter::Client,
+                &[],
+                |q| q.lease_revoke = Some(r),
+            ),
             Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) => {
                 self.admit_lease_request(responder, principal, request)
             }
             Request::LeaseLeases(_) => self.list_leases(responder),
-            Request::Alarm(r) => self.propose(responder, principal, |q| q.alarm = Some(r)),
+            Request::Alarm(r) => self.propose_within(
+                Class::Control,
+                responder,
+                principal,
+                Waiter::Client,
+                &[],
+                |q| q.alarm = Some(r),
+            ),
             Request::Status(_) => self.status(responder),
             Request::Defragment(_) => {
                 tracing::info!("starting defragment");
@@ -274,37 +282,31 @@ impl<T> Member<T> {
         principal: &Principal,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        self.propose_with(responder, principal, Waiter::Client, fill)
+        self.propose_within(Class::Write, responder, principal, Waiter::Client, &[], fill)
     }
 
-    fn propose_with(
-        &mut self,
-        responder: T,
-        principal: &Principal,
-        wrap: fn(T) -> Waiter<T>,
-        fill: impl FnOnce(&mut pb::InternalRaftRequest),
-    ) -> Result<(), (T, api::Error)> {
-        self.propose_within(APPLY_GAP_MAX, responder, principal, wrap, &[], fill)
-    }
-
-    /// Proposes if no more than `gap` entries are committed and not applied. The entry consists of
+    /// Proposes unless the backlog exceeds the limits for `class`. The entry consists of
     /// the fields that are already `encoded` and those that `fill` sets.
     fn propose_within(
         &mut self,
-        gap: u64,
+        class: Class,
         responder: T,
         principal: &Principal,
         wrap: fn(T) -> Waiter<T>,
         encoded: &[u8],
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
+        // Keep capacity in reserve for the requests that end an overload.
+        let unwritten = self.config.max_unwritten_bytes;
+        let (gap, unwritten) = match class {
+            Class::Control => (APPLY_GAP_PRIORITY_MAX, unwritten.saturating_add(unwritten / 8)),
+            Class::Read | Class::Write => (APPLY_GAP_MAX, unwritten),
+        };
         if self.apply_gap() > gap {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
         // Bound the memory that pending writes use when the backend or a quorum's disks stall.
-        if self.apply.status().unflushed_bytes.max(self.uncommitted_bytes())
-            > self.config.max_unwritten_bytes
-        {
+        if self.apply.status().unflushed_bytes.max(self.uncommitted_bytes()) > unwritten {
             return Err((responder, api::Error::RequestTooManyRequests));
         }
         let claim = match principal.claim(self.applied.auth()) {
@@ -409,9 +411,9 @@ impl<T> Member<T> {
         if failpoint::mutant!("proposalDoubled") {
             let _again = self.raft.propose(data.clone());
         }
-        if self.raft.propose(data).is_err()
-            && let Some(waiter) = self.proposals.take(id)
-        {
+        if self.raft.propose(data.clone()).is_ok() {
+            self.proposals.on_submitted(id, self.raft.basic_status().hard_state.term, data);
+        } else if let Some(waiter) = self.proposals.take(id) {
             self.fail_proposal(waiter, api::Error::Other("raft proposal dropped".into()));
         }
     }

@@ -289,7 +289,7 @@ impl ApplyJob {
             tracing::error!(
                 index = entry.index.0,
                 hint,
-                "ignoring a v2 write that an older member accepted"
+                "ignoring a v2 API write that a member running an older etcd accepted"
             );
         }
         let is_awaited = |id| self.awaited.as_ref().is_some_and(|ids| ids.contains(&id));

@@ -9,7 +9,9 @@
 //! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed
 //! etcd's limit on unapplied entries and fail the next requests, so they are released at the rate
 //! of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of
-//! being rejected.
+//! being rejected. Delayed writes wait in a queue per client, and the clients are served in
+//! rotation. A member without peers syncs and applies on its consensus thread, so it also limits
+//! the size of a batch. A flood of writes then waits here, where reads and keepalives can pass it.
 //!
 //! The leader does not know how fast its followers' backends are. A follower that reaches its
 //! memory limit for unflushed changes drops appends, which raft allows. The cluster continues
@@ -17,8 +19,9 @@
 //! instead (`raft.go`, `applyc`).
 
 use super::{APPLY_GAP_MAX, Tuning};
+use crate::fair::{FairQueue, Flow};
 use api::raft::{Message, MessageType};
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 
 /// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical
 /// Kubernetes puts.
@@ -35,10 +38,25 @@ const WAITING_MAX: usize = 128 << 20;
 /// reject it and the client learns of the stall.
 const MAX_DELAY_MS: u64 = 1_000;
 
-/// A FIFO queue of delayed writes, and the budgets that decide when they proceed.
+/// Number of small writes that take about a millisecond to apply. A batch that takes as long as its
+/// WAL sync bounds the wait of other requests, and still shares the cost of the sync.
+pub const BATCH_ENTRIES: u64 = 256;
+/// Number of one client's delayed writes that proceed together, so that their responses share a
+/// packet.
+const CLIENT_QUANTUM: usize = 16;
+
+/// The queue of delayed writes, and the budgets that decide when they proceed.
 #[derive(Debug)]
 pub struct Backpressure<C> {
-    waiting: VecDeque<(u64, usize, C)>,
+    /// Each write with its arrival time and size.
+    waiting: FairQueue<(u64, usize, C)>,
+    /// Number of waiting writes by arrival time.
+    arrivals: BTreeMap<u64, usize>,
+    /// Number of writes that may still join the current batch.
+    batch_budget: u64,
+    /// Duration of the last WAL sync of entries, in milliseconds.
+    sync_ms: u64,
+    batch_entries: u64,
     waiting_bytes: usize,
     /// Bytes of writes that may proceed now.
     byte_budget: usize,
@@ -54,9 +72,13 @@ pub struct Backpressure<C> {
 
 impl<C> Backpressure<C> {
     pub fn new(tuning: &Tuning, max_unflushed_bytes: usize) -> Backpressure<C> {
-        let Tuning { stall_bytes, stall_entries, .. } = *tuning;
+        let Tuning { stall_bytes, stall_entries, batch_entries, .. } = *tuning;
         Backpressure {
-            waiting: VecDeque::new(),
+            waiting: FairQueue::new(CLIENT_QUANTUM),
+            arrivals: BTreeMap::new(),
+            batch_budget: u64::MAX,
+            sync_ms: 0,
+            batch_entries,
             waiting_bytes: 0,
             byte_budget: stall_bytes,
             entry_budget: stall_entries,
@@ -88,6 +110,20 @@ impl<C> Backpressure<C> {
         self.entry_budget = self.stall_entries.saturating_sub(unapplied);
     }
 
+    /// Records how long the WAL took to sync a batch.
+    pub fn on_synced(&mut self, duration_ms: u64) {
+        self.sync_ms = duration_ms;
+    }
+
+    /// Starts a new batch of writes. Its size is limited unless the member `has_peers`.
+    pub fn begin_batch(&mut self, has_peers: bool) {
+        self.batch_budget = if has_peers {
+            u64::MAX
+        } else {
+            self.batch_entries.saturating_mul(self.sync_ms.max(1))
+        };
+    }
+
     /// Returns whether to accept a peer's message. A `MsgApp` with entries is dropped while
     /// unflushed changes exceed the memory limit; the leader resends them.
     pub fn accepts(&self, message: &Message) -> bool {
@@ -95,12 +131,16 @@ impl<C> Backpressure<C> {
     }
 
     /// Returns `call` if it may proceed now, and otherwise queues it.
-    pub fn admit(&mut self, now_ms: u64, bytes: usize, call: C) -> Option<C> {
+    pub fn admit(&mut self, now_ms: u64, flow: Flow, bytes: usize, call: C) -> Option<C> {
         let must_wait = bytes > 0
-            && (self.byte_budget == 0 || self.entry_budget == 0 || !self.waiting.is_empty());
+            && (self.byte_budget == 0
+                || self.entry_budget == 0
+                || self.batch_budget == 0
+                || !self.waiting.is_empty());
         if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
             self.waiting_bytes += bytes;
-            self.waiting.push_back((now_ms, bytes, call));
+            self.waiting.push(flow, (now_ms, bytes, call));
+            *self.arrivals.entry(now_ms).or_default() += 1;
             return None;
         }
         self.charge(bytes);
@@ -109,24 +149,33 @@ impl<C> Backpressure<C> {
 
     fn charge(&mut self, bytes: usize) {
         self.byte_budget = self.byte_budget.saturating_sub(bytes);
+        self.batch_budget = self.batch_budget.saturating_sub(u64::from(bytes > 0));
         self.entry_budget = self.entry_budget.saturating_sub(u64::from(bytes > 0));
     }
 
-    /// Returns whether the oldest delayed write may proceed.
+    /// Returns whether a delayed write may proceed. All may once the oldest has waited too long.
     pub fn has_ready(&self, now_ms: u64) -> bool {
         if failpoint::mutant!("stalledWritesNotReleased") {
             return false;
         }
-        self.waiting.front().is_some_and(|(since, ..)| {
-            let has_waited = |periods| now_ms >= since + periods * MAX_DELAY_MS;
-            (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
-        })
+        self.batch_budget > 0
+            && self.arrivals.keys().next().is_some_and(|since| {
+                let has_waited = |periods| now_ms >= since + periods * MAX_DELAY_MS;
+                (self.byte_budget > 0 || has_waited(1)) && (self.entry_budget > 0 || has_waited(2))
+            })
     }
 
-    /// Removes and returns the oldest delayed write if it may proceed.
+    /// Removes and returns the next delayed write if it may proceed.
     pub fn pop_ready(&mut self, now_ms: u64) -> Option<C> {
-        let may_go = self.has_ready(now_ms);
-        let (_, bytes, call) = self.waiting.pop_front_if(|_| may_go)?;
+        if self.has_ready(now_ms) { self.pop() } else { None }
+    }
+
+    fn pop(&mut self) -> Option<C> {
+        let (since, bytes, call) = self.waiting.pop()?;
+        match self.arrivals.get_mut(&since) {
+            Some(count @ 2..) => *count -= 1,
+            _ => drop(self.arrivals.remove(&since)),
+        }
         self.waiting_bytes -= bytes;
         self.charge(bytes);
         Some(call)
@@ -134,8 +183,7 @@ impl<C> Backpressure<C> {
 
     /// Removes and returns all delayed writes, for shutdown.
     pub fn drain(&mut self) -> impl Iterator<Item = C> {
-        self.waiting_bytes = 0;
-        self.waiting.drain(..).map(|(_, _, call)| call)
+        std::iter::from_fn(|| self.pop())
     }
 }
 
@@ -152,21 +200,25 @@ mod tests {
     fn admits_half_the_size_of_running_flush() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL / 2 - 10, FULL, false);
-        assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
         assert_eq!(
-            backpressure.admit(0, 8, 'b'),
+            backpressure.admit(0, Flow::default(), 8, 'b'),
             Some('b'),
             "a write that partly fits the budget should be admitted"
         );
-        assert_eq!(backpressure.admit(0, 8, 'c'), None);
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'c'), None);
         assert_eq!(
-            backpressure.admit(0, 0, 'd'),
+            backpressure.admit(0, Flow::default(), 0, 'd'),
             Some('d'),
             "requests that add no data must not wait"
         );
         assert_eq!(backpressure.pop_ready(1), None);
         backpressure.update_flush_backlog(0, FULL, false);
-        assert_eq!(backpressure.admit(1, 8, 'e'), None, "new writes must not overtake queued ones");
+        assert_eq!(
+            backpressure.admit(1, Flow::default(), 8, 'e'),
+            None,
+            "new writes must not overtake queued ones"
+        );
         assert_eq!(
             (backpressure.pop_ready(1), backpressure.pop_ready(1), backpressure.pop_ready(1)),
             (Some('c'), Some('e'), None)
@@ -178,15 +230,15 @@ mod tests {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         for (frozen, defragmenting) in [(0, false), (FULL, true)] {
             backpressure.update_flush_backlog(2 * FULL, frozen, defragmenting);
-            assert_eq!(backpressure.admit(0, 8, 'a'), Some('a'));
+            assert_eq!(backpressure.admit(0, Flow::default(), 8, 'a'), Some('a'));
         }
         backpressure.update_flush_backlog(MIN_BYTE_BUDGET - 1, 1, false);
         assert_eq!(
-            backpressure.admit(0, 8, 'a'),
+            backpressure.admit(0, Flow::default(), 8, 'a'),
             Some('a'),
             "a small flush should still allow the minimum budget"
         );
-        assert_eq!(backpressure.admit(0, 8, 'b'), None);
+        assert_eq!(backpressure.admit(0, Flow::default(), 8, 'b'), None);
     }
 
     #[test]
@@ -224,7 +276,7 @@ mod tests {
                     (new, queued) = (new + STEP, queued - 1);
                 }
                 for _ in 0..4 - queued {
-                    match backpressure.admit(0, STEP, ()) {
+                    match backpressure.admit(0, Flow::default(), STEP, ()) {
                         Some(()) => new += STEP,
                         None => queued += 1,
                     }
@@ -245,7 +297,8 @@ mod tests {
     fn queued_writes_are_released_at_apply_rate() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
-        (0..3 * UNAPPLIED_MAX).for_each(|call| assert_eq!(backpressure.admit(0, 8, call), None));
+        (0..3 * UNAPPLIED_MAX)
+            .for_each(|call| assert_eq!(backpressure.admit(0, Flow::default(), 8, call), None));
         assert!(!backpressure.has_ready(1));
         backpressure.update_flush_backlog(0, 0, false);
         let mut released = Vec::new();
@@ -255,7 +308,7 @@ mod tests {
             backpressure.update_apply_backlog(unapplied);
             assert_eq!(backpressure.has_ready(1), expected > 0);
             assert_eq!(
-                backpressure.admit(0, 0, u64::MAX),
+                backpressure.admit(0, Flow::default(), 0, u64::MAX),
                 Some(u64::MAX),
                 "a read must not wait or consume budget"
             );
@@ -279,18 +332,18 @@ mod tests {
     fn delayed_writes_are_bounded() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
-        assert_eq!(backpressure.admit(0, WAITING_MAX, 'a'), None);
-        assert_eq!(backpressure.admit(0, 1, 'b'), Some('b'));
+        assert_eq!(backpressure.admit(0, Flow::default(), WAITING_MAX, 'a'), None);
+        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'b'), Some('b'));
         assert_eq!(backpressure.pop_ready(MAX_DELAY_MS), Some('a'));
-        assert_eq!(backpressure.admit(0, 1, 'c'), None);
+        assert_eq!(backpressure.admit(0, Flow::default(), 1, 'c'), None);
     }
 
     #[test]
     fn write_waits_at_most_one_second_for_backend() {
         let mut backpressure = Backpressure::new(&Tuning::default(), MAX_UNWRITTEN_BYTES);
         backpressure.update_flush_backlog(FULL, FULL, false);
-        assert_eq!(backpressure.admit(5, 8, 'a'), None);
-        assert_eq!(backpressure.admit(6, 8, 'b'), None);
+        assert_eq!(backpressure.admit(5, Flow::default(), 8, 'a'), None);
+        assert_eq!(backpressure.admit(6, Flow::default(), 8, 'b'), None);
         assert_eq!(backpressure.pop_ready(4 + MAX_DELAY_MS), None);
         assert_eq!(
             (backpressure.pop_ready(5 + MAX_DELAY_MS), backpressure.pop_ready(5 + MAX_DELAY_MS)),

@@ -507,6 +507,7 @@ fn assemble<T>(
         max_size_per_msg: 1 << 20,
         seed: config.seed,
         pre_vote: config.pre_vote,
+        fence_proposals: !failpoint::mutant!("proposalNotFenced"),
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };

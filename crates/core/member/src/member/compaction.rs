@@ -1,15 +1,9 @@
-//! Rate limiting of MVCC compaction, and the requests that wait for a compaction to finish.
+//! Scheduling of MVCC compaction, and the requests that wait for a compaction to finish.
 //!
 //! The consensus thread first compacts the key index, one batch per step and at most once per
 //! millisecond under write load. Backend flushes then delete the obsolete records in passes called
-//! *sweeps*. Each sweep processes the batches that `--compaction-batch-limit` and
-//! `--compaction-sleep-interval` have allowed since the previous one began. A commit per batch
-//! would add 200 syncs per second, so the pause between sweeps doubles up to a third of a second. A
-//! compaction finishes at most that much later.
-//!
-//! While few changes are unflushed, a sweep has low priority: it covers half as many records in the
-//! same time, which affects request latency less. Under heavy writes it must outpace them, or
-//! history would grow from one compaction to the next.
+//! *sweeps*, which follow each other without a pause. If the operator has limited the rate, a sweep
+//! processes only the batches that have been allowed since the previous one began.
 
 use super::Member;
 use crate::{AutoCompactor, Response};
@@ -17,22 +11,12 @@ use api::pb::etcdserverpb as pb;
 use api::{LogIndex, Revision};
 use store::{CompactionPhase, SweepLimit, SweepResult};
 
-/// Key index compaction processes one batch (about 100 µs) per this many elapsed milliseconds, so
-/// that it keeps up on a busy member.
-const MS_PER_INDEX_STEP: u64 = 2;
-/// Maximum number of key index batches that are compacted in one tick.
+/// Maximum number of key index batches that are compacted in one tick. A busy member compacts one
+/// batch (about 100 µs) per elapsed millisecond.
 const INDEX_STEPS_MAX: u64 = 16;
-/// Maximum pause between compaction passes, unless `--compaction-sleep-interval` is longer.
-const PAUSE_MAX_MS: u64 = 320;
 /// Maximum number of batches (of `--compaction-batch-limit` records each) that one backend flush
 /// compacts. It is limited because new changes accumulate in memory until the flush ends.
 const BATCHES_MAX: u64 = 128;
-/// Replaces `BATCHES_MAX` while compaction has low priority because few changes are unflushed.
-/// Compacting fewer batches per backend flush affects request latency less.
-const LOW_PRIORITY_BATCHES_MAX: u64 = BATCHES_MAX / 2;
-/// Compaction has low priority while unflushed changes are below this multiple of
-/// [`super::Config::flush_bytes`].
-const LOW_PRIORITY_FACTOR: usize = 6;
 /// Limit on the record bytes that one compaction pass scans, as a multiple of
 /// [`super::Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
 const SWEEP_BYTES_FACTOR: usize = 16;
@@ -58,61 +42,44 @@ struct PhysicalWaiter<T> {
     result: Result<pb::CompactionResponse, api::Error>,
 }
 
-/// Rate limiter for the passes that delete compacted records from the backend.
+/// Decides when the next sweep may start, and how many records it may process.
 #[derive(Debug)]
 struct SweepLimiter {
-    /// Number of records that compaction may scan per `sleep_ms` (`--compaction-batch-limit`); at
-    /// least 1.
+    /// Number of records in a batch (`--compaction-batch-limit`); at least 1.
     batch: usize,
+    /// Time per batch (`--compaction-sleep-interval`), or 0 for no rate limit.
     sleep_ms: u64,
     /// Earliest time at which the next batch may run.
-    allowed_ms: u64,
-    /// Time at which a flush is started just to continue the compaction.
     due_ms: u64,
-    /// The end of the last `sleep_ms` interval whose batch the latest flush used up. The next
-    /// compaction pass is scheduled relative to this time.
-    consumed_ms: u64,
-    /// Whether the next flush ignores the rate limit and processes the maximum number of batches.
+    /// Maximum number of batches in the next sweep. It starts at 1 and doubles with each sweep,
+    /// because on a nearly full disk only a small sweep fits, and frees the space for the next.
+    batches: u64,
+    /// Whether the next sweep ignores both limits and processes [`BATCHES_MAX`] batches.
     burst: bool,
 }
 
 impl SweepLimiter {
     fn new(batch: usize, sleep_ms: u64) -> SweepLimiter {
-        SweepLimiter {
-            batch: batch.max(1),
-            sleep_ms: sleep_ms.max(1),
-            allowed_ms: 0,
-            due_ms: 0,
-            consumed_ms: 0,
-            burst: false,
-        }
+        SweepLimiter { batch: batch.max(1), sleep_ms, due_ms: 0, batches: 1, burst: false }
     }
 
     /// Resets the limiter so that it allows one batch at `at_ms`.
     fn start(&mut self, at_ms: u64) {
-        (self.allowed_ms, self.due_ms) = (at_ms, at_ms);
+        (self.due_ms, self.batches) = (at_ms, 1);
     }
 
-    /// Returns how many records a flush that starts now may scan, or `None` if no batch is allowed
-    /// yet.
-    fn begin(&mut self, now_ms: u64, low_priority: bool) -> Option<usize> {
-        let pauses = now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms;
-        self.consumed_ms = self.allowed_ms + pauses * self.sleep_ms;
-        let max_batches = if low_priority { LOW_PRIORITY_BATCHES_MAX } else { BATCHES_MAX };
-        let batches = if self.burst { BATCHES_MAX } else { max_batches.min(1 + pauses) };
+    /// Returns how many records a sweep that starts now may process, or `None` if none is due.
+    fn begin(&mut self, now_ms: u64) -> Option<usize> {
+        let late_ms = now_ms.checked_sub(self.due_ms)?;
+        let allowed = late_ms.checked_div(self.sleep_ms).map_or(u64::MAX, |missed| 1 + missed);
+        self.due_ms = self.due_ms.saturating_add(allowed.saturating_mul(self.sleep_ms));
+        let batches = if self.burst { BATCHES_MAX } else { self.batches.min(allowed) };
         Some(self.batch.saturating_mul(batches as usize))
     }
 
-    /// Schedules the next compaction pass after one that scanned `records` records.
-    fn end(&mut self, records: usize) {
-        // Pause long enough for the next pass to get twice as many batches as this one, at one
-        // batch per `sleep_ms`. Cap the count at what a low-priority pass may process, so that no
-        // allowance is lost.
-        let batches = LOW_PRIORITY_BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
-        let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
-        self.allowed_ms = self.consumed_ms.saturating_add(self.sleep_ms);
-        self.due_ms = self.allowed_ms.max(self.consumed_ms + pause_ms);
-        self.burst = false;
+    /// Records that a sweep has succeeded.
+    fn end(&mut self) {
+        (self.batches, self.burst) = (BATCHES_MAX.min(2 * self.batches), false);
     }
 }
 
@@ -187,7 +154,7 @@ impl<T> Member<T> {
             return;
         }
         let elapsed_ms = self.compaction.last_step.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
-        let steps = (elapsed_ms / MS_PER_INDEX_STEP).clamp(1, INDEX_STEPS_MAX);
+        let steps = elapsed_ms.clamp(1, INDEX_STEPS_MAX);
         self.apply
             .store_mut()
             .compact_index(self.compaction.limiter.batch.saturating_mul(steps as usize));
@@ -202,28 +169,20 @@ impl<T> Member<T> {
             && self.compaction_due_ms() <= self.now_ms
     }
 
-    /// Returns whether there are compacted records to delete, and few enough unflushed changes to
-    /// do so at low priority.
-    pub(super) fn is_sweep_low_priority(&self) -> bool {
-        self.apply.status().compaction_phase == Some(CompactionPhase::Records)
-            && self.apply.status().overlay_bytes
-                < self.config.flush_bytes.saturating_mul(LOW_PRIORITY_FACTOR)
-    }
-
     /// Returns the limit on compaction work for a flush that starts now, or `None` if none is
     /// allowed yet.
-    pub(super) fn begin_sweep(&mut self, low_priority: bool) -> Option<SweepLimit> {
+    pub(super) fn begin_sweep(&mut self) -> Option<SweepLimit> {
+        if self.apply.status().compaction_phase != Some(CompactionPhase::Records) {
+            return None;
+        }
         let bytes = self.config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
-        self.compaction
-            .limiter
-            .begin(self.now_ms, low_priority)
-            .map(|records| SweepLimit { records, bytes })
+        self.compaction.limiter.begin(self.now_ms).map(|records| SweepLimit { records, bytes })
     }
 
     /// Records that a compaction pass is durable. Returns the compact revision if the compaction is
     /// now finished.
     pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<Revision> {
-        self.compaction.limiter.end(swept.records());
+        self.compaction.limiter.end();
         swept.finished()
     }
 
@@ -245,67 +204,40 @@ mod tests {
 
     /// Returns the start time and record count of the first `N` compaction passes, if each takes
     /// `duration_ms`.
-    fn sweeps<const N: usize>(
-        mut limiter: SweepLimiter,
-        duration_ms: u64,
-        low_priority: bool,
-    ) -> [(u64, usize); N] {
+    fn sweeps<const N: usize>(mut limiter: SweepLimiter, duration_ms: u64) -> [(u64, usize); N] {
         let mut now_ms = 0;
         [(); N].map(|()| {
             let begun_ms = now_ms.max(limiter.due_ms);
-            let records = limiter.begin(begun_ms, low_priority).unwrap();
-            limiter.end(records);
+            let records = limiter.begin(begun_ms).unwrap();
+            limiter.end();
             now_ms = begun_ms + duration_ms;
             (begun_ms, records)
         })
     }
 
     #[test]
-    fn sweeps_keep_configured_rate_with_growing_batches() {
-        let doubling = [
-            (0, 1000),
-            (20, 2000),
-            (60, 4000),
-            (140, 8000),
-            (300, 16_000),
-            (620, 32_000),
-            (940, 32_000),
-        ];
-        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 1, true), doubling);
-        assert_eq!(sweeps(SweepLimiter::new(8, 5000), 1, true), [(0, 8), (5000, 8), (10_000, 8)]);
-        for sleep_ms in [1, 2, 7, 200, 319] {
-            let all = sweeps::<100>(SweepLimiter::new(1, sleep_ms), 1, true);
-            let records: usize = all.iter().map(|(_, records)| records).sum();
-            assert_eq!(records as u64, 1 + all[99].0 / sleep_ms, "a pause of {sleep_ms} ms");
-        }
+    fn sweeps_grow_and_do_not_pause_without_a_rate_limit() {
+        let all = sweeps::<9>(SweepLimiter::new(1000, 0), 3);
+        assert_eq!(all[..3], [(0, 1000), (3, 2000), (6, 4000)]);
+        assert_eq!(all[7..], [(21, 128_000), (24, 128_000)]);
     }
 
     #[test]
-    fn slow_flushes_catch_up_within_batch_limit() {
-        assert_eq!(
-            sweeps(SweepLimiter::new(1000, 10), 500, false),
-            [(0, 1000), (500, 50_000), (1000, 50_000)]
-        );
-        assert_eq!(sweeps(SweepLimiter::new(1000, 10), 9000, false), [(0, 1000), (9000, 128_000)]);
+    fn fast_sweeps_process_one_batch_per_interval() {
+        assert_eq!(sweeps(SweepLimiter::new(8, 5000), 1), [(0, 8), (5000, 8), (10_000, 8)]);
     }
 
     #[test]
-    fn low_priority_halves_batch_limit_unless_disk_is_full() {
-        let mut limiter = SweepLimiter::new(1000, 10);
-        assert_eq!(
-            [310, 9000].map(|now_ms| limiter.begin(now_ms, true)),
-            [Some(32_000), Some(64_000)]
-        );
-        limiter.burst = true;
-        assert_eq!(limiter.begin(9000, true), Some(128_000));
+    fn slow_sweeps_keep_the_configured_rate() {
+        assert_eq!(sweeps::<9>(SweepLimiter::new(1000, 10), 500)[8], (4000, 50_000));
     }
 
     #[test]
     fn flush_during_pause_does_not_sweep() {
         let mut limiter = SweepLimiter::new(1000, 10);
         limiter.start(100);
-        limiter.begin(100, false);
-        limiter.end(1000);
-        assert_eq!([109, 110].map(|now_ms| limiter.begin(now_ms, false)), [None, Some(1000)]);
+        limiter.begin(100);
+        limiter.end();
+        assert_eq!([109, 110].map(|now_ms| limiter.begin(now_ms)), [None, Some(1000)]);
     }
 }

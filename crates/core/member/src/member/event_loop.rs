@@ -128,7 +128,9 @@ impl<T: Responder> Member<T> {
         match input {
             Input::Call(call) => {
                 let bytes = usize::try_from(call.cost).unwrap_or(0);
-                if let Some(call) = self.backpressure.admit(self.now_ms, bytes, call) {
+                if let Some(call) =
+                    self.backpressure.admit(self.now_ms, call.responder.flow(), bytes, call)
+                {
                     self.admit_call(call);
                 }
             }
@@ -178,11 +180,15 @@ impl<T: Responder> Member<T> {
         let (new, frozen) = (stats.overlay_bytes, stats.frozen_bytes);
         self.backpressure.update_flush_backlog(new, frozen, self.is_defragmenting());
         self.backpressure.update_apply_backlog(self.apply_gap());
+        if self.has_peers() || self.out.wal_tasks.is_empty() {
+            self.backpressure.begin_batch(self.has_peers());
+        }
         Ok(self.take_effects())
     }
 
     fn run_stages(&mut self) -> Result<(), Fatal> {
-        if self.next_tick_ms <= self.now_ms {
+        let releases_held = self.proposals.held_bytes() > 0 && !self.is_between_leaders();
+        if releases_held || self.next_tick_ms <= self.now_ms {
             self.drop_canceled(T::is_canceled);
             let error = if self.leader() == MemberId::NONE {
                 api::Error::NoLeader

@@ -113,7 +113,6 @@ pub struct FlushJob {
     defragment: Option<store::Defragment>,
     install: Option<Install>,
     purge: Option<Purge>,
-    low_priority: bool,
 }
 
 /// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the
@@ -171,7 +170,6 @@ impl FlushJob {
             defragment: None,
             install: None,
             purge: None,
-            low_priority: false,
         }
     }
 
@@ -191,12 +189,6 @@ impl FlushJob {
     /// Returns whether the job commits changes to the backend.
     pub fn is_commit(&self) -> bool {
         self.flush.is_some()
-    }
-
-    /// Returns whether the job is a low-priority compaction pass. Compared with a normal pass, it
-    /// scans at most half as many records and may take twice as long for each.
-    pub fn is_low_priority(&self) -> bool {
-        self.low_priority
     }
 
     /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An
@@ -301,8 +293,7 @@ impl<T> Member<T> {
         );
         let snapshot_due =
             index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
-        let low_priority = self.is_sweep_low_priority() && self.flush.defragments.is_empty();
-        let sweep = self.begin_sweep(low_priority);
+        let sweep = self.begin_sweep();
         let flush = self.apply.store_mut().freeze_and_sweep(sweep);
         let defragment = match self.flush.defragments.is_empty() {
             true => None,
@@ -332,7 +323,6 @@ impl<T> Member<T> {
             defragment,
             install: None,
             purge,
-            low_priority: low_priority && sweep.is_some(),
         });
     }
 
@@ -395,6 +385,7 @@ impl<T> Member<T> {
             || too_many_entries
             || self.exceeds_snapshot_count()
             || self.is_sweep_due()
+            || self.apply.store().has_checkpoint_work()
     }
 
     /// Returns whether to flush early because the member has applied its whole log and has

@@ -1,7 +1,7 @@
 //! Decides when proposals wait for a leader, and when they stop waiting. See [`super::proposals`].
 
 use super::Member;
-use super::proposals::Held;
+use super::proposals::{Held, Waiter};
 use api::MemberId;
 use api::raft::{Message, MessageType};
 use raft::Role;
@@ -44,6 +44,24 @@ impl<T> Member<T> {
                     // leader.
                     let _refused = self.raft.step(*message);
                 }
+            }
+        }
+    }
+
+    /// Queues again the proposals that were lost with an earlier leader.
+    pub(super) fn retry_lost_proposals(&mut self) {
+        for (id, data) in self.proposals.take_lost(self.applied.term()) {
+            if !self.proposals.is_leader_decision(id) {
+                self.counters.proposals_retried += 1;
+                self.proposals.hold(Held::Local(id, data));
+                continue;
+            }
+            match self.proposals.take(id) {
+                Some(Waiter::Renew(responder, principal, lease)) => {
+                    self.forward_keep_alive(responder, principal, lease)
+                }
+                Some(waiter) => self.fail_proposal(waiter, api::Error::LeaderChanged),
+                None => {}
             }
         }
     }

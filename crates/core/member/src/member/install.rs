@@ -197,6 +197,13 @@ pub fn replace_backend(files: &Files, index: LogIndex) -> Result<(), Fatal> {
             path.display()
         ))
     };
+    if let Some(checkpoint) = &files.store.checkpoint {
+        // A checkpoint that cannot be removed only costs the time to find that it does not match.
+        drop(
+            disk.remove_file(&checkpoint.path)
+                .and_then(|()| disk.sync_dir(disk::parent_dir(&checkpoint.path))),
+        );
+    }
     disk.rename(&path, &layout.db).map_err(failed)?;
     disk.sync_dir(&layout.snap).map_err(failed)
 }
@@ -368,6 +375,9 @@ impl<T> Member<T> {
         store.inherit_counts(self.apply.counts());
         store.inherit_logins(self.applied.auth());
         *self.apply.store_mut() = store;
+        if !failpoint::mutant!("retriedAfterSnapshot") {
+            self.proposals.on_entries_skipped();
+        }
         self.space.on_snapshot_installed();
         self.flush.retry_at_ms = None;
         self.restore_from_snapshot(&metadata);

@@ -193,7 +193,7 @@ impl<T> Member<T> {
         }
     }
 
-    fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: LeaseId) {
+    pub(super) fn forward_keep_alive(&mut self, responder: T, principal: Principal, id: LeaseId) {
         let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 });
         self.forward(responder, principal, request);
     }

@@ -91,8 +91,9 @@ pub struct Config {
     /// Backend size quota in bytes; 0 or less disables it.
     pub quota_bytes: i64,
     pub auto_compaction: Option<Policy>,
-    /// Average number of revisions that a compaction processes per `compaction_sleep_ms`.
+    /// Number of revisions in one batch of a compaction.
     pub compaction_batch: usize,
+    /// Minimum average time per compaction batch, or 0 for no rate limit.
     pub compaction_sleep_ms: u64,
     /// Rejects membership changes that could cause quorum loss.
     pub strict_reconfig_check: bool,
@@ -114,9 +115,6 @@ pub struct Config {
 /// Feature gates and rarely changed settings. The defaults match Go etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply
-    /// backlog at which other proposals are rejected.
-    pub priority_request: bool,
     /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply
     /// the entries that do not affect it. Go etcd does not even wait for its revocation (etcd issue
     /// 20615).
@@ -144,6 +142,9 @@ pub struct Tuning {
     /// Number of unapplied entries at which backpressure delays writes. It has no flag; simulations
     /// lower it.
     pub stall_entries: u64,
+    /// Number of writes that a member without peers commits with one WAL sync, per millisecond that
+    /// a sync takes. It has no flag; simulations lower it.
+    pub batch_entries: u64,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -152,7 +153,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Tuning {
         Tuning {
-            priority_request: false,
+            batch_entries: backpressure::BATCH_ENTRIES,
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,

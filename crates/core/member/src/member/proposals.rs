@@ -5,7 +5,10 @@
 //! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader.
 //! A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds.
 //! Here the proposals go to the next leader instead. Each is forwarded once, so the effect is that
-//! of a slow network.
+//! of a slow network. A proposal can be appended only in the term in which it was made (see
+//! `raft::Config::fence_proposals`). If it is still pending once an entry of a later term has been
+//! applied, it was lost with the old leader and can never commit. It is then proposed again, where
+//! Go etcd lets it time out.
 //!
 //! A leader's internal proposals (lease revocations, lease checkpoints, versions) are not held for
 //! its successor, because they are valid only in that leader's term. Internal proposals made while
@@ -13,7 +16,7 @@
 
 use crate::{Principal, Response};
 use api::raft::{ConfChange, Message};
-use api::{LeaseId, Revision};
+use api::{LeaseId, Revision, Term};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -77,6 +80,10 @@ pub enum Internal {
 #[derive(Debug)]
 pub struct Proposals<T> {
     by_id: BTreeMap<u64, Waiter<T>>,
+    /// The term and entry of each pending proposal that raft has accepted.
+    submitted: BTreeMap<u64, (Term, Bytes)>,
+    /// The applied term at which `submitted` was last searched for lost proposals.
+    checked_term: Term,
     deadlines: VecDeque<(u64, u64)>,
     held: HeldProposals,
 }
@@ -85,6 +92,8 @@ impl<T> Default for Proposals<T> {
     fn default() -> Self {
         Proposals {
             by_id: BTreeMap::new(),
+            submitted: BTreeMap::new(),
+            checked_term: Term(0),
             deadlines: VecDeque::new(),
             held: HeldProposals::default(),
         }
@@ -95,6 +104,36 @@ impl<T> Proposals<T> {
     pub fn insert(&mut self, id: u64, waiter: Waiter<T>, deadline_ms: u64) {
         self.by_id.insert(id, waiter);
         self.deadlines.push_back((deadline_ms, id));
+    }
+
+    /// Records that raft accepted proposal `id` in `term`.
+    pub fn on_submitted(&mut self, id: u64, term: Term, data: Bytes) {
+        self.submitted.insert(id, (term, data));
+    }
+
+    /// Gives up on learning which proposals were lost, because a database snapshot has replaced
+    /// entries that may have held them. They complete or time out as usual.
+    pub fn on_entries_skipped(&mut self) {
+        self.submitted.clear();
+    }
+
+    /// Returns the proposals that can never commit, given that an entry of `applied_term` is
+    /// applied.
+    pub fn take_lost(&mut self, applied_term: Term) -> Vec<(u64, Bytes)> {
+        if std::mem::replace(&mut self.checked_term, applied_term) == applied_term {
+            return Vec::new();
+        }
+        let lost = self.submitted.extract_if(.., |_, (term, _)| *term < applied_term);
+        lost.map(|(id, (_, data))| (id, data)).collect()
+    }
+
+    /// Returns whether proposal `id` is a decision of the leader, which its successor must make
+    /// again.
+    pub fn is_leader_decision(&self, id: u64) -> bool {
+        match self.by_id.get(&id) {
+            Some(Waiter::Internal(kind)) => !matches!(kind, Internal::Publish | Internal::Alarm),
+            waiter => matches!(waiter, Some(Waiter::Renew(..))),
+        }
     }
 
     pub fn contains(&self, id: u64) -> bool {
@@ -200,6 +239,7 @@ impl<T> Proposals<T> {
 
     pub fn take(&mut self, id: u64) -> Option<Waiter<T>> {
         let waiter = self.by_id.remove(&id);
+        self.submitted.remove(&id);
         while self.deadlines.front().is_some_and(|(_, id)| !self.by_id.contains_key(id)) {
             self.deadlines.pop_front();
         }
@@ -214,6 +254,7 @@ impl<T> Proposals<T> {
                 break;
             }
             self.deadlines.pop_front();
+            self.submitted.remove(&id);
             expired.extend(self.by_id.remove(&id));
         }
         expired
@@ -221,6 +262,7 @@ impl<T> Proposals<T> {
 
     pub fn drain(&mut self) -> Vec<Waiter<T>> {
         self.deadlines.clear();
+        self.submitted.clear();
         std::mem::take(&mut self.by_id).into_values().collect()
     }
 

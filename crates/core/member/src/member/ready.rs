@@ -149,6 +149,9 @@ impl<T> Member<T> {
         // Handle the space and flush results immediately. Deferring them could deadlock, because a
         // snapshot installation waits for the running flush, which waits for this sync.
         self.space.on_wal_synced(&done);
+        if done.appended_bytes > 0 {
+            self.backpressure.on_synced(done.duration_ms);
+        }
         self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
         self.install.push(done, self.member_id).into_iter().for_each(|message| self.send(message));
         self.process_deferred_syncs();
@@ -217,9 +220,14 @@ impl<T> Member<T> {
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.update_leadership();
         }
+        if failpoint::mutant!("retriedBeforeCompletion") {
+            self.retry_lost_proposals();
+            self.submit_held();
+        }
         for entry in results {
             self.complete_entry(entry);
         }
+        self.retry_lost_proposals();
         self.apply.acknowledge(&last).into_iter().for_each(|ack| self.send(ack));
     }
 

@@ -17,6 +17,8 @@ pub struct Counters {
     pub reads_failed: u64,
     /// Number of client proposals that were dropped or timed out.
     pub proposals_failed: u64,
+    /// Number of proposals that were lost in a leader change and proposed again.
+    pub proposals_retried: u64,
     /// Number of learners promoted while this member was the leader.
     pub promoted: u64,
 }

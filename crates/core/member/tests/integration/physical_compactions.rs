@@ -193,31 +193,3 @@ fn index_compaction_is_rate_limited_only_under_writes() {
     (0..3).for_each(|_| harness.advance(0));
     assert_eq!(harness.jobs.len(), 1, "a flush should start after five index steps");
 }
-
-#[test]
-fn sweep_is_low_priority_unless_write_backlog_is_large() {
-    let put = |bytes| {
-        Request::Put(pb::PutRequest {
-            key: "k".into(),
-            value: vec![0; bytes].into(),
-            ..Default::default()
-        })
-    };
-    for (written, low_priority) in [(5 * FLUSH_BYTES, true), (7 * FLUSH_BYTES, false)] {
-        let mut harness = with_history();
-        harness.submit("compaction", compaction(12));
-        harness.advance(1);
-        assert!(harness.jobs[0].is_low_priority());
-        harness.submit("put", put(written));
-        harness.advance(PAUSE_MS);
-        harness.finish_job();
-        assert_eq!(harness.jobs[0].is_low_priority(), low_priority, "{written} bytes");
-        harness.finish_job();
-        assert!(!harness.member.is_compacting());
-        harness.submit("put", put(FLUSH_BYTES));
-        assert!(
-            !harness.jobs[0].is_low_priority(),
-            "a flush without compaction work has normal priority"
-        );
-    }
-}

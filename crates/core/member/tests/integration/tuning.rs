@@ -3,10 +3,12 @@
 use api::pb::etcdserverpb as pb;
 use api::{ClusterId, LogIndex, MemberId};
 use disk::{SharedDisk, SimDisk, SimOptions};
+use member::fair::{Class, Flow};
 use member::{
     BootConfig, Config, FlushJob, InitialCluster, InitialMember, RELEASE_DELAY_MS, RELEASE_ENTRIES,
     Tuning,
 };
+use member::{Call, Input, Principal};
 use member::{Member, Output, Request, Response, WalWriter};
 use store::lessor::CHECKPOINT_MS;
 
@@ -222,20 +224,16 @@ fn overloaded(tuning: Tuning) -> Harness {
 }
 
 #[test]
-fn priority_request_gate_admits_revokes_under_backlog() {
-    for priority_request in [false, true] {
-        let mut harness = overloaded(Tuning { priority_request, ..Tuning::default() });
-        harness.member.call(
-            harness.now_ms,
-            "revoke",
-            Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }),
-        );
+fn revocations_and_compactions_are_admitted_under_backlog() {
+    let mut harness = overloaded(Tuning::default());
+    for request in [
+        Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE }),
+        Request::Compact(pb::CompactionRequest { revision: 1, physical: false }),
+        Request::Alarm(pb::AlarmRequest::default()),
+    ] {
+        harness.member.call(harness.now_ms, "reserved", request);
         harness.collect_outputs();
-        let refused = harness.take_response("revoke");
-        match priority_request {
-            true => assert_eq!(refused, None, "the revocation should be admitted"),
-            false => assert_eq!(refused, Some(Err(api::Error::RequestTooManyRequests))),
-        }
+        assert_eq!(harness.take_response("reserved"), None, "the request must not be rejected");
     }
 }
 
@@ -494,7 +492,7 @@ fn large_delete_yields_between_steps_and_stays_atomic() {
 
 #[test]
 fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
-    let mut harness = overloaded(Tuning { priority_request: true, ..Tuning::default() });
+    let mut harness = overloaded(Tuning::default());
     let revoke = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LEASE });
     harness.member.call(harness.now_ms, "revoke", revoke);
     let renew = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: LEASE });
@@ -502,4 +500,51 @@ fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
     harness.member.advance().unwrap();
     harness.collect_outputs();
     assert_eq!(harness.take_response("renew"), None);
+}
+
+/// A responder that names its client.
+struct Client(u64);
+
+impl member::Responder for Client {
+    fn is_canceled(&self) -> bool {
+        false
+    }
+
+    fn is_forwarded(&self) -> bool {
+        false
+    }
+
+    fn flow(&self) -> Flow {
+        Flow { client: self.0, class: Class::Write }
+    }
+}
+
+#[test]
+fn bystander_overtakes_a_flood_of_writes() {
+    const FLOOD: usize = 3000;
+    let (mut member, mut wal, _) = Member::boot(boot(disk(), Tuning::default())).unwrap();
+    let get = Request::Range(pb::RangeRequest { key: "k".into(), ..Default::default() });
+    let mut calls = std::iter::repeat_n((1, put(1)), FLOOD).chain([(2, put(1)), (2, get)]);
+    let mut served = Vec::new();
+    for step in 0..100 {
+        while step == 5
+            && let Some((client, request)) = calls.next()
+        {
+            member
+                .handle(0, Input::Call(Call::new(Client(client), Principal::Member, request, 1)))
+                .unwrap();
+        }
+        let effects = member.step(0).unwrap();
+        for output in effects.outputs {
+            if let Output::Reply { responder, result: Ok(_) } | Output::Read { responder, .. } =
+                output
+            {
+                served.push(responder.0);
+            }
+        }
+        effects.wal_tasks.into_iter().for_each(|task| wal.execute(task).unwrap());
+        member.on_wal_synced(wal.sync().unwrap());
+    }
+    assert_eq!(served.len(), FLOOD + 2);
+    assert!(served.iter().rposition(|client| *client == 2) < Some(FLOOD / 10));
 }

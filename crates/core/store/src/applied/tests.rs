@@ -17,10 +17,11 @@ fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
     for main in 2..2 + KEYS * ROUNDS {
-        store
-            .state
-            .keys
-            .put(format!("{:03}", main % KEYS).as_bytes(), Rev { main: Revision(main), sub: 0 });
+        store.state.keys.put(
+            format!("{:03}", main % KEYS).as_bytes(),
+            Rev { main: Revision(main), sub: 0 },
+            &mut Default::default(),
+        );
         store.state.revision = Revision(main);
     }
     store.publish().0

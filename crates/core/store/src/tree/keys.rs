@@ -19,6 +19,7 @@ pub trait Keys: Clone + Debug + Default {
     fn get(&self, at: usize) -> &Self::Key;
     fn insert(&mut self, at: usize, key: &Self::Key);
     fn remove(&mut self, at: usize);
+    fn clear(&mut self);
     fn split_off(&mut self, at: usize) -> Self;
     fn append(&mut self, greater: &Self);
 
@@ -65,6 +66,9 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
 
     fn remove(&mut self, at: usize) {
         self.remove(at);
+    }
+    fn clear(&mut self) {
+        self.clear();
     }
 
     fn split_off(&mut self, at: usize) -> Self {
@@ -125,6 +129,11 @@ impl Keys for Strings {
         let (start, end) = (self.start(at), self.ends.remove(at));
         self.bytes.drain(start..end);
         self.ends[at..].iter_mut().for_each(|later| *later -= end - start);
+    }
+
+    fn clear(&mut self) {
+        self.bytes.clear();
+        self.ends.clear();
     }
 
     fn split_off(&mut self, at: usize) -> Self {

@@ -6,23 +6,11 @@ use super::stream::WatchFilter;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
 use crate::{Change, Error, Event, History, Prev, YieldHook};
 use api::Revision;
-use std::cell::Cell;
 use std::sync::Arc;
 
 /// Amount of work reported to the yield hook for looking up an event's `prev_kv`, expressed in
 /// bytes: the size of one backend page.
 const PREV_LOOKUP_COST: usize = 4 << 10;
-/// Number of new revisions that may be written, beyond what `MIN_SPEEDUP` allows, before a history
-/// read stops yielding the CPU to requests. It lets the read keep yielding during a large first
-/// revision.
-const SLACK_REVISIONS: i64 = 8;
-/// A history read for unsynced watchers yields the CPU to requests only while it reads revisions at
-/// least this many times faster than they are written. Otherwise the watchers might never catch up.
-const MIN_SPEEDUP: i64 = 2;
-/// Factor by which a history read must outpace writes to keep yielding the CPU, if its watchers
-/// differ in filter or start revision. It exceeds `MIN_SPEEDUP` because the same revisions may then
-/// need several reads, each with extra work in the hub.
-const MIN_SPEEDUP_MIXED: i64 = 16;
 
 /// A history read for a group of unsynced watchers, to be run on a background thread.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,17 +43,6 @@ pub struct HistoryResult {
     /// The store's revision at the time of the read.
     pub(super) revision: Revision,
     pub(super) compact_revision: Revision,
-    throttle_until: Revision,
-}
-
-impl HistoryResult {
-    /// Returns the store revision beyond which the history reader must stop yielding the CPU, so
-    /// that the watchers do not fall further behind, or `i64::MAX` if they have caught up. It
-    /// applies to the work between reads: after many writes, freeing the state that was read takes
-    /// longer than the read.
-    pub fn throttle_until(&self) -> Revision {
-        self.throttle_until
-    }
 }
 
 impl HistoryJob {
@@ -74,12 +51,10 @@ impl HistoryJob {
     /// # Errors
     /// Fails if a backend read fails.
     pub fn run(self, history: &dyn History) -> Result<HistoryResult, Error> {
-        self.run_throttled(history, &|_| (), &|| history.revision())
+        self.run_throttled(history, &|_| ())
     }
 
-    /// Like `run`, but calls `yield_hook` as long as the read advances much faster than
-    /// `current_revision`. It stops yielding otherwise, because a watcher that falls further behind
-    /// never catches up and is canceled by the next compaction.
+    /// Like `run`, but calls `yield_hook` after each event.
     ///
     /// # Errors
     /// Fails if a backend read fails.
@@ -87,23 +62,11 @@ impl HistoryJob {
         self,
         history: &dyn History,
         yield_hook: YieldHook<'_>,
-        current_revision: &dyn Fn() -> Revision,
     ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
-        let (reached, speedup) =
-            (Cell::new(from), if self.uniform { MIN_SPEEDUP } else { MIN_SPEEDUP_MIXED });
-        let until = |reached: Revision| {
-            revision.saturating_add((reached - from) / speedup + SLACK_REVISIONS)
-        };
-        let yield_hook: YieldHook<'_> = &|bytes| {
-            if current_revision() <= until(reached.get()) {
-                yield_hook(bytes);
-            }
-        };
         let (mut events, mut unfiltered) = (Encoder::default(), Vec::new());
         let mut visit = |event: Event| {
-            reached.set(Revision(event.kv().mod_revision));
             yield_hook(event.kv().key.len() + event.kv().value.len());
             let is_match = self.filter.matches(&event);
             if self.uniform && !is_match {
@@ -127,18 +90,8 @@ impl HistoryJob {
         };
         let (changes, events) =
             (Change::group_by_revision(&unfiltered, yield_hook), events.finish());
-        let throttle_until = if covered < revision { until(covered) } else { Revision::MAX };
         let HistoryJob { watchers, filter, .. } = self;
-        Ok(HistoryResult {
-            watchers,
-            changes,
-            events,
-            filter,
-            covered,
-            revision,
-            compact_revision,
-            throttle_until,
-        })
+        Ok(HistoryResult { watchers, changes, events, filter, covered, revision, compact_revision })
     }
 }
 

@@ -210,61 +210,6 @@ fn single_watcher_history_read_loads_only_matching_previous_values() {
     assert_eq!(revisions, [2, 5]);
 }
 
-#[test]
-fn history_read_yields_only_while_outpacing_writes() {
-    let mut history = FakeHistory::default();
-    (0..7).for_each(|_| drop(history.put("a")));
-    let (mut h, mut out) = (hub(history.revision().0), Vec::new());
-    let request =
-        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
-    h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-    let Some(Effect::ReadHistory { job }) = out.pop() else {
-        unreachable!("an unsynced watcher must trigger a history read")
-    };
-    // Each case gives whether the watchers share one filter and start revision, the number of
-    // revisions written each time the read yields, and the expected number of yields.
-    for (uniform, added, expected) in
-        [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)]
-    {
-        let yields = std::cell::Cell::new(0);
-        let current_revision = || history.revision() + added * yields.get();
-        let job = HistoryJob { uniform, ..job.clone() };
-        let read = job
-            .run_throttled(&history, &|_| yields.set(yields.get() + 1), &current_revision)
-            .unwrap();
-        assert_eq!(
-            (yields.get(), read.events.len()),
-            (expected, 7),
-            "{added} revisions written per yield"
-        );
-    }
-}
-
-#[test]
-fn throttling_after_history_read_is_bounded_until_caught_up() {
-    // One read of the fake history covers seven revisions, so a watcher that is seven behind
-    // catches up. At eight behind it does not, and the reader may yield only until 11 more
-    // revisions are written.
-    for (behind, gained) in [(7, None), (8, Some(11))] {
-        let mut history = FakeHistory::default();
-        (0..behind).for_each(|_| drop(history.put("a")));
-        let (mut h, mut out) = (hub(history.revision().0), Vec::new());
-        let request = pb::WatchRequest {
-            request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))),
-        };
-        h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-        let Some(Effect::ReadHistory { job }) = out.pop() else {
-            unreachable!("an unsynced watcher must trigger a history read")
-        };
-        let expected = gained.map_or(i64::MAX, |gained| (history.revision() + gained).0);
-        assert_eq!(
-            job.run(&history).unwrap().throttle_until(),
-            Revision(expected),
-            "{behind} revisions behind"
-        );
-    }
-}
-
 /// Runs history reads until the hub requests no more, and returns all responses sent.
 fn run(h: &mut Hub, history: &FakeHistory, mut out: Vec<Effect>) -> Vec<pb::WatchResponse> {
     let mut all = Vec::new();

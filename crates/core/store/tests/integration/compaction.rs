@@ -128,7 +128,7 @@ fn sweep_respects_byte_limit_but_scans_at_least_one_record() {
     steps(&mut world, CompactionPhase::Index, 1000);
     let swept =
         [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
-    assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 14], None));
+    assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 13], None));
 }
 
 /// Returns the hash of all buckets, which covers every record and `finishedCompactRev`.

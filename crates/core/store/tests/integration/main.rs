@@ -6,6 +6,7 @@ mod extreme_values;
 mod leases;
 mod previous_values;
 mod ranges;
+mod scale;
 mod size;
 mod slow_watchers;
 mod world;

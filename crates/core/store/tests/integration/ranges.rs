@@ -332,13 +332,21 @@ fn encoded_range_matches_encoding_of_regular_range() {
     for n in 0..600 {
         let r = rng.request();
         let r = pb::RangeRequest { limit: r.limit * 20, revision: r.revision * 5 - n % 2, ..r };
-        let wire = applied.range_encoded(&r, &|_| true).map(|output| match output {
-            RangeOutput::Small(range) => range.encode_to_vec(),
-            RangeOutput::Large(mut encoded) => {
-                large += 1;
-                encoded.take(usize::MAX)
-            }
-        });
+        let wire = applied.range_encoded(&r, [1, 5000, usize::MAX][n as usize % 3], &|_| true).map(
+            |output| match output {
+                RangeOutput::Small(range) => range.encode_to_vec(),
+                RangeOutput::Large(mut encoded) => {
+                    large += 1;
+                    let mut wire = encoded.first.to_vec();
+                    while let Some(rest) =
+                        encoded.rest.as_mut().filter(|rest| rest.bytes_left() > 0)
+                    {
+                        wire.extend(rest.next_window(&applied, &|_| true).unwrap());
+                    }
+                    wire
+                }
+            },
+        );
         let expected = applied.range(&r).map(|range| range.encode_to_vec());
         assert!(wire.map_err(|e| e.to_string()) == expected.map_err(|e| e.to_string()), "{r:?}");
     }
@@ -349,6 +357,6 @@ fn encoded_range_matches_encoding_of_regular_range() {
 fn encoded_range_stops_when_canceled() {
     let (applied, _) = many_keys().0.publish();
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let result = applied.range_encoded(&all, &|_| false);
+    let result = applied.range_encoded(&all, usize::MAX, &|_| false);
     assert!(matches!(result, Err(store::Error::Refused(api::Error::Canceled))), "{result:?}");
 }

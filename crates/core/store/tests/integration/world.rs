@@ -102,13 +102,13 @@ impl World {
     }
 
     /// Runs one flush that also deletes compacted records, up to `limit`, and returns the number of
-    /// records scanned.
-    pub fn sweep(&mut self, limit: SweepLimit) -> usize {
+    /// records deleted.
+    pub fn sweep(&mut self, limit: SweepLimit) -> u64 {
+        let before = self.store.counts().compacted;
         let mut job = self.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ()).unwrap();
-        let records = job.swept().unwrap().records();
         self.store.finish_flush(job).unwrap();
-        records
+        self.store.counts().compacted - before
     }
 
     pub fn flush(&mut self) {

@@ -70,6 +70,10 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::empty())
     }
 
+    fn range_rest(&self, _: store::RangeCursor, _: u64) -> ChunkStream<Bytes> {
+        unreachable!("this member returns whole ranges")
+    }
+
     fn snapshot(&self, _: Caller) -> ChunkStream<pb::SnapshotResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }

@@ -133,43 +133,14 @@ async fn chunked_message_equals_unchunked_message() {
     };
     for gzip in [false, true] {
         let whole = collect_frames(Body::encode(&range, gzip).unwrap()).await;
-        let chunks = collect_frames(Body::from_encoded(encoded.clone(), gzip).unwrap()).await;
+        let chunks =
+            collect_frames(Body::from_encoded(encoded.first.clone(), None, gzip).unwrap()).await;
         let data = |frames: &[Result<Bytes, HeaderMap>]| {
             frames.iter().flatten().flatten().copied().collect::<Vec<_>>()
         };
         assert!(data(&chunks) == data(&whole), "gzip {gzip}");
         assert!(gzip || chunks.len() > 10);
         assert_eq!(status_of(chunks.last().unwrap().as_ref().unwrap_err()), ("0", None));
-    }
-}
-
-/// Drains `body` and returns how many times it returned `Pending`.
-async fn count_pending(mut body: Body) -> usize {
-    let mut pauses = 0;
-    let mut poll = |cx: &mut Context<'_>| {
-        let frame = Pin::new(&mut body).poll_frame(cx);
-        pauses += usize::from(frame.is_pending());
-        frame
-    };
-    while std::future::poll_fn(&mut poll).await.is_some() {}
-    pauses
-}
-
-#[tokio::test]
-async fn large_unary_and_stream_messages_are_throttled() {
-    let unary = |chunks| {
-        let mut body = Body::message(vec![7; chunks * CHUNK_SIZE].into());
-        body.split_large();
-        body
-    };
-    let chunks = THROTTLE_THRESHOLD / CHUNK_SIZE;
-    assert_eq!(count_pending(unary(chunks)).await, 0);
-    assert!(count_pending(unary(chunks + 1)).await > chunks);
-    for (value, expected) in [(CHUNK_SIZE / 2, 0), (3 * CHUNK_SIZE, 3)] {
-        let message =
-            api::pb::mvccpb::KeyValue { value: vec![7; value].into(), ..Default::default() };
-        let body = StreamEncoder::body(tokio_stream::iter([Ok(message)]), options(false, never()));
-        assert_eq!(count_pending(body).await, expected, "{value} bytes");
     }
 }
 

@@ -48,9 +48,7 @@ async fn body_is_head_followed_by_database() {
     let db: Arc<dyn DbSnapshotSource> = GatedSnapshot::new(bytes(300_000), true);
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding =
-        tokio::spawn(
-            async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await },
-        );
+        tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
     let mut body = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         body.extend_from_slice(&chunk.unwrap());
@@ -65,9 +63,7 @@ async fn slow_disk_trickles_bytes() {
     let db: Arc<dyn DbSnapshotSource> = slow.clone();
     let (sender, mut chunks) = mpsc::channel(QUEUE);
     let feeding =
-        tokio::spawn(
-            async move { feed(&sender, Bytes::from_static(b"head"), &db, u64::MAX).await },
-        );
+        tokio::spawn(async move { feed(&sender, Bytes::from_static(b"head"), &db).await });
     let begin = Instant::now();
     assert_eq!(chunks.recv().await.unwrap().unwrap(), "h");
     assert!(begin.elapsed() < 2 * TRICKLE_INTERVAL);
@@ -90,26 +86,11 @@ async fn read_error_aborts_body() {
         opened: Condvar::new(),
     });
     let (sender, mut chunks) = mpsc::channel(QUEUE);
-    let feeding = tokio::spawn(async move { feed(&sender, Bytes::new(), &db, u64::MAX).await });
+    let feeding = tokio::spawn(async move { feed(&sender, Bytes::new(), &db).await });
     let mut last = None;
     while let Some(chunk) = chunks.recv().await {
         last = Some(chunk);
     }
     feeding.await.unwrap();
     assert_eq!(last.unwrap().unwrap_err().to_string(), "bad sector");
-}
-
-#[tokio::test(start_paused = true)]
-async fn rate_limiter_does_not_burst_after_idle() {
-    let mut limiter = RateLimiter::new(1000);
-    let begin = Instant::now();
-    for _ in 0..10 {
-        limiter.consume(500).await;
-    }
-    assert_eq!(begin.elapsed().as_secs(), 5);
-    tokio::time::sleep(Duration::from_secs(60)).await;
-    let begin = Instant::now();
-    limiter.consume(1000).await;
-    limiter.consume(1000).await;
-    assert_eq!(begin.elapsed().as_secs(), 1);
 }

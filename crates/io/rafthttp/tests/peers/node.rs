@@ -357,7 +357,6 @@ pub fn config() -> Config {
     Config {
         connector: Arc::new(Plain),
         dial_timeout: Duration::from_secs(2),
-        snapshot_rate: 1 << 30,
         timeouts: Timeouts::default(),
     }
 }

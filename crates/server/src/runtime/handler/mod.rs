@@ -16,7 +16,9 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use grpc::{Caller, ChunkStream, ResponseReceiver, WatchStream};
+use member::Responder as _;
 use member::call::{can_read_directly, reads_local_state};
+use member::fair::{Class, Flow};
 use member::{Call, Input, Principal, Request, Response};
 use metrics::MemberStats;
 use rafthttp::Transport;
@@ -29,6 +31,9 @@ use tokio::sync::{Notify, oneshot, watch};
 /// Extra time beyond the request timeout that a network thread waits for a lease keepalive. It lets
 /// the core thread's more specific error arrive before the network thread's generic timeout.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
+
+/// Number of slots in the core thread's queue that are reserved for keepalives and administration.
+const CONTROL_RESERVE: usize = 16_384;
 
 /// Handles the client requests of one network thread, passing them to the core thread or to
 /// readers.
@@ -59,8 +64,9 @@ impl Handler {
 
     /// Validates a request on this thread and queues it for the core thread.
     fn send(&self, responder: Responder, principal: Principal, request: Request) {
+        let reserve = if responder.flow().class == Class::Control { CONTROL_RESERVE } else { 0 };
         let call = Call::new(responder, principal, request, self.shared.limits.max_txn_ops);
-        match self.inbox.try_send_without_wake(Input::Call(call).into()) {
+        match self.inbox.try_send_without_wake(Input::Call(call).into(), reserve) {
             Ok(true) => self.waker.notify_one(),
             Ok(false) => {}
             Err(TrySendError::Full(message)) => message.reject(api::Error::RequestTooManyRequests),
@@ -177,7 +183,7 @@ impl Handler {
     /// until its leases expire instead of failing over.
     fn keep_alive(&self, caller: Caller, request: Request) -> ResponseReceiver {
         let (out, renewed) = oneshot::channel();
-        let responder = Responder::unary(out, self.worker);
+        let responder = Responder::for_client(out, self.worker, &caller, &request);
         #[cfg(not(feature = "failpoints"))]
         self.admit(caller, responder, request);
         // Go etcd's `beforeCheckpointInLeaseRenew` failpoint pauses a lease renewal so that a
@@ -229,7 +235,8 @@ impl grpc::MemberApi for Handler {
             return self.keep_alive(caller, request);
         }
         let (out, response) = oneshot::channel();
-        self.admit(caller, Responder::unary(out, self.worker), request);
+        let responder = Responder::for_client(out, self.worker, &caller, &request);
+        self.admit(caller, responder, request);
         response
     }
 
@@ -240,12 +247,18 @@ impl grpc::MemberApi for Handler {
         owner: grpc::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
+        let flow = Flow { client: caller.connection, class: Class::Read };
         self.admit(
             caller,
-            Responder::RangeStream { out, worker: self.worker },
+            Responder::RangeStream { out, worker: self.worker, flow },
             Request::Range(request.clone()),
         );
-        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner)
+        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner, flow)
+    }
+
+    fn range_rest(&self, cursor: store::RangeCursor, connection: u64) -> ChunkStream<Bytes> {
+        let flow = Flow { client: connection, class: Class::Read };
+        streams::range_rest(self.shared.clone(), self.readers.clone(), cursor, flow)
     }
 
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {

@@ -134,7 +134,9 @@ impl RemoteCluster {
                 own = Some(member);
             }
         }
-        let own = own.ok_or_else(|| invalid("no member has the local member's URLs".into()))?;
+        let own = own.ok_or_else(|| {
+            invalid("no member of the cluster has this member's peer URLs".into())
+        })?;
         if !own.client_urls.is_empty() {
             tracing::warn!(
                 "local-member-id" = format!("{:x}", own.id),

@@ -220,7 +220,7 @@ async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
         .open(request::SNAPSHOT, &pb::SnapshotRequest {}, "")
         .await;
     churn(&client, 3).await;
-    assert!(server.wait_for_log("spooled database snapshot", TIMEOUT), "{}", server.log());
+    assert!(server.wait_for_log("copied database snapshot", TIMEOUT), "{}", server.log());
     churn(&client, 6).await;
     let (snapshot, error) = stalled.finish().await;
     assert_eq!(error, "");

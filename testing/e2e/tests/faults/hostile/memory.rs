@@ -145,7 +145,7 @@ async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
     assert!((0..fitted / 10).all(|n| is_created(&mut other, n)));
     while greedy.receive().is_some() {}
     assert_serves(&server, "an eviction").await;
-    assert!(server.log().contains("holds memory other clients need"), "{}", server.log());
+    assert!(server.log().contains("memory budget is exhausted"), "{}", server.log());
 }
 
 #[tokio::test]

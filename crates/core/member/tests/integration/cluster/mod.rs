@@ -2,6 +2,7 @@
 //! delivery.
 
 mod disks;
+mod failover;
 mod harness;
 mod leases;
 mod revocation;

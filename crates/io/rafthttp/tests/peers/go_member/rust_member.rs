@@ -94,7 +94,6 @@ impl RustMember {
         let config = rafthttp::Config {
             connector: Arc::new(Plain),
             dial_timeout: Duration::from_secs(2),
-            snapshot_rate: 64 << 20,
             timeouts: rafthttp::Timeouts::default(),
         };
         let transport = Transport::start(config, member.clone()).unwrap();

@@ -1,0 +1,104 @@
+//! Lets the caller keep a copy of the freelist outside the database file.
+//!
+//! etcd's files store no freelist, so opening one normally reads every page to find the free ones.
+//! A caller that records each commit's [`Allocation`] can replay those records into a
+//! [`FreePages`], and pass it to [`Db::open_with`] instead.
+
+use crate::db::Inner;
+use crate::page::{BUCKET_FLAG, Meta};
+use crate::view::{Root, parse_bucket};
+use crate::{Db, Error};
+use std::hash::Hasher as _;
+
+/// Identifies one commit of one database file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommitId {
+    pub txid: u64,
+    /// Hash of the meta page, the root page and the root page of each bucket. Every change to a
+    /// bucket rewrites these pages, so the hash tells apart files that have the same `txid`.
+    pub fingerprint: u64,
+}
+
+/// The pages that a commit allocated and freed, as runs of `(first page ID, page count)`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Allocation {
+    pub commit: CommitId,
+    /// Whether `freed` is the whole freelist, instead of a change since the previous commit.
+    pub is_complete: bool,
+    pub allocated: Vec<(u64, u64)>,
+    pub freed: Vec<(u64, u64)>,
+}
+
+/// The set of pages that a commit does not use.
+#[derive(Debug, Default)]
+pub struct FreePages {
+    txid: Option<u64>,
+    /// Whether each page is free, by page ID. Pages beyond the end are in use.
+    is_free: Vec<bool>,
+}
+
+impl FreePages {
+    /// Advances the set by one commit. Returns `false` if the commit does not directly follow the
+    /// previous one, or allocates or frees a page twice. The set is then unusable.
+    #[must_use]
+    pub fn apply(&mut self, allocation: &Allocation) -> bool {
+        let previous = self.txid.replace(allocation.commit.txid);
+        if allocation.is_complete {
+            self.is_free.clear();
+        } else if previous.is_none_or(|txid| txid + 1 != allocation.commit.txid) {
+            return false;
+        }
+        allocation.allocated.iter().all(|run| self.flip(*run, false))
+            && allocation.freed.iter().all(|run| self.flip(*run, true))
+    }
+
+    fn flip(&mut self, (start, len): (u64, u64), to: bool) -> bool {
+        let (start, end) = (start as usize, (start + len) as usize);
+        self.is_free.resize(end.max(self.is_free.len()), false);
+        self.is_free[start..end].iter_mut().all(|page| std::mem::replace(page, to) != to)
+    }
+
+    /// Returns the runs of pages in use below the high-water mark `hwm`, without the meta pages.
+    pub(crate) fn into_used(mut self, hwm: u64) -> Vec<(u64, u64)> {
+        self.is_free.resize(hwm as usize, false);
+        let (mut used, mut start) = (Vec::new(), 2);
+        for run in self.is_free[2..].chunk_by(|a, b| a == b) {
+            used.extend((!run[0]).then_some((start, run.len() as u64)));
+            start += run.len() as u64;
+        }
+        used
+    }
+}
+
+impl Inner {
+    /// Computes the ID of the commit `meta`, whose data pages must have been written.
+    pub fn commit_id(&self, meta: &Meta) -> Result<CommitId, Error> {
+        let mut hasher = fnv::FnvHasher::default();
+        hasher.write(&meta.encode(0));
+        let root = self.page(meta.root, meta.hwm)?;
+        hasher.write(root.bytes());
+        for i in (0..root.count()).filter(|i| root.is_leaf() && root.flags(*i) & BUCKET_FLAG != 0) {
+            if let (Root::Page(id), _) = parse_bucket(root.id, &root.value(i))? {
+                hasher.write(self.page_for_scan(id, meta.hwm)?.bytes());
+            }
+        }
+        Ok(CommitId { txid: meta.txid, fingerprint: hasher.finish() })
+    }
+}
+
+impl Db {
+    /// Returns the whole freelist of the last commit.
+    ///
+    /// # Errors
+    /// Fails during a write transaction, or if the root pages cannot be read.
+    pub fn allocation(&self) -> Result<Allocation, Error> {
+        let state = self.0.state();
+        if state.writing {
+            return Err(Error::Misuse("another write transaction is in progress"));
+        }
+        let (meta, freed) = (state.meta, state.free.runs());
+        drop(state);
+        let commit = self.0.commit_id(&meta)?;
+        Ok(Allocation { commit, is_complete: true, allocated: Vec::new(), freed })
+    }
+}

@@ -1,0 +1,36 @@
+//! Writes that are in flight when the leader changes.
+
+use super::harness::{Cluster, put};
+use api::Revision;
+use api::raft::MessageType;
+
+#[test]
+fn writes_lost_with_the_leader_commit_once_under_its_successor() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let old = cluster.leader();
+    cluster.isolated.insert(old);
+    let requests = [1, 2, 3].map(|id| cluster.submit(id, put("k")));
+    cluster.leader();
+    assert_eq!(cluster.responses.len(), 2, "the followers' writes end with the election");
+    cluster.isolated.clear();
+    cluster.advance(500);
+    assert!(requests.iter().all(|request| cluster.responses[request].is_ok()));
+    assert_eq!(cluster.node(old).member.applied().revision(), Revision(4));
+}
+
+#[test]
+fn delayed_copy_of_a_retried_proposal_is_ignored() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let old = cluster.leader();
+    let (follower, now_ms) = (old % 3 + 1, cluster.now_ms);
+    cluster.node(follower).member.call(now_ms, 1, put("k"));
+    let delayed = cluster.step(follower).pop().filter(|m| m.kind == MessageType::MsgProp).unwrap();
+    cluster.isolated.insert(old);
+    cluster.leader();
+    assert!(cluster.responses[&1].is_ok());
+    cluster.isolated.clear();
+    cluster.advance(500);
+    cluster.deliver(delayed);
+    cluster.advance(500);
+    assert_eq!(cluster.node(follower).member.applied().revision(), Revision(2));
+}

@@ -1,0 +1,139 @@
+//! Reads the index checkpoint at startup.
+
+use super::format::{COMMIT, Decoder, END, KEYS, Position, RECORDS, invalid};
+use super::writer::Journal;
+use crate::applied::Attached;
+use crate::index::{KeyIndex, Rev};
+use crate::key_history::KeyHistory;
+use crate::records::RecordInfo;
+use crate::restore::Restore;
+use crate::tree::{Builder, Strings};
+use api::{LeaseId, Revision};
+use bolt::{CommitId, FreePages};
+use disk::{Disk, OpenOptions};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::{io, mem};
+
+/// Reads the checkpoint at `path` up to the backend's last `commit`. Does not modify the file.
+/// Returns `None` if the file is missing or damaged, or does not describe that commit.
+pub fn load(
+    disk: &dyn Disk,
+    path: &Path,
+    commit: CommitId,
+) -> Option<(Restore, FreePages, Journal)> {
+    let loaded = read(disk, path, commit);
+    match &loaded {
+        Ok(_) => tracing::info!(path = %path.display(), "loaded index checkpoint"),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(reason) => tracing::warn!(
+            path = %path.display(),
+            %reason,
+            "ignored index checkpoint; rebuilding the key index from the database"
+        ),
+    }
+    loaded.ok()
+}
+
+fn read(
+    disk: &dyn Disk,
+    path: &Path,
+    commit: CommitId,
+) -> io::Result<(Restore, FreePages, Journal)> {
+    let file = disk.open(path, OpenOptions::write())?;
+    let (mut end, mut payload, mut base_bytes) = (Position::start(), Vec::new(), 0);
+    let mut loader = Loader::default();
+    while loader.commit != Some(commit) {
+        end.read(&*file, &mut payload)?;
+        if loader.commit.is_none() {
+            base_bytes = end.offset;
+        }
+        let frame = Decoder(&payload[1..]);
+        let decoded = match payload[0] {
+            KEYS => loader.keys(frame),
+            RECORDS => loader.records(frame),
+            END => loader.end_base(frame),
+            COMMIT => loader.commit(frame),
+            _ => None,
+        };
+        decoded.ok_or_else(|| invalid("the checkpoint's contents are inconsistent"))?;
+    }
+    let Loader { mut restore, free, compaction, mut deleted, .. } = loader;
+    restore.finish_batch();
+    let derived = &mut restore.derived;
+    deleted.sort_unstable();
+    derived.records.remove(&deleted);
+    if !deleted.is_empty() {
+        derived.keys.compact(compaction, &[], usize::MAX, Arc::make_mut(&mut derived.dropped));
+    }
+    Ok((restore, free, Journal { file, end, base_bytes }))
+}
+
+#[derive(Default)]
+struct Loader {
+    keys: Builder<Strings, KeyHistory>,
+    attached: Builder<Strings, LeaseId>,
+    lease_keys: BTreeMap<LeaseId, Builder<Strings, Attached>>,
+    restore: Restore,
+    free: FreePages,
+    /// The last commit that was read.
+    commit: Option<CommitId>,
+    /// The latest compaction that has deleted records since the base, and all records deleted.
+    compaction: Revision,
+    deleted: Vec<Rev>,
+}
+
+impl Loader {
+    fn keys(&mut self, mut frame: Decoder<'_>) -> Option<()> {
+        let mut key = Vec::new();
+        while !frame.0.is_empty() {
+            key.truncate(frame.uint()? as usize);
+            key.extend_from_slice(frame.bytes()?);
+            let mut history = KeyHistory::new(frame.item()?);
+            while let chunk @ [_, ..] = frame.bytes()? {
+                history.push_packed(chunk);
+            }
+            self.keys.push(&key, history);
+            let lease = LeaseId(frame.int()?);
+            if lease != LeaseId::NONE {
+                self.attached.push(&key, lease);
+                self.lease_keys.entry(lease).or_default().push(&key, Attached);
+            }
+        }
+        Some(())
+    }
+
+    fn records(&mut self, mut frame: Decoder<'_>) -> Option<()> {
+        while !frame.0.is_empty() {
+            self.restore.derived.records.insert_chunk(frame.bytes()?);
+        }
+        Some(())
+    }
+
+    fn end_base(&mut self, mut frame: Decoder<'_>) -> Option<()> {
+        let derived = &mut self.restore.derived;
+        derived.revision = Revision(frame.int()?);
+        let dropped = Arc::make_mut(&mut derived.dropped);
+        frame.revs()?.into_iter().for_each(|rev| dropped.insert(rev));
+        derived.keys = KeyIndex::new(mem::take(&mut self.keys).finish());
+        derived.attached = mem::take(&mut self.attached).finish();
+        let leases = mem::take(&mut self.lease_keys).into_iter();
+        self.restore.lease_keys = leases.map(|(lease, keys)| (lease, keys.finish())).collect();
+        Some(())
+    }
+
+    fn commit(&mut self, mut frame: Decoder<'_>) -> Option<()> {
+        let pages = frame.allocation()?;
+        self.commit = Some(self.free.apply(&pages).then_some(pages.commit)?);
+        self.compaction = self.compaction.max(Revision(frame.int()?));
+        self.deleted.extend(frame.revs()?);
+        while let Some(record) = RecordInfo::unpack(Revision(0), &mut frame.0) {
+            let (key, item, lease) = (frame.bytes()?, frame.item()?, LeaseId(frame.int()?));
+            let lease =
+                if failpoint::mutant!("journalLosesLeases") { LeaseId::NONE } else { lease };
+            self.restore.add(record, key, item, lease);
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,77 @@
+//! Rebuilds the in-memory state that derives from the backend's `key` bucket, either by reading all
+//! of its records or from an [index checkpoint](crate::checkpoint).
+
+use crate::Error;
+use crate::applied::{Attached, decode_kv};
+use crate::backend::Backend;
+use crate::index::{Batch, Item, KeyIndex, Rev, RevSet};
+use crate::records::{RecordInfo, RecordTable};
+use crate::tree::{Strings, Tree};
+use api::{LeaseId, Revision};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// The state that derives from the records. Cloning is O(1).
+#[derive(Clone, Debug, Default)]
+pub struct Derived {
+    pub keys: KeyIndex,
+    pub records: RecordTable,
+    /// The lease of each key that has one.
+    pub attached: Tree<Strings, LeaseId>,
+    /// Revisions that an unfinished compaction has removed from `keys`, but that may still be in
+    /// the backend.
+    pub dropped: std::sync::Arc<RevSet>,
+    /// The revision of the latest write.
+    pub revision: Revision,
+}
+
+/// Builds a [`Derived`] from records in revision order.
+#[derive(Debug, Default)]
+pub struct Restore {
+    pub derived: Derived,
+    /// The keys of each lease that a record names. The lease itself may no longer exist.
+    pub lease_keys: BTreeMap<LeaseId, Tree<Strings, Attached>>,
+    batch: Batch,
+    batch_records: Vec<RecordInfo>,
+    batch_leases: BTreeMap<Bytes, LeaseId>,
+}
+
+impl Restore {
+    /// Reads every record of `backend`.
+    pub fn scan(backend: &Backend) -> Result<Restore, Error> {
+        let (mut restore, mut revisions) = (Restore::default(), backend.revisions(Rev::default())?);
+        while let Some((rev, tombstone, value)) = revisions.advance()? {
+            let (record, kv) = (RecordInfo::of(rev, tombstone, &value), decode_kv(&value)?);
+            restore.add(record, &kv.key, Item::of_record(&record, &kv), LeaseId(kv.lease));
+        }
+        restore.finish_batch();
+        Ok(restore)
+    }
+
+    /// Adds the next record. It takes effect with the next [`Restore::finish_batch`].
+    pub fn add(&mut self, record: RecordInfo, key: &[u8], item: Item, lease: LeaseId) {
+        if let Some(before) = self.derived.attached.remove(key) {
+            self.lease_keys.entry(before).or_default().remove(key);
+        }
+        match record.tombstone || lease == LeaseId::NONE {
+            true => drop(self.batch_leases.remove(key)),
+            false => drop(self.batch_leases.insert(Bytes::copy_from_slice(key), lease)),
+        }
+        self.derived.revision = record.rev.main;
+        self.batch_records.push(record);
+        self.batch.push(key, item);
+        if self.batch.is_full() {
+            self.finish_batch();
+        }
+    }
+
+    /// Inserts the records that were added since the last call.
+    pub fn finish_batch(&mut self) {
+        self.derived.keys.restore(&mut self.batch);
+        self.derived.records.append(&std::mem::take(&mut self.batch_records));
+        for (key, lease) in std::mem::take(&mut self.batch_leases) {
+            self.derived.attached.insert(&key, lease);
+            self.lease_keys.entry(lease).or_default().insert(&key, Attached);
+        }
+    }
+}
