@@ -530,6 +530,9 @@ mod tests {
         assert_eq!(Naming::new(&client, "").unwrap_err().code(), Some(Code::InvalidArgument));
         let large = Endpoint::new("a".repeat(VALUE_BYTES_MAX));
         let error = naming().await.add("a", &large, 0).await.unwrap_err();
-        assert!(error.message().starts_with("endpoints: endpoint b\"a\" takes"), "{error}");
+        assert!(
+            error.message().starts_with("endpoints: endpoint b\"a\" is 65570 bytes"),
+            "{error}"
+        );
     }
 }

@@ -127,6 +127,9 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("bench/compare/server.rs::open", "only forwards paths"),
     ("bench/workloads/lock.rs::parse", "matches a few fixed strings"),
     ("bench/workloads/stm.rs::parse", "matches a few fixed strings"),
+    ("bench/kubernetes/cluster.rs::call", "only forwards bytes to prost"),
+    ("bench/kubernetes/list.rs::read_page", "only forwards bytes to prost"),
+    ("bench/kubernetes/traffic.rs::receive", "only forwards bytes to prost"),
     ("bench/conn.rs::decode", "only forwards bytes to prost"),
     ("bench/workloads/lock.rs::wait_for_delete", "only forwards bytes to prost"),
     (

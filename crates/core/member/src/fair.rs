@@ -43,7 +43,7 @@ impl Class {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     /// Identifies the client's connection.
-    pub client: u64,
+    pub client: u32,
     pub class: Class,
 }
 
@@ -61,9 +61,9 @@ pub struct FairQueue<T> {
 #[derive(Debug)]
 struct Lane<T> {
     /// The items of each client that has any.
-    queues: BTreeMap<u64, VecDeque<T>>,
+    queues: BTreeMap<u32, VecDeque<T>>,
     /// The keys of `queues`, in the order in which they are served.
-    rotation: VecDeque<u64>,
+    rotation: VecDeque<u32>,
     /// Number of consecutive items taken from the first client in `rotation`.
     served: usize,
 }
@@ -131,7 +131,7 @@ impl<T> Lane<T> {
 mod tests {
     use super::*;
 
-    fn serve(items: &[(u64, Class, &str)]) -> String {
+    fn serve(items: &[(u32, Class, &str)]) -> String {
         let mut queue = FairQueue::new(2);
         for &(client, class, items) in items {
             items.chars().for_each(|item| queue.push(Flow { client, class }, item));

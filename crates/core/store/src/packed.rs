@@ -149,9 +149,9 @@ mod tests {
     }
 
     #[test]
-    fn update_takes_four_bytes() {
+    fn update_takes_five_bytes() {
         let mut bytes = Packed::new();
         push(&mut bytes, &item(1_000_000, 0, 5, 70), &item(1_100_000, 0, 5, 71));
-        assert_eq!(bytes.len(), 4);
+        assert_eq!(bytes.len(), 5);
     }
 }

@@ -41,6 +41,11 @@ impl StatePin {
         StatePin(Arc::new(Slot { revision, state: Mutex::default() }))
     }
 
+    /// Returns the revision that the pin keeps readable.
+    pub fn revision(&self) -> Revision {
+        self.0.revision
+    }
+
     /// Returns the state to read instead of the latest one, if the revision has been compacted.
     pub(crate) fn state(&self) -> Option<Arc<Applied>> {
         self.0.state().clone()

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -70,6 +70,7 @@ pub struct Owner(Arc<OwnerState>);
 
 #[derive(Debug, Default)]
 struct OwnerState {
+    id: u32,
     /// The client's address, or `None` for a Unix socket.
     remote: Option<SocketAddr>,
     is_evicted: AtomicBool,
@@ -83,7 +84,9 @@ struct OwnerState {
 
 impl Owner {
     pub(crate) fn new(remote: Option<SocketAddr>) -> Owner {
-        Owner(Arc::new(OwnerState { remote, ..OwnerState::default() }))
+        static NEXT_ID: AtomicU32 = AtomicU32::new(1);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Owner(Arc::new(OwnerState { id, remote, ..OwnerState::default() }))
     }
 
     /// Returns the connection on which a [relayed](crate::relay) request arrived.
@@ -159,8 +162,12 @@ impl Owner {
         self.0.remote.map(|remote| remote.ip())
     }
 
-    /// Returns a number that no other open connection has.
-    pub(crate) fn key(&self) -> usize {
+    /// Returns the connection's sequence number, which starts at 1 and wraps around.
+    pub fn id(&self) -> u32 {
+        self.0.id
+    }
+
+    fn key(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
 }

@@ -417,7 +417,7 @@ fn encode<M: MemberApi>(
     if let member::Response::LargeRange(range) = response {
         let rest = range
             .rest
-            .map(|cursor| (cursor.bytes_left(), services.0.range_rest(cursor, owner.key() as u64)));
+            .map(|cursor| (cursor.bytes_left(), services.0.range_rest(cursor, owner.clone())));
         return Body::from_encoded(range.first, rest, gzip);
     }
     match &method.kind {

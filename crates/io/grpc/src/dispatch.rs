@@ -48,7 +48,7 @@ pub struct ConnectionInfo {
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
     /// The common name of the client certificate, if client certificate authentication is enabled.
-    pub common_name: Option<String>,
+    pub common_name: Option<Arc<str>>,
     /// The client's address. It is in an `Arc` because every call keeps it for logging.
     pub remote: Option<Arc<SocketAddr>>,
     /// The local address on which the connection was accepted.
@@ -190,7 +190,7 @@ fn admit<M: MemberApi, B>(
     let caller = Caller {
         common_name: fields.common_name(conn),
         span,
-        connection: conn.owner.key() as u64,
+        connection: conn.owner.id(),
         reads_ranges_in_parts: !gzip,
         ..fields.caller()
     };
@@ -293,7 +293,7 @@ impl GrpcHeaders<'_> {
 
     /// Returns the user name from the client certificate. Calls from a gateway have none, because
     /// the certificate is the gateway's own.
-    fn common_name(&self, conn: &ConnectionInfo) -> Option<String> {
+    fn common_name(&self, conn: &ConnectionInfo) -> Option<Arc<str>> {
         if self.gateway.is_some() { None } else { conn.common_name.clone() }
     }
 

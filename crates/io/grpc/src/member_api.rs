@@ -22,7 +22,7 @@ pub struct Caller {
     pub token: Option<Arc<str>>,
     /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not
     /// set for calls through the gRPC gateway, because those present the gateway's own certificate.
-    pub common_name: Option<String>,
+    pub common_name: Option<Arc<str>>,
     /// An already authenticated identity that is used instead of the token. Lock and Election calls
     /// set it for their internal requests, because they may wait until after the token expires.
     /// Never set from a client's request.
@@ -30,7 +30,7 @@ pub struct Caller {
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,
     /// Identifies the client's connection, for fair queuing. It is 0 for an internal call.
-    pub connection: u64,
+    pub connection: u32,
     /// Whether the response to a large Range may leave a rest for [`MemberApi::range_rest`]. A
     /// compressed response cannot, because its length is known only at its end.
     pub reads_ranges_in_parts: bool,
@@ -91,8 +91,8 @@ pub trait MemberApi: Send + Sync + 'static {
         request: pb::RangeRequest,
         owner: crate::Owner,
     ) -> ChunkStream<pb::RangeStreamResponse>;
-    /// Reads the rest of a large `KV.Range` response, at most one part ahead of the transport.
-    fn range_rest(&self, cursor: store::RangeCursor, connection: u64) -> ChunkStream<Bytes>;
+    /// Reads the rest of a large `KV.Range` response as the transport sends it.
+    fn range_rest(&self, cursor: store::RangeCursor, owner: crate::Owner) -> ChunkStream<Bytes>;
 
     /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
     /// The responses have no header.

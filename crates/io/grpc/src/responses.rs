@@ -71,6 +71,12 @@ impl Unsent {
         Unsent { claim, _permit: permit }
     }
 
+    /// Counts `bytes` more bytes of a response, unless they would exceed the hard limit.
+    pub fn try_new(owner: &Owner, bytes: usize) -> Option<Unsent> {
+        let unsent = Unsent::new(owner, bytes, None);
+        (UNSENT.total() <= HARD_LIMIT).then_some(unsent)
+    }
+
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
     pub(crate) fn counts(bytes: usize) -> bool {
         bytes > EXEMPT

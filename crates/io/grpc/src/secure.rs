@@ -160,7 +160,8 @@ impl TlsPolicy {
             let result = check_address(names, remote.ip(), names_of, SKIP_OPTION).await;
             result.map_err(|error| Rejected::after_handshake(stream, error))?;
         }
-        let common_name = names.filter(|_| self.client_cert_auth).map(|names| names.common_name);
+        let common_name =
+            names.filter(|_| self.client_cert_auth).map(|names| names.common_name.into());
         Ok(ConnectionInfo {
             is_encrypted: true,
             common_name,

@@ -182,6 +182,7 @@ fn invalid_configs_are_rejected() {
             "error parsing CompactionRetention: time: unknown unit \"x\" in duration \"0x5\"",
         ),
         ("--auto-compaction-mode=", "undefined auto-compaction-mode"),
+        ("--background-cpu-percent=0", "--background-cpu-percent must be from 1 to 100 (set to 0)"),
         ("--compact-hash-check-time=0", "--compact-hash-check-time must be >0 (set to 0s)"),
         ("--compact-hash-check-time=-1s", "--compact-hash-check-time must be >0 (set to -1s)"),
         ("--listen-peer-urls=http://:1", "expected IP in URL for binding (http://:1)"),
@@ -567,7 +568,7 @@ fn deprecated_and_obsolete_flags_log_warnings() {
               is enforced, ignoring user input.";
     assert_eq!(logs_for("--v2-deprecation=gone", &[]), warns(v2));
     let dropping = logs_for("--v2-deprecation=write-only-drop-data", &[]);
-    assert!(dropping[0].1 == v2 && dropping[1].1.contains("discarded"), "{dropping:?}");
+    assert!(dropping[0].1 == v2 && dropping[1].1.contains("discard any v2 keys"), "{dropping:?}");
     for ignored in table::IGNORED {
         assert_eq!(
             logs_for(&format!("--{ignored}"), &[]),

@@ -5,6 +5,7 @@ use super::fatal::FatalSender;
 use super::scheduler::Scheduler;
 use super::status::Status;
 use super::{auth, db_snapshot, security, stats};
+use api::Revision;
 use parking_lot::Mutex;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -57,6 +58,8 @@ pub struct AppliedState {
     state: Published,
     pins: Mutex<StatePins>,
     clock: Clock,
+    /// The compact revision of `state`.
+    compacted: watch::Sender<Revision>,
     /// Signaled after publishing a state in which users or roles have changed, or auth was enabled
     /// or disabled.
     auth_changed: watch::Sender<()>,
@@ -65,6 +68,7 @@ pub struct AppliedState {
 impl AppliedState {
     pub fn new(applied: Arc<Applied>, quota_bytes: i64, clock: Clock) -> AppliedState {
         AppliedState {
+            compacted: watch::Sender::new(applied.compact_revision()),
             state: Published::new(applied),
             pins: Mutex::new(StatePins::new(quota_bytes)),
             clock,
@@ -88,6 +92,11 @@ impl AppliedState {
         self.auth_changed.subscribe()
     }
 
+    /// Returns a receiver of the compact revision.
+    pub fn compactions(&self) -> watch::Receiver<Revision> {
+        self.compacted.subscribe()
+    }
+
     /// Keeps the revision of a response that was begun in the state `read` readable.
     pub fn register(&self, pin: &StatePin, read: &Arc<Applied>) {
         let mut pins = self.pins.lock();
@@ -98,10 +107,15 @@ impl AppliedState {
     pub fn publish(&self, applied: Arc<Applied>) {
         let version = |applied: &Applied| (applied.auth().is_enabled(), applied.auth().revision());
         let auth_changed = version(&self.state.load()) != version(&applied);
+        let compacted = Some(applied.compact_revision())
+            .filter(|new| *new != self.state.load().compact_revision());
         let mut pins = self.pins.lock();
         pins.before_publish(self.clock.now_ms(), &self.state.load(), &applied);
         self.state.store(applied);
         drop(pins);
+        if let Some(revision) = compacted {
+            self.compacted.send_replace(revision);
+        }
         if auth_changed {
             self.auth_changed.send_replace(());
         }

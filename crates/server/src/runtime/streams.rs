@@ -16,7 +16,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use grpc::{ChunkStream, Owner, StreamStep, Unsent};
-use member::fair::Flow;
+use member::fair::{Class, Flow};
 use member::{Principal, Request, access};
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -141,17 +141,31 @@ impl RangeReader {
 
 /// Returns the remaining parts of a large Range response. Each is read while the one before it is
 /// being sent.
+///
+/// Once the response's revision is compacted, it pins backend pages. All remaining parts are then
+/// read at once if there is memory for them, so that the client may take as long as it likes.
 pub fn range_rest(
     shared: Arc<Shared>,
     readers: Readers,
     mut cursor: RangeCursor,
-    flow: Flow,
+    owner: Owner,
 ) -> ChunkStream<Bytes> {
     let (sender, mut parts) = mpsc::channel(1);
-    let mut read_ahead = Some(async move {
-        while cursor.bytes_left() > 0
-            && let Ok(slot) = sender.reserve().await
-        {
+    let flow = Flow { client: owner.id(), class: Class::Read };
+    tokio::spawn(async move {
+        let (mut compactions, revision) = (shared.applied.compactions(), cursor.pin().revision());
+        let (mut buffered, mut unsent, mut is_compacted) = (Vec::new(), None, false);
+        while cursor.bytes_left() > 0 && !sender.is_closed() {
+            if unsent.is_none() {
+                tokio::select! {
+                    biased;
+                    _ = compactions.wait_for(|compacted| *compacted > revision), if !is_compacted => {
+                        (unsent, is_compacted) = (Unsent::try_new(&owner, cursor.bytes_left()), true);
+                        continue;
+                    }
+                    slot = sender.reserve() => if slot.is_err() { return },
+                }
+            }
             let shared = shared.clone();
             let read = readers.range_step(flow, move |yield_hook| {
                 let part = cursor.next_window(&shared.applied.load_full(), &|bytes| {
@@ -160,20 +174,22 @@ pub fn range_rest(
                 });
                 Ok((part.map_err(|e| client_error(&shared, e))?, cursor))
             });
-            cursor = match read.await {
-                Ok((part, cursor)) => {
-                    slot.send(Ok(part));
-                    cursor
-                }
-                Err(e) => return slot.send(Err(e)),
+            let part;
+            (part, cursor) = match read.await {
+                Ok(read) => read,
+                Err(e) => return drop(sender.send(Err(e)).await),
             };
+            match unsent {
+                Some(_) => buffered.push(part),
+                None => drop(sender.send(Ok(part)).await),
+            }
+        }
+        drop(cursor);
+        for part in buffered {
+            drop(sender.send(Ok(part)).await);
         }
     });
-    Box::pin(stream::poll_fn(move |cx| {
-        // Start only now, because a response may be discarded before it is sent.
-        drop(read_ahead.take().map(tokio::spawn));
-        parts.poll_recv(cx)
-    }))
+    Box::pin(stream::poll_fn(move |cx| parts.poll_recv(cx)))
 }
 
 /// Returns the error for the client, or stops the member if the backend has failed.

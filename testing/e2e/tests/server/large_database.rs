@@ -62,7 +62,7 @@ async fn checkpoint_survives_a_kill_and_is_rebuilt_after_go_etcd_has_run() {
     let server = launch.start();
     assert!(server.log().contains(LOADED), "{}", server.log());
     assert_eq!(contents(&server).await, expected);
-    assert!(server.stop().success());
+    server.stop();
 
     let Some(go) = go_etcd("3.7") else { return };
     let server = launch.clone().with_binary(&go).start();

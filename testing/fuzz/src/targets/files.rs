@@ -80,6 +80,7 @@ pub const BACKEND: Target = Target {
     name: "backend",
     covers: &[
         "bolt/db.rs::open",
+        "bolt/db.rs::open_with",
         "bolt/db.rs::read_extent",
         "bolt/db.rs::read_metas",
         "bolt/page.rs::parse",

@@ -61,7 +61,7 @@ impl member::Responder for Responder {
     /// Spreads the calls over three connections.
     fn flow(&self) -> Flow {
         match self {
-            Responder::Client(call) => Flow { client: call % 3, class: Class::Write },
+            Responder::Client(call) => Flow { client: (call % 3) as u32, class: Class::Write },
             _ => Flow::default(),
         }
     }

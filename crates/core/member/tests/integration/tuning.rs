@@ -503,7 +503,7 @@ fn keep_alive_waits_for_unapplied_revocation_of_its_lease() {
 }
 
 /// A responder that names its client.
-struct Client(u64);
+struct Client(u32);
 
 impl member::Responder for Client {
     fn is_canceled(&self) -> bool {

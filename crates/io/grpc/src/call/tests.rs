@@ -70,7 +70,7 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::empty())
     }
 
-    fn range_rest(&self, _: store::RangeCursor, _: u64) -> ChunkStream<Bytes> {
+    fn range_rest(&self, _: store::RangeCursor, _: crate::Owner) -> ChunkStream<Bytes> {
         unreachable!("this member returns whole ranges")
     }
 

@@ -159,7 +159,7 @@ fn invalid_token(token: &str) -> api::Error {
 /// Returns the principal named by the client certificate's common name, or the anonymous principal.
 fn certificate_principal(caller: &Caller) -> Principal {
     let Some(name) = &caller.common_name else { return Principal::Anonymous };
-    let user = User { name: name.clone(), revision: None, login_revision: None };
+    let user = User { name: name.to_string(), revision: None, login_revision: None };
     Principal::Client(Arc::new(Client { user: Ok(user), token: None }))
 }
 

@@ -256,9 +256,8 @@ impl grpc::MemberApi for Handler {
         streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner, flow)
     }
 
-    fn range_rest(&self, cursor: store::RangeCursor, connection: u64) -> ChunkStream<Bytes> {
-        let flow = Flow { client: connection, class: Class::Read };
-        streams::range_rest(self.shared.clone(), self.readers.clone(), cursor, flow)
+    fn range_rest(&self, cursor: store::RangeCursor, owner: grpc::Owner) -> ChunkStream<Bytes> {
+        streams::range_rest(self.shared.clone(), self.readers.clone(), cursor, owner)
     }
 
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse> {

@@ -187,16 +187,16 @@ fn compaction_among_large_values_spans_several_flushes() {
             ..Default::default()
         })
     };
-    for n in 0..900 {
+    for n in 0..450 {
         assert!(cluster.call(leader, put("often".into(), 1)).is_ok());
-        assert!(cluster.call(leader, put(format!("k{n}"), 50_000)).is_ok());
+        assert!(cluster.call(leader, put(format!("k{n}"), 100_000)).is_ok());
         cluster.run_jobs();
     }
     assert!(
         cluster
             .call(
                 leader,
-                Request::Compact(pb::CompactionRequest { revision: 1801, physical: false })
+                Request::Compact(pb::CompactionRequest { revision: 901, physical: false })
             )
             .is_ok()
     );
@@ -208,6 +208,7 @@ fn compaction_among_large_values_spans_several_flushes() {
             "rewriting 45 MB should take more than three flushes"
         );
     }
+    cluster.advance(1000);
     cluster.run_jobs();
     assert!(!cluster.node(leader).member.is_compacting());
 }
@@ -236,8 +237,8 @@ fn compaction_frees_space_on_nearly_full_disk() {
             )
             .is_ok()
     );
-    for _ in ["the first batch", "the rest"] {
-        cluster.advance(3000);
+    for _ in ["one batch", "two batches", "four batches", "the rest"] {
+        cluster.advance(1000);
         cluster.run_jobs();
     }
     assert!(!cluster.node(leader).member.is_compacting());
