@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Number of responses or small reads, a few microseconds each, that a network thread handles
 /// before polling sockets and timers.
-const BATCH_MAX: usize = 64;
+const BATCH_MAX: usize = 32;
 /// Number of one client's responses that are sent together, so that they share a packet.
 const CLIENT_QUANTUM: usize = 16;
 

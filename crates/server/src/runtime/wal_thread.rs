@@ -65,7 +65,8 @@ impl WalHandle {
         tasks.into_iter().try_for_each(|task| writer.execute(task))?;
         let started = std::time::Instant::now();
         let done = writer.sync()?;
-        Ok(Some(WalSynced { duration_ms: started.elapsed().as_millis() as u64, ..done }))
+        let duration_ms = started.elapsed().as_micros().div_ceil(1000) as u64;
+        Ok(Some(WalSynced { duration_ms, ..done }))
     }
 
     /// Waits for pending writes and returns the WAL writer.

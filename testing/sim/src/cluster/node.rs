@@ -303,6 +303,7 @@ impl Node {
                 deletes_per_step: plan.keys_per_step,
                 stall_bytes: plan.stall.0,
                 stall_entries: plan.stall.1,
+                snapshot_bytes: 64 << 10,
                 batch_entries: plan.stall.1.div_ceil(2),
                 ..Tuning::default()
             },

@@ -38,9 +38,9 @@ const WAITING_MAX: usize = 128 << 20;
 /// reject it and the client learns of the stall.
 const MAX_DELAY_MS: u64 = 1_000;
 
-/// Number of small writes that take about a millisecond to apply. A batch that takes as long as its
-/// WAL sync bounds the wait of other requests, and still shares the cost of the sync.
-pub const BATCH_ENTRIES: u64 = 256;
+/// Number of small writes that take about a millisecond of CPU time. A batch that takes as long as
+/// its WAL sync bounds the wait of other requests, and still shares the cost of the sync.
+pub const BATCH_ENTRIES: u64 = 128;
 /// Number of one client's delayed writes that proceed together, so that their responses share a
 /// packet.
 const CLIENT_QUANTUM: usize = 16;

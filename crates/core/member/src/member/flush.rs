@@ -48,6 +48,8 @@ pub struct FlushState<T> {
     pub(super) defragments: Vec<T>,
     /// Index of the newest WAL snapshot record.
     pub(super) snapshot_index: LogIndex,
+    /// Bytes of entries appended to the WAL since the last raft snapshot was triggered.
+    pub(super) appended_bytes: u64,
     /// Index of the newest WAL snapshot record that is durable.
     pub(super) durable_snapshot_index: LogIndex,
     snapshotter: Option<Snapshotter>,
@@ -77,6 +79,7 @@ impl<T> FlushState<T> {
             snapshots: Vec::new(),
             defragments: Vec::new(),
             snapshot_index,
+            appended_bytes: 0,
             durable_snapshot_index: snapshot_index,
             snapshotter: Some(snapshotter),
             last_flush_ms: now_ms,
@@ -292,7 +295,7 @@ impl<T> Member<T> {
             "a flush must write only committed entries"
         );
         let snapshot_due =
-            index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
+            index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_limits();
         let sweep = self.begin_sweep();
         let flush = self.apply.store_mut().freeze_and_sweep(sweep);
         let defragment = match self.flush.defragments.is_empty() {
@@ -304,6 +307,7 @@ impl<T> Member<T> {
         }
         if snapshot_due {
             self.log_snapshot_triggered();
+            self.flush.appended_bytes = 0;
         }
         let snapshot = snapshot_due.then(|| self.raft_snapshot());
         let envelope = self.snapshots.has_requests().then(|| self.raft_snapshot());
@@ -383,7 +387,7 @@ impl<T> Member<T> {
             || full
             || interval_elapsed
             || too_many_entries
-            || self.exceeds_snapshot_count()
+            || self.exceeds_snapshot_limits()
             || self.is_sweep_due()
             || self.apply.store().has_checkpoint_work()
     }
@@ -405,10 +409,12 @@ impl<T> Member<T> {
         allowed
     }
 
-    /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd
-    /// `shouldSnapshotToDisk`).
-    fn exceeds_snapshot_count(&self) -> bool {
-        self.applied.index().ahead_of(self.flush.snapshot_index) > self.config.snapshot_count
+    /// Returns whether more than `--snapshot-count` entries were applied since the last `.snap` file
+    /// (etcd `shouldSnapshotToDisk`), or fewer entries that exceed `Tuning::snapshot_bytes`.
+    fn exceeds_snapshot_limits(&self) -> bool {
+        let entries = self.applied.index().ahead_of(self.flush.snapshot_index);
+        entries > self.config.snapshot_count
+            || entries > 0 && self.flush.appended_bytes > self.config.tuning.snapshot_bytes
     }
 
     /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.

@@ -151,6 +151,7 @@ impl<T> Member<T> {
         self.space.on_wal_synced(&done);
         if done.appended_bytes > 0 {
             self.backpressure.on_synced(done.duration_ms);
+            self.flush.appended_bytes += done.appended_bytes;
         }
         self.advance_flush_after_sync(done.all_synced, done.recorded_snapshot);
         self.install.push(done, self.member_id).into_iter().for_each(|message| self.send(message));

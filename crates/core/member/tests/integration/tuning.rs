@@ -331,6 +331,19 @@ fn snapshot_count_alone_triggers_snapshots() {
 
 /// As in Go etcd, old files are purged every 30 s.
 #[test]
+fn large_entries_trigger_snapshots_before_the_snapshot_count() {
+    let disk = disk();
+    let mut harness =
+        Harness::with_disk(disk.clone(), Tuning { snapshot_bytes: 25_000, ..Tuning::default() });
+    for _ in 0..10 {
+        harness.submit("put", put(10_000));
+        harness.finish_jobs();
+    }
+    let files = disk.read_dir("/data/member/snap".as_ref()).unwrap();
+    assert_eq!(files.iter().filter(|name| name.ends_with(".snap")).count(), 3);
+}
+
+#[test]
 fn purge_honors_max_snapshots_and_max_wals() {
     let disk = disk();
     let mut config = boot(disk.clone(), Tuning::default());
