@@ -36,10 +36,14 @@ pub const RELEASE_ENTRIES: u64 = 100;
 /// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000
 /// entries of 1 MiB use 5 GiB.
 const MAX_LOG_BYTES: usize = 256 << 20;
-/// Memory limit for the raft log, in bytes, while it is retained for a follower that is receiving a
-/// database snapshot. Beyond it the follower needs another snapshot, which is better than the
-/// leader running out of memory.
-const MAX_RETAINED_LOG_BYTES: usize = 1 << 30;
+
+/// Returns the memory limit for the raft log, in bytes, while it is retained for a follower that is
+/// receiving a database snapshot of `db_bytes`. Beyond it the follower needs another snapshot, which
+/// is better than the leader running out of memory. The limit grows with the database, so that a
+/// transfer succeeds if it is eight times as fast as the writes.
+fn max_retained_log_bytes(db_bytes: i64) -> usize {
+    usize::try_from(db_bytes / 8).unwrap_or(0).max(1 << 30)
+}
 
 /// The disk, paths and options needed to open the member's files.
 #[derive(Clone, Debug)]
@@ -334,7 +338,7 @@ impl<T> Member<T> {
     pub(super) fn tick_log_compaction(&mut self) {
         self.prune_sent_snapshots();
         let held = self.snapshots.must_retain_log()
-            && self.raft.storage().bytes() <= MAX_RETAINED_LOG_BYTES;
+            && self.raft.storage().bytes() <= max_retained_log_bytes(self.apply.status().size);
         let (index, storage) = (self.applied.index(), self.raft.storage());
         // After a restart the backend can be ahead of raft's applied index. Do not compact entries
         // that raft has yet to deliver.
