@@ -1,5 +1,5 @@
 //! Fair queuing between clients, so that a client's latency depends on its own backlog and not on
-//! the backlog of others.
+//! the backlog of others. Each connection counts as one client.
 
 use crate::Request;
 use std::collections::btree_map::Entry;

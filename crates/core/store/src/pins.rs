@@ -2,8 +2,9 @@
 //!
 //! Such a response normally reads each of its parts from the latest state, so a slow client holds
 //! back nothing. Only when a compaction passes its revision does it get the last state before that
-//! compaction. That state keeps the backend from reusing pages. It is therefore released, and the
-//! response fails, after five minutes or once writes have used half of the remaining quota.
+//! compaction. That state keeps the backend from reusing pages, so the server reads the unsent part
+//! into memory at once if it can. Otherwise the state is released, and the response fails, after
+//! five minutes or once writes have used half of the remaining quota.
 
 use crate::Applied;
 use api::Revision;

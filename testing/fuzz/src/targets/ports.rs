@@ -96,7 +96,7 @@ impl MemberApi for StubMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn range_rest(&self, _: store::RangeCursor, _: u64) -> ChunkStream<Bytes> {
+    fn range_rest(&self, _: store::RangeCursor, _: grpc::Owner) -> ChunkStream<Bytes> {
         unreachable!("this member returns whole ranges")
     }
 

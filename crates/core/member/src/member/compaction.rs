@@ -3,7 +3,7 @@
 //! The consensus thread first compacts the key index, one batch per step and at most once per
 //! millisecond under write load. Backend flushes then delete the obsolete records in passes called
 //! *sweeps*, which follow each other without a pause. If the operator has limited the rate, a sweep
-//! processes only the batches that have been allowed since the previous one began.
+//! processes one batch per interval that has elapsed since the previous sweep started.
 
 use super::Member;
 use crate::{AutoCompactor, Response};

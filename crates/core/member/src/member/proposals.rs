@@ -4,8 +4,10 @@
 //!
 //! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader.
 //! A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds.
-//! Here the proposals go to the next leader instead. Each is forwarded once, so the effect is that
-//! of a slow network. A proposal can be appended only in the term in which it was made (see
+//! Here the proposals go to the next leader instead. A held proposal is in no log yet, so holding it
+//! has the same effect as a slow network.
+//!
+//! A proposal that raft has accepted can be appended only in that term (see
 //! `raft::Config::fence_proposals`). If it is still pending once an entry of a later term has been
 //! applied, it was lost with the old leader and can never commit. It is then proposed again, where
 //! Go etcd lets it time out.

@@ -6,8 +6,9 @@
 //!
 //! The file is only a cache, and Go etcd ignores it. Invariants:
 //!
-//! * It is used only if it reaches exactly the backend's last commit (see [`bolt::CommitId`]).
-//!   After any other program has written to the backend, the member reads all records instead.
+//! * It is used only if it contains the backend's last commit (see [`bolt::CommitId`]); a later
+//!   frame is ignored. After another program has written to the backend, the member reads all
+//!   records instead.
 //! * A commit's journal frame is durable before the commit is, so a crash leaves the file usable.
 //! * No failure to read or write it stops the member.
 //!
@@ -26,6 +27,8 @@
 //!
 //! The frames come in this order, and END closes the base. Numbers are varints. Byte strings and
 //! lists start with their length. Each CRC-32C covers the format version and all payloads so far.
+//! An *item* is one revision of a key, and a *history* is all of them. A *run* is a range of page
+//! IDs. [`bolt::Allocation`] describes the first five fields of COMMIT.
 
 mod format;
 mod load;
