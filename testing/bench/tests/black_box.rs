@@ -264,7 +264,7 @@ fn kubernetes_workload_rejects_existing_data_and_wrong_values() {
         .and_then(|mut control| control.call::<_, pb::PutResponse>(Rpc::Put, &put))
         .expect("failed to put the key");
     let (code, text) = kubernetes(&server, &[]);
-    assert!(code == Some(1) && text.contains("found 1 keys under /registry/"), "{text}");
+    assert!(code == Some(1) && text.contains("found 1 keys"), "{text}");
     let (code, text) = kubernetes(&server, &["--resume"]);
     assert!(code == Some(1) && text.contains(&format!("{key}: wrong value")), "{text}");
 }

@@ -6,16 +6,20 @@
 
 use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta};
-use crate::view::{Root, parse_bucket};
+use crate::view::{DEPTH_MAX, Root, parse_bucket};
 use crate::{Db, Error};
 use std::hash::Hasher as _;
+
+/// Bytes of a value that count toward a fingerprint, so that large values do not slow commits down.
+const VALUE_PREFIX: usize = 4 << 10;
 
 /// Identifies one commit of one database file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitId {
     pub txid: u64,
-    /// Hash of the meta page, the root page and the root page of each bucket. Every change to a
-    /// bucket rewrites these pages, so the hash tells apart files that have the same `txid`.
+    /// Hash of the meta page, the root page, and each bucket's pages from its root to its last
+    /// leaf. It tells apart files that have the same `txid`, unless they also have the same shape
+    /// and the same last pairs.
     pub fingerprint: u64,
 }
 
@@ -79,10 +83,34 @@ impl Inner {
         hasher.write(root.bytes());
         for i in (0..root.count()).filter(|i| root.is_leaf() && root.flags(*i) & BUCKET_FLAG != 0) {
             if let (Root::Page(id), _) = parse_bucket(root.id, &root.value(i))? {
-                hasher.write(self.page_for_scan(id, meta.hwm)?.bytes());
+                self.hash_last_path(id, meta.hwm, &mut hasher)?;
             }
         }
         Ok(CommitId { txid: meta.txid, fingerprint: hasher.finish() })
+    }
+
+    /// Hashes the pages from `id` down to the last leaf below it.
+    fn hash_last_path(
+        &self,
+        mut id: u64,
+        hwm: u64,
+        hasher: &mut fnv::FnvHasher,
+    ) -> Result<(), Error> {
+        for _ in 0..DEPTH_MAX {
+            let page = self.page_for_scan(id, hwm)?;
+            for i in 0..page.count() {
+                hasher.write(page.key_slice(i));
+                match page.is_leaf() {
+                    true => hasher.write(page.value(i).chunks(VALUE_PREFIX).next().unwrap_or(&[])),
+                    false => hasher.write(&page.child(i).to_le_bytes()),
+                }
+            }
+            match page.count().checked_sub(1).filter(|_| !page.is_leaf()) {
+                Some(last) => id = page.child(last),
+                None => break,
+            }
+        }
+        Ok(())
     }
 }
 

@@ -48,7 +48,7 @@ pub fn run(parsed: &ParsedArgs) -> CommandResult {
         return Ok(());
     }
     outln!("FAIL: {}", hit.join("\nFAIL: "));
-    Err("the server did not meet the pass rule".into())
+    Err("the run failed; docs/performance.md describes the pass rule".into())
 }
 
 fn plan(parsed: &ParsedArgs) -> Result<Plan, CommandError> {

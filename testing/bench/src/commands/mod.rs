@@ -181,7 +181,7 @@ fn entries() -> Vec<Entry> {
         ),
         load(
             "kubernetes [flags]",
-            "Check whether etcd sustains the load of a Kubernetes cluster",
+            "Check whether an empty etcd sustains the load of a Kubernetes cluster",
             kubernetes::FLAGS,
             kubernetes::run,
         ),

@@ -100,7 +100,7 @@ impl Resource {
 }
 
 /// Returns a request for all keys under `prefix`, which must end with a slash.
-pub fn prefix_range(prefix: &'static str) -> pb::RangeRequest {
+fn prefix_range(prefix: &'static str) -> pb::RangeRequest {
     let range_end = format!("{}0", prefix.trim_end_matches('/')).into();
     pb::RangeRequest { key: prefix.into(), range_end, ..Default::default() }
 }

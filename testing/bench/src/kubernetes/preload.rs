@@ -23,11 +23,12 @@ const ADOPT_PAGE: i64 = 100_000;
 /// Brings every resource up to its size for the planned number of nodes.
 pub async fn run(cluster: &Rc<Cluster>) -> Checked {
     let plan = &cluster.plan;
-    let existing = cluster.count(Resource::PODS, objects::prefix_range("/registry/")).await?.count;
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let existing = cluster.count(Resource::PODS, all).await?.count;
     ensure!(
         plan.resume || existing == 0,
-        "found {existing} keys under /registry/; use an empty etcd, or --resume if an earlier run \
-         wrote them"
+        "found {existing} keys, whose history this benchmark would compact; use an empty etcd, or \
+         --resume if an earlier run wrote them"
     );
     for resource in Resource::BUSY {
         adopt(cluster, resource).await?;
@@ -92,7 +93,11 @@ async fn write_batch(
     // The comparison keeps a retry from applying the batch twice.
     let mut txn = objects::guarded(resource.key(ids[0]), 0, put(&ids[0]));
     txn.success.extend(ids[1..].iter().map(put));
-    let (response, _) = cluster.txn(resource, Instant::now(), &txn).await?;
+    let explain = |error: String| match error.contains("database space exceeded") {
+        true => format!("{error}; set --quota-backend-bytes to 1 GB per 1,000 nodes"),
+        false => error,
+    };
+    let (response, _) = cluster.txn(resource, Instant::now(), &txn).await.map_err(explain)?;
     let mut revision = model::revision(&response.header);
     if !response.succeeded {
         let read = cluster.get(resource, Instant::now(), resource.key(ids[0])).await?;

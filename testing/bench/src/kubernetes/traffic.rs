@@ -110,11 +110,12 @@ fn update_periodically(
 ) {
     let nodes = cluster.plan.nodes;
     let objects: Vec<_> =
-        (0..nodes).map(|_| Mutex::new(ids.swap_remove(cluster.below(ids.len())))).collect();
+        (0..nodes).map(|_| Mutex::new(Some(ids.swap_remove(cluster.below(ids.len()))))).collect();
     every(cluster, period / nodes as u32, async move |cluster, number, due| {
         // An update waits for the previous one, because it compares with that one's revision.
-        let id = objects[number % nodes].lock().await;
-        write(cluster, resource, *id, false, due).await
+        let mut object = objects[number % nodes].lock().await;
+        let id = object.take().ok_or("an earlier update of the object has an unknown outcome")?;
+        write(cluster, resource, id, false, due).await.inspect(|()| *object = Some(id))
     });
 }
 

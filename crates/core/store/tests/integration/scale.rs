@@ -169,6 +169,20 @@ fn missing_damaged_or_stale_checkpoint_is_ignored() {
 }
 
 #[test]
+fn checkpoint_of_a_diverged_copy_is_ignored() {
+    let [original, copy] = [101, 103].map(|key| {
+        let mut world = loaded(100, with_checkpoint());
+        put(&mut world, key, false);
+        world.flush();
+        world
+    });
+    let foreign = original.disk.read_whole(Path::new(CHECKPOINT)).unwrap();
+    let file = copy.disk.shared().open(Path::new(CHECKPOINT), disk::OpenOptions::write()).unwrap();
+    file.write_at(&foreign, 0).unwrap();
+    assert!(reopen_reads_values(copy));
+}
+
+#[test]
 fn large_range_is_read_in_parts_and_outlasts_a_compaction_for_five_minutes() {
     const WINDOW: usize = 20_000;
     let (mut world, mut pins) = (loaded(200, Options::default()), StatePins::new(-1));
