@@ -409,8 +409,8 @@ impl<T> Member<T> {
         allowed
     }
 
-    /// Returns whether more than `--snapshot-count` entries were applied since the last `.snap` file
-    /// (etcd `shouldSnapshotToDisk`), or fewer entries that exceed `Tuning::snapshot_bytes`.
+    /// Returns whether more than `--snapshot-count` entries were applied since the last `.snap`
+    /// file (etcd `shouldSnapshotToDisk`), or fewer entries that exceed `Tuning::snapshot_bytes`.
     fn exceeds_snapshot_limits(&self) -> bool {
         let entries = self.applied.index().ahead_of(self.flush.snapshot_index);
         entries > self.config.snapshot_count

@@ -38,9 +38,9 @@ pub const RELEASE_ENTRIES: u64 = 100;
 const MAX_LOG_BYTES: usize = 256 << 20;
 
 /// Returns the memory limit for the raft log, in bytes, while it is retained for a follower that is
-/// receiving a database snapshot of `db_bytes`. Beyond it the follower needs another snapshot, which
-/// is better than the leader running out of memory. The limit grows with the database, so that a
-/// transfer succeeds if it is eight times as fast as the writes.
+/// receiving a database snapshot of `db_bytes`. Beyond it the follower needs another snapshot,
+/// which is better than the leader running out of memory. The limit grows with the database, so
+/// that a transfer succeeds if it is eight times as fast as the writes.
 fn max_retained_log_bytes(db_bytes: i64) -> usize {
     usize::try_from(db_bytes / 8).unwrap_or(0).max(1 << 30)
 }

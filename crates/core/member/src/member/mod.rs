@@ -145,8 +145,9 @@ pub struct Tuning {
     /// Number of writes that a member without peers commits with one WAL sync, per millisecond that
     /// a sync takes. It has no flag; simulations lower it.
     pub batch_entries: u64,
-    /// Bytes of entries after which a raft snapshot is taken even before `--snapshot-count` entries,
-    /// because a restart loads all entries since the last one. It has no flag; tests lower it.
+    /// Bytes of entries after which a raft snapshot is taken even before `--snapshot-count`
+    /// entries, because a restart loads all entries since the last one. It has no flag; tests lower
+    /// it.
     pub snapshot_bytes: u64,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).

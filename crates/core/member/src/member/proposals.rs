@@ -4,8 +4,8 @@
 //!
 //! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader.
 //! A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds.
-//! Here the proposals go to the next leader instead. A held proposal is in no log yet, so holding it
-//! has the same effect as a slow network.
+//! Here the proposals go to the next leader instead. A held proposal is in no log yet, so holding
+//! it has the same effect as a slow network.
 //!
 //! A proposal that raft has accepted can be appended only in that term (see
 //! `raft::Config::fence_proposals`). If it is still pending once an entry of a later term has been

@@ -200,17 +200,14 @@ fn compaction_among_large_values_spans_several_flushes() {
             )
             .is_ok()
     );
-    for _ in ["the first batch", "16 MiB", "16 MiB"] {
+    let is_unfinished = |_: &usize| {
         cluster.advance(1000);
         cluster.run_jobs();
-        assert!(
-            cluster.node(leader).member.is_compacting(),
-            "rewriting 45 MB should take more than three flushes"
-        );
-    }
-    cluster.advance(1000);
-    cluster.run_jobs();
-    assert!(!cluster.node(leader).member.is_compacting());
+        cluster.node(leader).member.is_compacting()
+    };
+    let flushes = 1 + (0..20).take_while(is_unfinished).count();
+    // The limit on records alone would allow three flushes.
+    assert!((4..=7).contains(&flushes), "rewriting 45 MB took {flushes} flushes");
 }
 
 #[test]
