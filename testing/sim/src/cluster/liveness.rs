@@ -205,12 +205,15 @@ impl World {
     }
 
     /// Returns whether no request is pending and every member has applied the whole history, so
-    /// that no acknowledged write is lost.
+    /// that no acknowledged write is lost. Compactions must have finished too, because HashKV can
+    /// depend on their progress.
     fn is_converged(&self) -> bool {
         let last = self.history.last_index();
         let up = |id: u64| {
             let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-            process.is_some_and(|process| process.visible.index() == LogIndex(last))
+            process.is_some_and(|process| {
+                process.visible.index() == LogIndex(last) && !process.member.is_compacting()
+            })
         };
         self.calls.is_empty()
             && !self.members.1.is_empty()
