@@ -38,14 +38,17 @@ pub enum Delivery {
     Read { responder: Responder, principal: Principal, request: Request },
 }
 
+/// The deliveries of one step for one network thread, each with the flow in which it is queued.
+type Batch = Vec<(Flow, Delivery)>;
+
 /// The channel on which a network thread receives batches from the core thread.
-pub type Deliveries = mpsc::UnboundedReceiver<Vec<(Flow, Delivery)>>;
+pub type Deliveries = mpsc::UnboundedReceiver<Batch>;
 
 /// Collects responses and reads for each network thread until [`ReplyBatcher::flush`].
 #[derive(Debug)]
 pub struct ReplyBatcher {
-    workers: Arc<[mpsc::UnboundedSender<Vec<(Flow, Delivery)>>]>,
-    batches: Vec<Vec<(Flow, Delivery)>>,
+    workers: Arc<[mpsc::UnboundedSender<Batch>]>,
+    batches: Vec<Batch>,
 }
 
 /// Creates a reply batcher and one receiver for each of `workers` network threads.
@@ -186,7 +189,7 @@ mod tests {
             "nothing should be sent before the flush"
         );
         batcher.flush();
-        let texts = |batch: Vec<(Flow, Delivery)>| -> Vec<String> {
+        let texts = |batch: Batch| -> Vec<String> {
             let text = |delivery| match delivery {
                 Delivery::Response { result, .. } => result.unwrap_err().to_string(),
                 Delivery::Read { .. } => unreachable!("no reads were queued"),
