@@ -19,12 +19,21 @@ use store::{Applied, Flush, Options, Published};
 use world::World;
 
 const STEPS: i64 = 24;
-const LOADS_PER_READER: usize = 4;
+/// The write loop waits for the running flush this often, so that every schedule has enough commits
+/// for pages to be reused.
+const MAX_STEPS_PER_FLUSH: i64 = 3;
+const LOADS_PER_READER: i64 = 4;
 /// Iteration of the scenario's write loop in which a compaction is scheduled.
-const COMPACTION_STEP: i64 = 6;
+const COMPACTION_STEP: i64 = 10;
 
 /// The expected keys and values, indexed by revision.
 type Expected = Vec<BTreeMap<String, String>>;
+
+/// Returns the key that step `n` puts. The first key is never overwritten, so that reading it needs
+/// the backend instead of the overlay.
+fn key(n: i64) -> String {
+    if n == 0 { "k-first".into() } else { format!("k{}", n % 3) }
+}
 
 fn expected() -> Expected {
     let mut states = vec![BTreeMap::new(), BTreeMap::new()];
@@ -32,7 +41,7 @@ fn expected() -> Expected {
         let mut state = states[states.len() - 1].clone();
         match n % 4 {
             3 => drop(state.remove("k1")),
-            _ => drop(state.insert(format!("k{}", n % 3), format!("{n:0>300}"))),
+            _ => drop(state.insert(key(n), format!("{n:0>300}"))),
         }
         states.push(state);
     }
@@ -42,7 +51,7 @@ fn expected() -> Expected {
 fn step(world: &mut World, n: i64) {
     match n % 4 {
         3 => drop(world.delete("k1").unwrap()),
-        _ => drop(world.put(&format!("k{}", n % 3), format!("{n:0>300}")).unwrap()),
+        _ => drop(world.put(&key(n), format!("{n:0>300}")).unwrap()),
     }
 }
 
@@ -73,8 +82,12 @@ fn check(applied: &Applied, expected: &Expected) {
 fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     let mut held = Vec::new();
     let mut last: Arc<Applied> = published.load_full();
-    for _ in 0..LOADS_PER_READER {
+    for load in 0..LOADS_PER_READER {
         check(&last, expected);
+        // Spread the loads over the run. Otherwise they would all precede the first commit.
+        while published.load_full().revision().0 < STEPS * load / LOADS_PER_READER {
+            thread::yield_now();
+        }
         let next = published.load_full();
         assert!(
             next.revision() >= last.revision() && next.index() >= last.index(),
@@ -118,10 +131,14 @@ fn scenario() {
     for n in 1..STEPS {
         step(&mut world, n);
         if n == COMPACTION_STEP {
-            world.schedule_compaction(3).unwrap();
+            // Delete records that the readers' older states still need.
+            world.schedule_compaction(n).unwrap();
         }
         world.store.compact_index(100);
-        if writing && let Ok(job) = done_queue.try_recv() {
+        let must_wait = writing && n % MAX_STEPS_PER_FLUSH == 0;
+        if let Some(job) =
+            if must_wait { done_queue.recv().ok() } else { done_queue.try_recv().ok() }
+        {
             world.store.finish_flush(job).unwrap();
             writing = false;
         }
