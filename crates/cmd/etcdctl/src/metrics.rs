@@ -38,8 +38,15 @@ impl Metrics {
 
     /// Returns the value of `label` in the metric's first series.
     pub fn label(&self, name: &str, label: &str) -> Option<String> {
-        let (labels, _) = self.series.get(name)?.first()?;
-        Some(labels.split(&format!("{label}=\"")).nth(1)?.split('"').next()?.to_owned())
+        self.by_label(name, label).next().map(|(text, _)| text.to_owned())
+    }
+
+    /// Returns the value of `label` and the sample of each series of a metric that has that label.
+    pub fn by_label(&self, name: &str, label: &str) -> impl Iterator<Item = (&str, f64)> {
+        let prefix = format!("{label}=\"");
+        self.series.get(name).into_iter().flatten().filter_map(move |(labels, value)| {
+            Some((labels.split(&prefix).nth(1)?.split('"').next()?, *value))
+        })
     }
 
     /// Returns a histogram, summed over all labels, with its buckets sorted by upper bound.

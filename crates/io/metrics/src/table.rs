@@ -191,6 +191,9 @@ table! {
     PROPOSALS_RETRIED: Counter = Counter::new(),
         "oxetcd_proposals_retried_total",
         "The total number of proposals that were lost in a leader change and proposed again.";
+    AUTOMATIC_ACTIONS: CounterVec = CounterVec::new(&["action"]),
+        "oxetcd_automatic_actions_total",
+        "The total number of actions that this member took without an operator.";
     BACKGROUND_SLICE: Histogram = from_100us(),
         "oxetcd_background_slice_cpu_seconds",
         "The CPU time of each time slice of background work. The sum is its total CPU time.";

@@ -248,6 +248,8 @@ settings! {
         compact_hash_check_time: Nanoseconds, "compact-hash-check-time", "1m0s", "compact-hash-check-time", "Duration of time between leader checks followers compaction hashes. Requires the CompactHashCheck feature gate.";
         compaction_batch_limit: Int, "compaction-batch-limit", "0", "compaction-batch-limit", "CompactionBatchLimit sets the maximum revisions deleted in each compaction batch. 0 means 1000.";
         compaction_sleep_interval: Duration, "compaction-sleep-interval", "0s", "compaction-sleep-interval", "Sets the sleep interval between each compaction batch. 0 means 10ms if --compaction-batch-limit is set, and no sleep otherwise.";
+        autopilot: Bool, "autopilot", "false", "autopilot", "Enable the automatic actions that change history or membership. Set it on all members. Only in oxetcd.";
+        autopilot_min_history: Duration, "autopilot-min-history", "5m0s", "autopilot-min-history", "History that autopilot keeps when it compacts early because the database nears its quota. Only in oxetcd.";
         background_cpu_percent: Uint, "background-cpu-percent", "25", "background-cpu-percent", "Percentage of the CPUs (1 to 100) that background work, such as compaction, defragmentation and large reads, may use before it yields to other requests. It always uses idle CPU time. Only in oxetcd.";
         watch_progress_notify_interval: Duration, "watch-progress-notify-interval", "0s", "watch-progress-notify-interval", "Duration of periodical watch progress notification. 0 means 10m.";
         warning_apply_duration: Duration, "warning-apply-duration", "100ms", "warning-apply-duration", "Warning is generated if requests take more than this duration.";

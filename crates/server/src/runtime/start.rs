@@ -349,6 +349,9 @@ fn tuning(config: &Config) -> Tuning {
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         initial_election_tick_advance: config.initial_election_tick_advance,
+        autopilot: config
+            .autopilot
+            .then(|| member::Autopilot { min_history_ms: millis(config.autopilot_min_history) }),
         ..Tuning::default()
     }
 }
@@ -386,6 +389,14 @@ mod tests {
     fn zero_selects_the_default_snapshot_settings() {
         let member = booted("snapshot-count: 0\nsnapshot-catchup-entries: 0\n").member;
         assert_eq!((member.snapshot_count, member.catchup_entries), (10_000, 5000));
+    }
+
+    #[test]
+    fn autopilot_follows_settings() {
+        let autopilot = |text| booted(text).member.tuning.autopilot;
+        assert_eq!(autopilot("autopilot: true\n"), Some(member::Autopilot::default()));
+        let custom = autopilot("autopilot: true\nautopilot-min-history: 7s\n").unwrap();
+        assert_eq!(custom.min_history_ms, 7000);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use super::events::size_text;
 use super::slow;
 use api::MemberId;
-use member::{Member, MemberStats};
+use member::{ActionCounts, Member, MemberStats};
 use metrics::{Progress, RaftStats};
 use parking_lot::Mutex;
 use raft::progress::ProgressState;
@@ -36,6 +36,8 @@ pub struct MetricsRecorder {
     compacted: u64,
     /// Seconds spent so far on an entry that is only partially applied.
     partial_apply_seconds: f64,
+    /// The counts of automatic actions at the last metrics update.
+    actions: Option<ActionCounts>,
 }
 
 impl MetricsRecorder {
@@ -134,6 +136,11 @@ impl MetricsRecorder {
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
         for (reason, count) in stats.promote_failures {
             metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);
+        }
+        if self.actions.replace(counters.actions) != Some(counters.actions) {
+            for (action, count) in counters.actions.by_label() {
+                metrics::AUTOMATIC_ACTIONS.with(&[action]).set(count);
+            }
         }
         self.count_compactions(&stats, member.applied().compaction_hashes());
         let status = member.raft().basic_status();

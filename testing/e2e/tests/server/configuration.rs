@@ -138,7 +138,8 @@ fn help_lists_same_flags_as_go() {
         }
     }
     let missing: Vec<&String> = ours.keys().filter(|flag| !go.contains_key(*flag)).collect();
-    assert_eq!(missing, ["background-cpu-percent"], "flags that only oxetcd has");
+    let additions = ["autopilot", "autopilot-min-history", "background-cpu-percent"];
+    assert_eq!(missing, additions, "flags that only oxetcd has");
 }
 
 /// Runs a server that is expected to fail at startup. Returns its exit code and error message.

@@ -60,6 +60,7 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
             check_status(diagnostics, member, state, &mut findings);
         }
         check_metrics(member, &mut findings);
+        check_actions(member, &mut findings);
     }
     check_versions(diagnostics, &mut findings);
     check_hashes(diagnostics, &mut findings);
@@ -184,6 +185,19 @@ fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy = "the members may have been restored from different snapshots. Save a \
                       snapshot of each member, choose one, and restore all members from it";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
+    }
+}
+
+/// Reports what a member has done without an operator.
+fn check_actions(member: &Member, findings: &mut Vec<Finding>) {
+    let Ok(scrape) = &member.scrape else { return };
+    let counts = scrape.metrics.by_label("oxetcd_automatic_actions_total", "action");
+    let taken: Vec<String> =
+        counts.filter(|(_, n)| *n > 0.0).map(|(action, n)| format!("{action}={n}")).collect();
+    if !taken.is_empty() {
+        let problem = format!("automatic actions since the member started: {}", taken.join(", "));
+        let remedy = "see the member's log for the reason of each";
+        findings.push(member.finding(Note, "automatic", problem, remedy));
     }
 }
 
@@ -779,6 +793,20 @@ mod tests {
     fn a_healthy_cluster_of_three_or_five_has_no_findings() {
         assert_eq!(finding_keys(&cluster(3)), []);
         assert_eq!(finding_keys(&cluster(5)), []);
+    }
+
+    #[test]
+    fn only_automatic_actions_that_were_taken_are_reported() {
+        let mut diagnostics = cluster(3);
+        for (member, count) in diagnostics.members.iter_mut().zip([0, 2]) {
+            let page = format!(
+                "oxetcd_automatic_actions_total{{action=\"compact\"}} 0\n\
+                 oxetcd_automatic_actions_total{{action=\"promote\"}} {count}\n"
+            );
+            member.scrape.as_mut().unwrap().metrics = crate::metrics::Metrics::parse(&page);
+        }
+        assert_eq!(finding_keys(&diagnostics), one(Note, "automatic", "m2"));
+        assert!(diagnose(&diagnostics)[0].problem.ends_with("started: promote=2"));
     }
 
     #[test]

@@ -13,8 +13,10 @@
 //! * Only the leader proposes to revoke an expired lease, and only into its own log. Apply does not
 //!   check the expiry again.
 
+mod actions;
 mod admit;
 mod apply;
+mod autopilot;
 mod backpressure;
 mod boot;
 mod compaction;
@@ -40,8 +42,10 @@ mod stats;
 mod verify;
 mod versions;
 
+pub use actions::{Action, ActionCounts};
 pub use admit::APPLY_GAP_MAX;
 pub use apply::{ApplyDone, ApplyJob};
+pub use autopilot::Autopilot;
 pub use boot::{BootConfig, InitialCluster, InitialMember};
 pub use event_loop::{Effects, Input, Output};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
@@ -152,6 +156,8 @@ pub struct Tuning {
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
+    /// Enables the automatic actions that change history or membership (`--autopilot`).
+    pub autopilot: Option<Autopilot>,
 }
 
 impl Default for Tuning {
@@ -170,6 +176,7 @@ impl Default for Tuning {
             stall_bytes: backpressure::MIN_BYTE_BUDGET,
             stall_entries: backpressure::UNAPPLIED_MAX,
             initial_election_tick_advance: true,
+            autopilot: None,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Counters and gauges for metrics and for the runtime. They do not affect the member's behavior.
 
-use super::Member;
+use super::{ActionCounts, Member};
 use std::collections::BTreeMap;
 use store::Counts;
 
@@ -21,6 +21,8 @@ pub struct Counters {
     pub proposals_retried: u64,
     /// Number of learners promoted while this member was the leader.
     pub promoted: u64,
+    /// Number of automatic actions by kind.
+    pub actions: ActionCounts,
 }
 
 /// Point-in-time statistics of a member.
