@@ -601,6 +601,36 @@ impl TestCluster {
         }
     }
 
+    /// Polls until `condition` holds. `what` describes it for the failure message.
+    pub async fn wait_until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
+        while !condition().await {
+            assert!(Instant::now() < deadline, "timed out waiting until {what}\n{}", self.logs());
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the path of `name` in the `member` directory of member `n`.
+    pub fn member_file(&self, n: usize, name: &str) -> PathBuf {
+        self.launches[n].data_dir.join("member").join(name)
+    }
+
+    /// Returns the length of the backend file of member `n`.
+    pub fn db_file_len(&self, n: usize) -> u64 {
+        std::fs::metadata(self.member_file(n, "snap/db")).expect("failed to stat the backend").len()
+    }
+
+    /// Returns the value of a metric series of member `n`, which must be serving.
+    pub fn metric(&self, n: usize, series: &str) -> f64 {
+        let (_, page) = crate::http::get(&self.server(n).client_address(), "/metrics");
+        crate::scrape::value(&page, series).unwrap_or_else(|| panic!("no metric {series}"))
+    }
+
+    /// Returns how often member `n` has taken an automatic `action` since it started.
+    pub fn actions(&self, n: usize, action: &str) -> f64 {
+        self.metric(n, &format!("oxetcd_automatic_actions_total{{action=\"{action}\"}}"))
+    }
+
     /// Returns the last 40 log lines of each running member, for use in failure messages.
     pub fn logs(&self) -> String {
         let tail = |server: &Server| {

@@ -1,4 +1,4 @@
-//! Size-limited tmpfs mounts for disk-full tests. Mounting requires root.
+//! Small file systems for disk-full tests. Mounting requires root.
 
 use crate::process::text;
 use std::fs::{self, File};
@@ -9,33 +9,43 @@ use std::process::Command;
 /// Size of each write when filling a disk, in bytes.
 const CHUNK_SIZE: usize = 64 << 10;
 
-/// A mounted tmpfs that is unmounted on drop.
+/// A mounted file system that is unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     path: PathBuf,
+}
+
+fn run(command: &mut Command) -> Result<(), String> {
+    let output = command.output().map_err(|e| format!("{command:?}: {e}"))?;
+    if output.status.success() { Ok(()) } else { Err(text(&output.stderr).trim().to_owned()) }
 }
 
 impl SmallDisk {
     /// Creates `path` and mounts a tmpfs of `bytes` bytes on it. If that is not possible, reports
     /// the test as skipped and returns `None`.
     pub fn mount(path: &Path, bytes: u64) -> Option<SmallDisk> {
-        let mounted = SmallDisk::try_mount(path, bytes);
+        let mounted =
+            SmallDisk::try_mount(path, &["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
         mounted.inspect_err(|why| crate::skipped!("cannot mount a tmpfs: {why}")).ok()
     }
 
-    fn try_mount(path: &Path, bytes: u64) -> Result<SmallDisk, String> {
+    /// Like [`SmallDisk::mount`], but mounts an ext4 image, which is created next to `path`.
+    pub fn mount_ext4(path: &Path, bytes: u64) -> Option<SmallDisk> {
+        let image = format!("{}.img", path.display());
+        let size = format!("{}k", bytes >> 10);
+        run(Command::new("mkfs.ext4").args(["-q", "-b4096", "-m0", &image, &size]))
+            .and_then(|()| SmallDisk::try_mount(path, &["-o", "loop", &image]))
+            .inspect_err(|why| crate::skipped!("cannot mount an ext4 image: {why}"))
+            .ok()
+    }
+
+    fn try_mount(path: &Path, args: &[&str]) -> Result<SmallDisk, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("root privileges are required".to_owned());
         }
         fs::create_dir_all(path).map_err(|e| e.to_string())?;
-        let size = format!("size={bytes}");
-        let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path);
-        let output = command.output().map_err(|e| format!("mount: {e}"))?;
-        match output.status.success() {
-            true => Ok(SmallDisk { path: path.to_owned() }),
-            false => Err(text(&output.stderr).trim().to_owned()),
-        }
+        run(Command::new("mount").args(args).arg(path))?;
+        Ok(SmallDisk { path: path.to_owned() })
     }
 
     fn ballast(&self) -> PathBuf {

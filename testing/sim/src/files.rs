@@ -47,8 +47,8 @@ pub fn stored_index(disk: &SharedDisk) -> Result<u64, String> {
     stored.map(u64::from).map_err(|e| format!("failed to read the backend: {e}"))
 }
 
-/// Adds an index checkpoint to `options` for three of four values of `variant`, and varies how
-/// compactions compute their hash.
+/// Adds page checksums to `options`, and an index checkpoint for three of four values of `variant`.
+/// Also varies how compactions compute their hash.
 pub fn with_checkpoint(options: store::Options, variant: usize) -> store::Options {
     let checkpoint = store::CheckpointOptions {
         path: "/data/member/index.checkpoint".into(),
@@ -58,6 +58,7 @@ pub fn with_checkpoint(options: store::Options, variant: usize) -> store::Option
     };
     store::Options {
         checkpoint: (!variant.is_multiple_of(4)).then_some(checkpoint),
+        checksums: Some("/data/member/db.checksums".into()),
         hash_stored_records: variant.is_multiple_of(3),
         ..options
     }

@@ -15,6 +15,7 @@ use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
 use server::runtime::ExitReason;
 use server::signals;
+use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -142,6 +143,7 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
     match server::runtime::run(config, verify) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
+        Ok(ExitReason::NeedsRepair) => restart(),
         Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
         // Exit successfully so that a supervisor does not restart a member that was removed from
         // its cluster.
@@ -153,6 +155,20 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Replaces this process with a new one that has the same arguments and process ID, so that no
+/// supervisor is needed. Returns only if that fails.
+fn restart() -> ExitCode {
+    LogRecord::new(Level::Warn, "restarting to repair the database").log();
+    let mut args = std::env::args_os();
+    let (Ok(error) | Err(error)) = std::env::current_exe().map(|program| {
+        std::process::Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec()
+    });
+    LogRecord::new(Level::Fatal, "failed to restart; start the member again to repair it")
+        .with_str("error", &error.to_string())
+        .log();
+    ExitCode::FAILURE
 }
 
 /// Logs a panic from any thread and exits, because the server cannot run correctly without that

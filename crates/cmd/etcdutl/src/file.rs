@@ -3,7 +3,7 @@
 
 use cli::{Call, Exit};
 
-use bolt::{Db, Error, Options};
+use bolt::{Checksums, Db, Error, Options};
 use disk::RealDisk;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -63,9 +63,20 @@ pub fn wait_for(
 /// # Errors
 /// Fails if the file is still locked after `timeout` or is not a valid database.
 pub fn open(path: &Path, read_only: bool, timeout: Duration) -> Result<Db, Exit> {
+    // Verify a member's backend against its page checksums, so that no tool copies damaged data.
+    let side_file = disk::parent_dir(path).join("../db.checksums");
+    let checksums = match path.ends_with("snap/db") && side_file.exists() {
+        true => Checksums::File(side_file),
+        false => Checksums::Off,
+    };
     let mut opened = None;
     wait_for(timeout, || {
-        let options = Options { read_only, cache_bytes: CACHE_BYTES, ..Options::default() };
+        let options = Options {
+            read_only,
+            cache_bytes: CACHE_BYTES,
+            checksums: checksums.clone(),
+            ..Options::default()
+        };
         match Db::open(RealDisk::shared(), path, options) {
             Ok(db) => opened = Some(db),
             Err(Error::Locked { .. }) => return Ok(false),

@@ -311,7 +311,16 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         "Trimming membership information from the backend...",
         &[],
     );
-    for bucket in ["members", "members_removed"] {
+    // Drop the alarms too, because they describe members of the old cluster. A member that is still
+    // over its quota raises NOSPACE again.
+    if db.view().last(b"alarm").map_err(file::db_error_at(path))?.is_some() {
+        log::info(
+            "snapshot/v3_snapshot.go",
+            "dropping the alarms of the old cluster; if one was CORRUPT, verify the restored data",
+            &[],
+        );
+    }
+    for bucket in ["members", "members_removed", "alarm"] {
         tx.delete_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
         tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
     }

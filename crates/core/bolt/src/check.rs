@@ -70,11 +70,7 @@ impl Walk<'_> {
         depth: usize,
     ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(
-                id,
-                0,
-                "the B+tree is too deep and probably contains a cycle",
-            ));
+            return Err(Error::too_deep(id));
         }
         let page = self.db.page_for_scan(id, self.hwm)?;
         self.claim(&page)?;

@@ -2,8 +2,11 @@
 
 use crate::cache::Cache;
 use crate::check::{reachable, reachable_only_from};
+use crate::checksum::{Checksums, PageChecksums};
 use crate::freelist::Freelist;
-use crate::page::{self, ELEMENT, FREELIST, HEADER, LEAF, Meta, NO_FREELIST, Page};
+use crate::page::{
+    self, ELEMENT, FREELIST, HEADER, LEAF, META_BYTES, Meta, NO_FREELIST, Page, STAMP_OFFSET,
+};
 use crate::sync::{Mutex, MutexGuard};
 use crate::tx::WriteTx;
 use crate::view::View;
@@ -14,9 +17,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// Size of a page header plus the meta fields, in bytes.
-const META_BYTES: usize = 80;
 
 /// Largest page, in bytes including its overflow pages, that is read without first checking its
 /// overflow count against its elements. Without that check, one corrupted count could cause an
@@ -37,6 +37,7 @@ pub struct Options {
     /// Skips the file lock. Intended for rereading a file that this process has locked through
     /// another handle and is not writing.
     pub unlocked: bool,
+    pub checksums: Checksums,
 }
 
 impl Default for Options {
@@ -47,6 +48,7 @@ impl Default for Options {
             read_only: false,
             no_sync: false,
             unlocked: false,
+            checksums: Checksums::Off,
         }
     }
 }
@@ -61,6 +63,7 @@ pub(crate) struct Inner {
     pub page_size: usize,
     pub options: Options,
     pub state: Mutex<State>,
+    pub checksums: Option<PageChecksums>,
     cache: Mutex<Cache>,
 }
 
@@ -70,8 +73,12 @@ type ReadAt = fn(&dyn File, &mut [u8], u64) -> io::Result<()>;
 pub(crate) struct State {
     pub meta: Meta,
     pub free: Freelist,
-    /// Number of open views per transaction ID.
-    pub views: BTreeMap<u64, usize>,
+    /// The high-water mark in the older meta page, which is used if the newer one is damaged.
+    pub fallback_hwm: u64,
+    /// Number of open views per transaction ID and its high-water mark.
+    pub views: BTreeMap<(u64, u64), usize>,
+    /// Length of the file in bytes.
+    pub file_len: u64,
     /// Length of the file prefix that is known to be allocated on disk, in bytes. The rest may be
     /// sparse.
     pub reserved: u64,
@@ -129,14 +136,20 @@ impl Db {
         let state = State {
             meta,
             free: Freelist::default(),
+            fallback_hwm: prev_meta.map_or(0, |prev| prev.hwm),
             views: BTreeMap::new(),
+            file_len: file.len().map_err(Error::io("stat the database file"))?,
             reserved,
             writing: false,
             poisoned: false,
         };
         let cache = Mutex::new(Cache::new(options.cache_bytes));
         let page_size = meta.page_size as usize;
+        let mut stamp = [0; 8];
+        file.read_exact_at(&mut stamp, meta.slot() * page_size as u64 + STAMP_OFFSET as u64)
+            .map_err(Error::io("read a meta page"))?;
         let inner = Inner {
+            checksums: PageChecksums::open(&disk, &options, &meta, u64::from_le_bytes(stamp)),
             file,
             path: path.to_path_buf(),
             page_size,
@@ -181,6 +194,7 @@ impl Db {
         let mut pending = prev_meta
             .map_or(Vec::new(), |prev_meta| reachable_only_from(&self.0, prev_meta, &used));
         pending.retain(|extent| is_disjoint(extent) && extent.0 + extent.1 <= meta.hwm);
+        self.0.complete_checksums(&used)?;
         let mut taken: Vec<(u64, u64)> = used.into_iter().chain(pending.iter().copied()).collect();
         taken.sort_unstable();
         let mut free = Freelist::default();
@@ -463,6 +477,9 @@ impl Inner {
             page::check_overflow(id, &bytes, self.page_size)?;
         }
         read_to(len, &mut bytes)?;
+        if let Some(checksums) = &self.checksums {
+            checksums.verify(id, &bytes, self.page_size)?;
+        }
         Ok(bytes.into())
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 /// An error from a backend operation.
 #[derive(Debug)]
 pub enum Error {
-    /// The file violates the bbolt format and must be restored from a backup. It was not modified.
+    /// A page violates the bbolt format or does not match its checksum. The file was not modified.
     Corrupt {
         page: u64,
         offset: usize,
@@ -44,6 +44,10 @@ pub enum Error {
 impl Error {
     pub(crate) fn corrupt(page: u64, offset: usize, reason: impl Into<String>) -> Error {
         Error::Corrupt { page, offset, reason: reason.into() }
+    }
+
+    pub(crate) fn too_deep(page: u64) -> Error {
+        Error::corrupt(page, 0, "the B+tree is too deep and probably contains a cycle")
     }
 
     pub(crate) fn io(op: &'static str) -> impl FnOnce(std::io::Error) -> Error {

@@ -11,18 +11,28 @@
 use crate::Error;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents
-/// are always merged.
+/// Runs of free pages, indexed by start for merging and by [`size_class`] for allocation. Adjacent
+/// extents are always merged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extents {
     by_start: BTreeMap<u64, u64>,
-    by_len: BTreeSet<(u64, u64)>,
+    by_class: BTreeSet<(u64, u64)>,
+}
+
+/// Maximum number of extents of one size class that an allocation examines. Only those in the class
+/// of the requested length can be too short.
+const CLASS_SCAN_MAX: usize = 64;
+
+/// Rounds an extent's length down to its four highest bits, so that there are few distinct classes.
+fn size_class(len: u64) -> u64 {
+    let dropped = len.ilog2().saturating_sub(3);
+    len >> dropped << dropped
 }
 
 /// The runs of contiguous pages that one transaction freed.
 #[derive(Debug, Default)]
 pub(crate) struct Freed {
-    extents: Vec<(u64, u64)>,
+    pub extents: Vec<(u64, u64)>,
     pages: u64,
 }
 
@@ -69,18 +79,32 @@ impl Extents {
             len += n;
         }
         self.by_start.insert(start, len);
-        self.by_len.insert((len, start));
+        self.by_class.insert((size_class(len), start));
     }
 
     fn remove(&mut self, start: u64, len: u64) {
         self.by_start.remove(&start);
-        self.by_len.remove(&(len, start));
+        self.by_class.remove(&(size_class(len), start));
     }
 
-    /// Allocates `n` pages from the smallest extent that fits, preferring the lowest page ID among
-    /// equal sizes.
+    /// Returns the start of the lowest extent that has `n` pages. Preferring low pages lets the end
+    /// of the file become free, so that it can be truncated.
+    fn first_fit(&self, n: u64) -> Option<u64> {
+        let (&first, &len) = self.by_start.first_key_value()?;
+        if len >= n {
+            return Some(first);
+        }
+        let class = size_class(n);
+        let same = self.by_class.range((class, 0)..(class + 1, 0)).take(CLASS_SCAN_MAX);
+        let same = same.copied().find(|(_, start)| self.by_start[start] >= n);
+        let next_class = |class: u64| self.by_class.range((class + 1, 0)..).next().copied();
+        let larger = std::iter::successors(next_class(class), |(class, _)| next_class(*class));
+        larger.chain(same).map(|(_, start)| start).min()
+    }
+
     fn allocate(&mut self, n: u64) -> Option<u64> {
-        let &(len, start) = self.by_len.range((n, 0)..).next()?;
+        let start = self.first_fit(n)?;
+        let len = self.by_start[&start];
         self.remove(start, len);
         self.add(start + n, len - n);
         Some(start)
@@ -199,6 +223,24 @@ impl TxFreelist {
         Some(start)
     }
 
+    /// Returns the page at which [`TxFreelist::allocate`] would allocate `n` pages.
+    pub fn first_fit(&self, n: u64) -> Option<u64> {
+        self.extents.first_fit(n)
+    }
+
+    /// Removes the free pages just below the high-water mark `hwm`, and returns the lowered mark.
+    /// They count as allocated, because pages beyond the mark are not on the freelist either.
+    pub fn trim(&mut self, hwm: u64) -> u64 {
+        match self.extents.by_start.last_key_value() {
+            Some((&start, &len)) if start + len == hwm => {
+                self.extents.remove(start, len);
+                self.allocated.push((start, len));
+                start
+            }
+            _ => hwm,
+        }
+    }
+
     /// Frees pages that the previous commit still references. They can be reused only after this
     /// transaction has committed and all older views are closed.
     pub fn free_later(&mut self, start: u64, len: u64) {
@@ -217,14 +259,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adjacent_extents_merge_and_allocation_is_best_fit() {
+    fn adjacent_extents_merge_and_allocation_is_first_fit() {
         let mut free = Extents::default();
         free.add(10, 2);
         free.add(14, 2);
         free.add(12, 2);
         free.add(30, 3);
-        assert_eq!(free.allocate(3), Some(30));
-        assert_eq!(free.allocate(6), Some(10));
+        free.add(100, 32);
+        free.add(200, 33);
+        assert_eq!([33, 3, 32, 3, 3].map(|n| free.allocate(n).unwrap()), [200, 10, 100, 13, 30]);
         assert_eq!((free.allocate(1), free), (None, Extents::default()));
     }
 

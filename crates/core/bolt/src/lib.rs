@@ -12,19 +12,21 @@
 //!   The other meta page remains as a fallback.
 //! * A page freed by transaction `t` is reused only when no open view is older than `t`.
 //! * As in Go etcd, the freelist is not persisted. It is rebuilt on open by walking the tree.
-//! * All data read from the file is validated. [`Error::Corrupt`] gives the page, the offset in the
-//!   page and the problem.
+//! * All data read from the file is validated, and optionally verified against [`Checksums`].
+//!   [`Error::Corrupt`] gives the page, the offset in the page and the problem.
 //! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead
 //!   of a signal.
 
 mod allocation;
 mod cache;
 mod check;
+mod checksum;
 mod db;
 mod error;
 mod freelist;
 mod node;
 mod page;
+mod reclaim;
 mod reverse;
 mod snapshot;
 mod sync;
@@ -32,9 +34,11 @@ mod tx;
 mod view;
 
 pub use allocation::{Allocation, CommitId, FreePages};
+pub use checksum::Checksums;
 pub use db::{Db, Options};
 pub use error::Error;
 pub use node::Fill;
+pub use reclaim::ReclaimCursor;
 pub use reverse::RangeRev;
 pub use snapshot::DbSnapshot;
 pub use tx::WriteTx;

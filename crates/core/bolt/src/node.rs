@@ -87,9 +87,14 @@ impl Node {
         HEADER + content
     }
 
+    /// Returns the number of pages that the node occupies.
+    pub fn pages(&self, page_size: usize) -> u64 {
+        self.size().div_ceil(page_size) as u64
+    }
+
     fn is_small(&self, page_size: usize) -> bool {
         let keys = if matches!(self.kind, Kind::Leaf(_)) { 1 } else { 2 };
-        self.size() <= page_size / 4 || self.len() < keys
+        self.size() <= page_size * 2 / 5 || self.len() < keys
     }
 
     fn is_sorted(&self) -> bool {
@@ -133,7 +138,7 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::too_deep(0))
     }
 
     /// Removes the key and returns whether it existed.
@@ -156,7 +161,7 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::too_deep(0))
     }
 
     /// Deletes `keys`, which must ascend, from this node's subtree.
@@ -168,11 +173,7 @@ impl Node {
         depth: usize,
     ) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(
-                0,
-                0,
-                "the B+tree is too deep and probably contains a cycle",
-            ));
+            return Err(Error::too_deep(0));
         }
         self.unbalanced = true;
         yield_hook(self.size());
@@ -215,7 +216,7 @@ impl Node {
                 },
             }
         }
-        Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::too_deep(0))
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
@@ -231,6 +232,7 @@ impl Node {
                 node.rebalance(pages, yield_hook)?;
             }
         }
+        merge_modified_leaves(children);
         merge_small(children, pages, yield_hook)
     }
 
@@ -252,7 +254,7 @@ impl Node {
     /// Allocates contiguous pages for the node and queues it to be written at commit. Its children
     /// must already have pages.
     pub fn write(self, pages: &mut Pages) -> u64 {
-        let id = pages.allocate(self.size().div_ceil(pages.page_size()) as u64);
+        let id = pages.allocate(self.pages(pages.page_size()));
         pages.write(id, self);
         id
     }
@@ -372,6 +374,21 @@ impl Node {
         }
         Ok(out)
     }
+}
+
+/// Joins adjacent leaves from which keys were deleted. They have to be written anyway, and the
+/// commit splits them into full pages again, so a compaction leaves little unused space in pages.
+fn merge_modified_leaves(children: &mut Vec<(Bytes, Child)>) {
+    fn items(child: &mut Child) -> Option<&mut Vec<Item>> {
+        let Child::Node(node) = child else { return None };
+        match &mut node.kind {
+            Kind::Leaf(items) if node.unbalanced => Some(items),
+            _ => None,
+        }
+    }
+    children.dedup_by(|(_, right), (_, left)| {
+        items(left).zip(items(right)).map(|(left, right)| left.append(right)).is_some()
+    });
 }
 
 fn merge_small(

@@ -15,6 +15,10 @@ use std::cmp::Ordering;
 
 pub(crate) const HEADER: usize = 16;
 pub(crate) const ELEMENT: usize = 16;
+/// Offset in a meta page of the stamp that ties it to its [checksums](crate::checksum).
+pub(crate) const STAMP_OFFSET: usize = 80;
+/// Size of the used part of a meta page in bytes: its header, its fields and the stamp.
+pub(crate) const META_BYTES: usize = STAMP_OFFSET + 8;
 pub(crate) const NO_FREELIST: u64 = u64::MAX;
 /// Flag that marks a leaf element whose value is a bucket.
 pub(crate) const BUCKET_FLAG: u32 = 1;
@@ -92,6 +96,18 @@ impl Meta {
             return Err("transaction id is out of range");
         }
         Ok(meta)
+    }
+
+    /// Returns the ID of the page to which this commit's meta page is written.
+    pub fn slot(&self) -> u64 {
+        self.txid % 2
+    }
+
+    /// Encodes the meta page as a commit writes it.
+    pub fn encode_stamped(&self, stamp: u64) -> Vec<u8> {
+        let mut page = self.encode(self.slot());
+        page[STAMP_OFFSET..META_BYTES].copy_from_slice(&stamp.to_le_bytes());
+        page
     }
 
     /// Encodes a complete meta page with page ID `id`.

@@ -66,11 +66,7 @@ impl RangeRev {
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(
-                    page.id,
-                    0,
-                    "the B+tree is too deep and probably contains a cycle",
-                ));
+                return Err(Error::too_deep(page.id));
             }
             let remaining = match (&self.end, seek) {
                 (Bound::Unbounded, _) | (_, false) => page.count(),

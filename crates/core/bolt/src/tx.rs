@@ -4,8 +4,9 @@ use crate::db::Inner;
 use crate::freelist::TxFreelist;
 use crate::node::{Child, Fill, Item, Kind, Node};
 use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
+use crate::reclaim::{Mover, ReclaimCursor};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
-use crate::{Allocation, Db, Error, Options, View, YieldHook};
+use crate::{Allocation, Db, Error, Options, View, YieldHook, checksum};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 const KEY_MAX: usize = 32_768;
 /// Maximum length of a value in bytes, as in bbolt.
 const VALUE_MAX: usize = (1 << 31) - 2;
-/// The database file doubles in size up to this many bytes, and then grows in steps of this size.
+/// Maximum number of bytes by which the database file grows beyond what is needed.
 const GROWTH_MAX: u64 = 16 << 20;
 
 /// Maximum number of keys per transaction when copying a database, because a transaction is held in
@@ -61,6 +62,11 @@ impl Pages {
         })
     }
 
+    /// Returns whether `node` would be written to free pages before page `id`.
+    pub fn fits_below(&self, node: &Node, id: u64) -> bool {
+        self.free.first_fit(node.pages(self.page_size())).is_some_and(|start| start < id)
+    }
+
     /// Looks up `key` in the unmodified subtree rooted at page `id`.
     pub fn get(&self, mut id: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..DEPTH_MAX {
@@ -70,7 +76,7 @@ impl Pages {
             }
             id = page.child(page.child_index(key));
         }
-        Err(Error::corrupt(id, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::too_deep(id))
     }
 
     pub fn write(&mut self, id: u64, node: Node) {
@@ -100,11 +106,7 @@ impl Pages {
 
     fn free_tree(&mut self, id: u64, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(
-                id,
-                0,
-                "the B+tree is too deep and probably contains a cycle",
-            ));
+            return Err(Error::too_deep(id));
         }
         if let Kind::Branch(children) = self.take(id)?.kind {
             for (_, child) in children {
@@ -142,7 +144,7 @@ impl Pages {
         let free = std::mem::take(&mut self.free);
         let mut state = self.db.state();
         state.free.commit(meta.txid, free);
-        state.meta = meta;
+        state.fallback_hwm = std::mem::replace(&mut state.meta, meta).hwm;
         state.writing = false;
     }
 }
@@ -169,11 +171,13 @@ struct Bucket {
 pub struct WriteTx {
     db: Arc<Inner>,
     /// Pins the pages of the state that the transaction started from.
-    _base: View,
+    base: View,
     meta: Meta,
     pages: Pages,
     root: Node,
     buckets: BTreeMap<Bytes, Bucket>,
+    /// The [checksum stamp](crate::checksum) for the meta page, once the data pages are written.
+    stamp: u64,
 }
 
 impl WriteTx {
@@ -189,7 +193,7 @@ impl WriteTx {
             }
             state.writing = true;
             let newest = state.meta.txid;
-            let oldest = state.views.keys().next().copied().unwrap_or(newest);
+            let oldest = state.views.keys().next().map_or(newest, |(txid, _)| *txid);
             // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt,
             // do not reuse the pages of its tree until it is overwritten.
             let oldest = oldest.min(newest.saturating_sub(1));
@@ -198,11 +202,16 @@ impl WriteTx {
         };
         let mut pages =
             Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
+        if let Some(checksums) = &db.checksums {
+            for (start, len) in released.iter().flat_map(|freed| &freed.extents) {
+                checksums.forget(*start..start + len);
+            }
+        }
         pages.free.release(released).inspect_err(|_| db.state().poisoned = true)?;
         // The root bucket is small (etcd has ten buckets), so every transaction decodes and
         // rewrites it.
         let root = pages.take(meta.root)?;
-        Ok(WriteTx { db, _base: base, meta, pages, root, buckets: BTreeMap::new() })
+        Ok(WriteTx { db, base, meta, pages, root, stamp: 0, buckets: BTreeMap::new() })
     }
 
     fn bucket(&mut self, name: &[u8]) -> Result<&mut Bucket, Error> {
@@ -333,6 +342,35 @@ impl WriteTx {
         )
     }
 
+    /// Performs one step of online reclaim: lowers the high-water mark over trailing free pages, and
+    /// moves about `bytes` bytes of pages toward the start of the file. Returns the cursor for the
+    /// next step. The transaction must make no other changes.
+    pub fn reclaim(
+        &mut self,
+        cursor: &ReclaimCursor,
+        bytes: usize,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<ReclaimCursor, Error> {
+        assert!(self.buckets.is_empty(), "reclaim needs a transaction of its own");
+        if !failpoint::mutant!("highWaterMarkKept") {
+            self.pages.hwm = self.pages.free.trim(self.pages.hwm);
+        }
+        let boundary = (self.base.size() - self.base.free_bytes()) / self.db.page_size as u64;
+        let mut mover = Mover { boundary, budget: bytes, stopped_at: None, yield_hook };
+        let remaining = |name: &Bytes| !cursor.is_done && *name >= cursor.bucket;
+        for name in self.base.buckets()?.into_iter().filter(remaining) {
+            let Child::Page(root) = self.bucket(&name)?.root else { continue };
+            let from = if name == cursor.bucket { &cursor.key[..] } else { &[] };
+            let (moved, _) = mover.relocate(&mut self.pages, root, from, 0)?;
+            let bucket = self.bucket(&name)?;
+            (bucket.root, bucket.changed) = (Child::Page(moved), moved != root);
+            if let Some(key) = mover.stopped_at {
+                return Ok(ReclaimCursor { bucket: name, key, is_done: false });
+            }
+        }
+        Ok(ReclaimCursor { is_done: true, ..ReclaimCursor::default() })
+    }
+
     /// Commits the transaction durably. On error, the file still contains the previous state.
     ///
     /// # Errors
@@ -426,10 +464,10 @@ impl WriteTx {
         let current = self.db.state().meta;
         assert_eq!(meta.txid, current.txid + 1, "transactions must commit in order");
         self.pages.check_freed()?;
-        self.reserve(meta.hwm * size)?;
+        self.db.reserve(meta.hwm * size)?;
         let dirty = std::mem::take(&mut self.pages.dirty);
         let mut run: Vec<u8> = Vec::new();
-        let (mut at, mut unsynced) = (0, 0);
+        let (mut at, mut unsynced, mut written) = (0, 0, Vec::new());
         for (id, node) in dirty {
             let bytes = node.encode(id, self.db.page_size)?;
             self.pages.assert_writable(id, bytes.len() as u64 / size);
@@ -450,6 +488,9 @@ impl WriteTx {
             if run.is_empty() {
                 at = id * size;
             }
+            if self.db.checksums.is_some() {
+                written.extend((id..).zip(bytes.chunks(self.db.page_size).map(checksum::of_page)));
+            }
             yield_hook(bytes.len());
             run.extend(bytes);
         }
@@ -460,6 +501,9 @@ impl WriteTx {
         if !failpoint::mutant!("pagesSyncSkipped") {
             self.sync()?;
         }
+        if let Some(checksums) = &self.db.checksums {
+            self.stamp = checksums.commit(meta, &written);
+        }
         Ok(())
     }
 
@@ -468,10 +512,10 @@ impl WriteTx {
         failpoint::point!("beforeWriteMetaError", |v| return Err(Error::io("write a meta page")(
             injected(&v)
         )));
-        let slot = meta.txid % 2;
+
         self.db
             .file
-            .write_at(&meta.encode(slot), slot * size)
+            .write_at(&meta.encode_stamped(self.stamp), meta.slot() * size)
             .map_err(Error::io("write a meta page"))?;
         failpoint::point!("beforeSyncMetaPage");
         if failpoint::mutant!("metaSyncSkipped") { Ok(()) } else { self.sync() }
@@ -492,11 +536,13 @@ impl WriteTx {
             false => self.db.file.sync_data().map_err(Error::io("sync the database file")),
         }
     }
+}
 
+impl Inner {
     /// Preallocates the first `needed` bytes of the file, so that a full disk is detected before
     /// anything is written.
     fn reserve(&self, needed: u64) -> Result<(), Error> {
-        let reserved = self.db.state().reserved;
+        let reserved = self.state().reserved;
         if needed <= reserved {
             return Ok(());
         }
@@ -506,13 +552,14 @@ impl WriteTx {
         failpoint::point!("resizeFileError", |v| return Err(Error::io("grow the database file")(
             injected(&v)
         )));
-        let len = self.db.file.len().map_err(Error::io("stat the database file"))?;
+        let len = self.file.len().map_err(Error::io("stat the database file"))?;
         let preferred =
             if needed <= len { len.min(grown_size(needed)) } else { grown_size(needed) };
         for target in [preferred, needed] {
-            match self.db.file.allocate(target) {
+            match self.file.allocate(target) {
                 Ok(()) => {
-                    self.db.state().reserved = target;
+                    let mut state = self.state();
+                    (state.reserved, state.file_len) = (target, len.max(target));
                     return Ok(());
                 }
                 Err(e) if disk::is_full(&e) => {}
@@ -520,7 +567,7 @@ impl WriteTx {
             }
             // Truncate the file to release any space that the failed preallocation took. If
             // truncation fails, the next attempt reuses that space.
-            drop(self.db.file.set_len(len));
+            drop(self.file.set_len(len));
         }
         Err(Error::NoSpace { bytes: needed - reserved })
     }
@@ -528,10 +575,7 @@ impl WriteTx {
 
 /// Returns the size to grow the file to so that it holds at least `needed` bytes.
 fn grown_size(needed: u64) -> u64 {
-    match needed > GROWTH_MAX {
-        true => needed.next_multiple_of(GROWTH_MAX),
-        false => needed.next_power_of_two(),
-    }
+    needed.next_multiple_of((needed.next_power_of_two() / 16).clamp(32 << 10, GROWTH_MAX))
 }
 
 /// Converts a failpoint value into the I/O error that it simulates.
@@ -562,7 +606,7 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
             }
         }
     }
-    Err(Error::corrupt(0, 0, "the B+tree is too deep and probably contains a cycle"))
+    Err(Error::too_deep(0))
 }
 
 /// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or
@@ -619,6 +663,15 @@ fn fits_inline(node: &Node, page_size: usize) -> bool {
 }
 
 impl Db {
+    /// Preallocates the file to at least `len` bytes, so that commits can use that space even after
+    /// the disk has filled up. Must not be called during a commit.
+    ///
+    /// # Errors
+    /// Returns [`Error::NoSpace`], and leaves the file unchanged, if the disk is full.
+    pub fn preallocate(&self, len: u64) -> Result<(), Error> {
+        self.0.reserve(len.next_multiple_of(self.0.page_size as u64))
+    }
+
     /// Copies all buckets to `target` in key order with densely packed pages. This implements
     /// defrag. The target is durable on return.
     pub fn copy_to(&self, target: &Db, yield_hook: YieldHook<'_>) -> Result<(), Error> {
@@ -659,7 +712,11 @@ impl Db {
             return Err(Error::Misuse("the target file exists"));
         }
         let options = Options { page_size: Some(self.page_size()), ..self.0.options.clone() };
-        let target = Db::open(disk, path, Options { read_only: false, ..options })?;
+        let target = Db::open(
+            disk,
+            path,
+            Options { read_only: false, checksums: crate::Checksums::Off, ..options },
+        )?;
         self.copy_to(&target, &|_| ())
     }
 }

@@ -30,10 +30,11 @@ struct ViewInner {
 impl Drop for ViewInner {
     fn drop(&mut self) {
         let mut state = self.db.state();
-        if let Some(n) = state.views.get_mut(&self.meta.txid) {
+        let key = (self.meta.txid, self.meta.hwm);
+        if let Some(n) = state.views.get_mut(&key) {
             *n -= 1;
             if *n == 0 {
-                state.views.remove(&self.meta.txid);
+                state.views.remove(&key);
             }
         }
     }
@@ -94,7 +95,7 @@ impl View {
                 drop(state);
                 state = db.state();
             }
-            *state.views.entry(meta.txid).or_insert(0) += 1;
+            *state.views.entry((meta.txid, meta.hwm)).or_insert(0) += 1;
             (meta, state.free.pages())
         };
         View(Arc::new(ViewInner { db, meta, free_pages, roots: OnceLock::new() }))
@@ -107,6 +108,11 @@ impl View {
     /// Returns the database size up to the high-water mark, in bytes.
     pub fn size(&self) -> u64 {
         self.0.meta.hwm * self.0.db.page_size as u64
+    }
+
+    /// Returns the current length of the file in bytes, including preallocated space.
+    pub fn file_len(&self) -> u64 {
+        self.0.db.state().file_len
     }
 
     /// Returns the total size of the free pages when the view was opened, in bytes.
@@ -151,7 +157,7 @@ impl View {
             }
             page = fetch(self, page.child(page.child_index(key)))?;
         }
-        Err(Error::corrupt(page.id, 0, "the B+tree is too deep and probably contains a cycle"))
+        Err(Error::too_deep(page.id))
     }
 
     fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
@@ -285,9 +291,9 @@ impl View {
         (state.meta.hwm - reusable) * self.0.db.page_size as u64
     }
 
-    /// Fills `buf` with the file's raw bytes at `offset`, without validation.
+    /// Fills `buf` with the file's raw bytes at `offset`, verified only against their checksums.
     pub(crate) fn read_raw(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
-        self.0.db.file.read_exact_at(buf, offset).map_err(Error::io("read a page"))
+        self.0.db.read_verified(buf, offset)
     }
 }
 
@@ -378,11 +384,7 @@ impl Range {
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(
-                    page.id,
-                    0,
-                    "the B+tree is too deep and probably contains a cycle",
-                ));
+                return Err(Error::too_deep(page.id));
             }
             let from = match (&self.start, seek) {
                 (Bound::Unbounded, _) | (_, false) => 0,

@@ -7,6 +7,10 @@ pub enum Fatal {
     Config(String),
     /// The data is incomplete, or contradicts itself or the peers' data.
     Corrupt(String),
+    /// The backend is damaged, missing or quarantined. A [`Resync`](crate::Resync) can replace it.
+    Damaged(String),
+    /// The backend is readable, but a majority of the voters has different data.
+    Diverged(String),
     /// The operating system refused a file, socket, thread or memory.
     Io(String),
     /// Reading or writing the WAL or a `.snap` file failed.
@@ -24,6 +28,11 @@ impl std::fmt::Display for Fatal {
             | Fatal::Corrupt(text)
             | Fatal::Io(text)
             | Fatal::Internal(text) => f.write_str(text),
+            Fatal::Damaged(text) | Fatal::Diverged(text) => write!(
+                f,
+                "{text}. If a majority of the cluster is healthy, run `etcdctl member replace` for \
+                 this member, or let --autopilot repair it"
+            ),
             Fatal::Wal(e) => e.fmt(f),
             Fatal::Store(e) => e.fmt(f),
         }
@@ -34,7 +43,10 @@ impl std::error::Error for Fatal {}
 
 impl From<store::Error> for Fatal {
     fn from(e: store::Error) -> Fatal {
-        Fatal::Store(e)
+        match e {
+            store::Error::Damaged(text) => Fatal::Damaged(text),
+            e => Fatal::Store(e),
+        }
     }
 }
 

@@ -125,6 +125,10 @@ impl IncomingSnapshot {
 pub struct SyncedSnapshot(IncomingSnapshot);
 
 impl SyncedSnapshot {
+    pub(crate) fn path(&self) -> &Path {
+        &self.0.temporary
+    }
+
     /// Verifies the database, durably gives it its final name and returns its path. Raft may
     /// receive the `MsgSnap` only afterwards.
     ///

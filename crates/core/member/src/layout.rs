@@ -4,6 +4,9 @@
 //! ```text
 //! DATA/                         0700
 //! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
+//! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
+//! DATA/member/quarantine        exists while the backend must not be used, and gives the reason
+//! DATA/member/damaged/          the files that the last repair replaced; safe to delete
 //! DATA/member/snap/db           backend
 //! DATA/member/snap/*.snap       raft snapshots
 //! DATA/member/wal/*.wal         WAL, unless --wal-dir is set
@@ -36,6 +39,21 @@ impl Layout {
     /// about an unknown file.
     pub fn checkpoint(&self) -> PathBuf {
         self.member.join("index.checkpoint")
+    }
+
+    /// Returns the path of the backend's page checksums.
+    pub fn checksums(&self) -> PathBuf {
+        self.member.join("db.checksums")
+    }
+
+    /// Returns the path of the marker file that keeps a member from starting on bad data.
+    pub fn quarantine(&self) -> PathBuf {
+        self.member.join("quarantine")
+    }
+
+    /// Returns the directory in which a repair keeps the files that it has replaced.
+    pub fn damaged(&self) -> PathBuf {
+        self.member.join("damaged")
     }
 
     /// Creates the directories and checks that they are writable. Returns warnings to log.

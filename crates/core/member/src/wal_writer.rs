@@ -25,6 +25,10 @@ const INTERNAL_RESERVE_DIVISOR: u64 = 8;
 /// Free disk space, in bytes, below which the free space is queried again after every WAL sync.
 const LOW_SPACE_BYTES: u64 = 4 << 30;
 
+/// A disk that has space for fewer WAL segments than this is nearly full. Old segments are then
+/// deleted as early as possible, to leave the space to the backend.
+pub const LOW_SPACE_SEGMENTS: u64 = 3;
+
 /// A task for the WAL writer.
 #[derive(Debug)]
 pub enum WalTask {
@@ -270,9 +274,10 @@ impl WalWriter {
 
     fn purge_and_preallocate(&mut self) -> Result<(), Fatal> {
         self.wal.purge(self.max_wals)?;
-        // If preallocation fails, delete the segments that only `--max-wals` retains and retry. If
-        // it still fails, the WAL keeps working until the current segment is full.
-        let full = self.max_wals > 0 && self.prepare_next().is_err();
+        // If the disk is nearly full, delete the segments that only `--max-wals` retains. If
+        // preallocation still fails, the WAL keeps working until the current segment is full.
+        let is_low = self.wal.available() < LOW_SPACE_SEGMENTS * self.wal.segment_bytes();
+        let full = self.max_wals > 0 && (is_low || self.prepare_next().is_err());
         if full {
             self.wal.purge(1)?;
         }

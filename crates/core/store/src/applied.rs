@@ -103,6 +103,7 @@ pub struct Applied {
     pub(crate) downgrade: Arc<Downgrade>,
     pub(crate) conf_state: Arc<ConfState>,
     pub(crate) hashes: Arc<Vec<KvHash>>,
+    pub(crate) digests: crate::digest::RecentDigests,
     pub(crate) identity: Identity,
 }
 

@@ -316,6 +316,7 @@ impl Store {
         let reply = Ok(self.finish_deletion(deletion, &mut effects));
         self.counts.record_apply(kind, reply.as_ref().map(drop));
         self.state.index = index;
+        self.record_digest();
         Ok(Some(ApplyResult { deleted: before, request_id: Some(request_id), reply, effects }))
     }
 
@@ -323,6 +324,7 @@ impl Store {
         if !old {
             self.state.index = entry.index;
             self.state.term = entry.term;
+            self.record_digest();
         }
     }
 
@@ -372,7 +374,7 @@ impl Store {
         self.check_permission(&r, &claim)?;
         let within_quota = self.options.quota_bytes <= 0
             || cost == 0
-            || self.size() + cost < self.options.quota_bytes;
+            || self.size_in_use() + cost < self.options.quota_bytes;
         if let Some(r) = &r.delete_range {
             return Ok(Dispatched::Deletion(self.delete_range(r)));
         }
@@ -509,6 +511,7 @@ impl Store {
             return Reply::DeleteRange(pb::DeleteRangeResponse { header, ..deletion.response });
         };
         self.state.leases.remove(&id);
+        self.contents.toggle_lease(id);
         self.set(schema::LEASE, &id.0.to_be_bytes(), None);
         self.counts.leases_revoked += 1;
         effects.push(Effect::LeaseRevoked { id });
@@ -642,6 +645,7 @@ impl Store {
             .leases
             .insert(&LeaseId(r.id), Lease { ttl, remaining_ttl: 0, keys: Tree::default() });
         self.save_lease(LeaseId(r.id));
+        self.contents.toggle_lease(LeaseId(r.id));
         self.counts.record_grant(ttl);
         effects.push(Effect::LeaseGranted { id: LeaseId(r.id), ttl });
         let header = Some(self.state.header());
@@ -929,6 +933,9 @@ impl WriteTxn<'_> {
             ..KeyValue::default()
         };
         self.store.state.keys.put(&key, rev, &mut kv);
+        if kv.version == 1 {
+            self.store.live_key_bytes += key.len() as u64;
+        }
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, LeaseId(lease));
         let prev = match kv.create_revision == kv.mod_revision {
@@ -978,6 +985,7 @@ impl WriteTxn<'_> {
         let old = self.old_value(key, prev_kv)?;
         let rev = self.next_rev();
         self.store.state.keys.tombstone(key, rev);
+        self.store.live_key_bytes -= key.len() as u64;
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
         self.store
             .set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });

@@ -17,6 +17,7 @@
 use crate::applied::{KvHash, KvHasher};
 use crate::backend::Backend;
 use crate::checkpoint::Changes;
+use crate::digest::SetHash;
 use crate::index::{Rev, RevSet};
 use crate::records::{RecordInfo, RecordTable};
 use crate::{Error, Store, schema};
@@ -88,6 +89,7 @@ pub struct SweepResult {
     hasher: Option<KvHasher>,
     any_kept: bool,
     deleted: u64,
+    deleted_hash: SetHash,
 }
 
 impl SweepResult {
@@ -153,6 +155,7 @@ impl Store {
             .filter(|c| c.revision == swept.revision)
             .expect("a sweep must belong to the running compaction");
         self.counts.compacted += swept.deleted;
+        self.contents.remove_all(swept.deleted_hash);
         if let Some(next_record) = swept.next {
             let (hasher, any_kept) = (swept.hasher, Some(swept.any_kept));
             self.compaction = Some(Compaction { next_record, hasher, any_kept, ..c });
@@ -175,6 +178,22 @@ impl Store {
         if let Some(next) = self.next_compaction.take() {
             self.begin_compaction(next, None);
         }
+        self.record_digest();
+    }
+
+    /// Replaces the running compaction with the queued one, if any. On a full disk, the running one
+    /// may be unable to finish without the space that the later one frees.
+    pub(crate) fn skip_to_queued_compaction(&mut self) {
+        let Some(next) = self.next_compaction.take() else { return };
+        let dropped = self.compaction.take().map(|c| c.dropped).unwrap_or_default();
+        self.resume_compaction(next, dropped);
+    }
+
+    /// Starts a compaction that also deletes the `dropped` records, which an unfinished one has
+    /// already removed from the key index.
+    pub(crate) fn resume_compaction(&mut self, revision: Revision, dropped: Arc<RevSet>) {
+        self.begin_compaction(revision, None);
+        self.compaction.as_mut().expect("a compaction has just begun").dropped = dropped;
     }
 }
 
@@ -273,8 +292,17 @@ impl Sweep {
             }
             yield_hook(if stored.is_some() { len } else { 0 });
         };
+        let mut deleted_hash = SetHash::default();
+        deleted.iter().for_each(|record| deleted_hash.toggle_record(record));
         Ok((
-            SweepResult { revision, next, hasher, any_kept, deleted: deleted.len() as u64 },
+            SweepResult {
+                revision,
+                next,
+                deleted_hash,
+                hasher,
+                any_kept,
+                deleted: deleted.len() as u64,
+            },
             deleted,
         ))
     }

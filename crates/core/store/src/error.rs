@@ -8,18 +8,22 @@ pub enum Error {
     /// The request was rejected. The error has Go etcd's code and message and is returned to the
     /// client.
     Refused(api::Error),
-    /// The backend failed or is corrupted. The member must stop.
+    /// The backend failed, or holds data that this release cannot use. The member must stop.
     Fatal(String),
+    /// The backend file is damaged. The member must stop, and needs another copy of its data.
+    Damaged(String),
 }
 
 impl Error {
     /// Adds the path of the backend file to a fatal error that does not name it yet.
     pub(crate) fn in_file(self, path: &Path) -> Error {
         let path = path.display().to_string();
+        let named = |text: String| {
+            if text.contains(&path) { text } else { format!("{text} (file {path})") }
+        };
         match self {
-            Error::Fatal(text) if !text.contains(&path) => {
-                Error::Fatal(format!("{text} (file {path})"))
-            }
+            Error::Fatal(text) => Error::Fatal(named(text)),
+            Error::Damaged(text) => Error::Damaged(named(text)),
             other => other,
         }
     }
@@ -29,7 +33,7 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Error::Refused(e) => e.fmt(f),
-            Error::Fatal(text) => f.write_str(text),
+            Error::Fatal(text) | Error::Damaged(text) => f.write_str(text),
         }
     }
 }
@@ -44,6 +48,10 @@ impl From<api::Error> for Error {
 
 impl From<bolt::Error> for Error {
     fn from(e: bolt::Error) -> Self {
-        Error::Fatal(format!("backend: {e}"))
+        let text = format!("backend: {e}");
+        match e {
+            bolt::Error::Corrupt { .. } | bolt::Error::NotADatabase { .. } => Error::Damaged(text),
+            _ => Error::Fatal(text),
+        }
     }
 }

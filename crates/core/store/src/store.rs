@@ -11,6 +11,7 @@ use crate::backend::{Backend, Layer, Record};
 use crate::checkpoint::{self, Changes, CheckpointOptions, Checkpointer};
 use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
 use crate::counts::Counts;
+use crate::digest::SetHash;
 use crate::index::{KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
 use crate::records::{RecordInfo, RecordTable};
@@ -20,7 +21,7 @@ use crate::{Change, Error, Event, schema};
 use api::pb::{etcdserverpb as pb, leasepb};
 use api::raft::ConfState;
 use api::{Identity, LeaseId, LogIndex, MemberId, Revision, Term};
-use bolt::{Db, Fill, YieldHook};
+use bolt::{Checksums, Db, Fill, YieldHook};
 use bytes::Bytes;
 use disk::SharedDisk;
 use prost::Message as _;
@@ -55,16 +56,33 @@ pub struct Options {
     pub hash_stored_records: bool,
     /// Configuration of the index checkpoint, or `None` to neither read nor write one.
     pub checkpoint: Option<CheckpointOptions>,
+    /// Path of the side file with the page checksums, or `None` to not verify pages.
+    pub checksums: Option<PathBuf>,
 }
 
 /// The writer of the index checkpoint. The lock is never contended, because the store uses the
 /// writer only while no flush job runs.
 #[derive(Clone, Debug, Default)]
-struct SharedCheckpointer(Option<Arc<Mutex<Checkpointer>>>);
+pub(crate) struct SharedCheckpointer(Option<Arc<Mutex<Checkpointer>>>);
 
 impl SharedCheckpointer {
     fn lock(&self) -> Option<MutexGuard<'_, Checkpointer>> {
         Some(self.0.as_ref()?.lock().expect("checkpointer mutex poisoned"))
+    }
+
+    /// Commits `tx` and records it in the checkpoint. Returns `Refused` if the disk is full.
+    pub fn commit(
+        &self,
+        tx: bolt::WriteTx,
+        changes: &Changes,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
+        match tx.commit_observed(yield_hook, Some(&|pages| self.record_commit(changes, pages))) {
+            Err(e @ bolt::Error::NoSpace { .. }) => {
+                Err(api::Error::Other(e.to_string().into()).into())
+            }
+            written => Ok(written?),
+        }
     }
 
     fn record_commit(&self, changes: &Changes, pages: &bolt::Allocation) {
@@ -81,7 +99,11 @@ pub struct Store {
     pub(crate) attached: Tree<Strings, LeaseId>,
     /// The records in the backend as of the last finished flush.
     pub(crate) records: RecordTable,
-    checkpointer: SharedCheckpointer,
+    /// Hash of all records, flushed or not, and of all leases.
+    pub(crate) contents: SetHash,
+    /// Total length of the keys that exist at the latest revision.
+    pub(crate) live_key_bytes: u64,
+    pub(crate) checkpointer: SharedCheckpointer,
     pub(crate) options: Options,
     pub(crate) db: Db,
     pub(crate) disk: SharedDisk,
@@ -199,6 +221,7 @@ impl Store {
             downgrade: Arc::default(),
             conf_state: Arc::default(),
             hashes: Arc::default(),
+            digests: Default::default(),
             identity: Identity::default(),
         };
         let file = FileSize::of(&db);
@@ -206,6 +229,8 @@ impl Store {
             state,
             attached: Tree::default(),
             records: RecordTable::default(),
+            contents: SetHash::default(),
+            live_key_bytes: 0,
             checkpointer: SharedCheckpointer::default(),
             options,
             db,
@@ -226,6 +251,7 @@ impl Store {
         };
         store.restore_metadata()?;
         store.restore_keys(restore)?;
+        store.restore_digest();
         store.flushed_revision = store.state.revision;
         Ok(store)
     }
@@ -371,6 +397,8 @@ impl Store {
         let Restore { derived, lease_keys, .. } = restore.map_or_else(|| Restore::scan(&b), Ok)?;
         let Derived { keys, records, attached, dropped, revision: last } = derived;
         (self.state.keys, self.records, self.attached) = (keys, records, attached);
+        let live = self.state.keys.iter_from(&[]).filter(|(_, history)| history.last.version > 0);
+        self.live_key_bytes = live.map(|(key, _)| key.len() as u64).sum();
         for (id, keys) in lease_keys {
             match self.state.lease(id) {
                 Some(_) => self.with_lease(id, |lease| lease.keys = keys),
@@ -389,10 +417,7 @@ impl Store {
         self.state.compact_revision =
             finished.or(scheduled).map_or(Revision(-1), |f| f.max(scheduled.unwrap_or(f)));
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
-            self.begin_compaction(scheduled.unwrap_or(Revision(0)), None);
-            if let Some(compaction) = &mut self.compaction {
-                compaction.dropped = dropped;
-            }
+            self.resume_compaction(scheduled.unwrap_or(Revision(0)), dropped);
         } else if let Some(finished) = finished {
             // The last compaction finished before the restart, so there is none to resume.
             self.state.compact_revision = finished;
@@ -421,12 +446,13 @@ impl Store {
         self.capture_prev = on;
     }
 
-    /// Returns the database size that the quota applies to, in bytes: the expected high-water mark
-    /// after all pending changes are flushed, assuming that they fill free pages first.
+    /// Returns the database size in bytes: the expected high-water mark after all pending changes
+    /// are flushed, assuming that they fill free pages first.
     pub fn size(&self) -> i64 {
         self.file.size.max(self.file.in_use + self.content_bytes()) as i64
     }
 
+    /// Returns the size that the quota applies to, in bytes: the pages in use plus pending changes.
     pub fn size_in_use(&self) -> i64 {
         (self.file.in_use + self.content_bytes()) as i64
     }
@@ -482,6 +508,7 @@ impl Store {
 
     pub(crate) fn set_record(&mut self, rev: Rev, record: Record) {
         self.dirty_bytes += 17 + record.value.len() + 64;
+        self.contents.toggle_record(&RecordInfo::of(rev, record.tombstone, &record.value));
         self.state.backend.active.set_record(rev, record);
     }
 
@@ -618,6 +645,7 @@ impl Store {
             base,
             index_before,
             revision,
+            reserve: self.reserve_bytes(),
             sweep,
             swept: None,
         })
@@ -652,6 +680,7 @@ impl Store {
         self.state.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
+        self.skip_to_queued_compaction();
         // The failed flush may have made empty commits to reclaim free pages. Refresh the view so
         // that it does not pin the pages that those commits freed.
         self.refresh_view();
@@ -696,7 +725,7 @@ impl Store {
     }
 
     /// Points reads at the latest backend commit.
-    fn refresh_view(&mut self) {
+    pub(crate) fn refresh_view(&mut self) {
         self.state.backend.view = self.db.view();
         self.file = FileSize::of(&self.db);
     }
@@ -720,6 +749,7 @@ fn bolt_options(options: &Options) -> bolt::Options {
     bolt::Options {
         page_size: options.page_size,
         cache_bytes: options.cache_bytes,
+        checksums: options.checksums.clone().map_or(Checksums::Off, Checksums::File),
         ..bolt::Options::default()
     }
 }
@@ -748,6 +778,8 @@ pub struct Flush {
     index_before: LogIndex,
     /// The store's revision when this flush was created, which is durable once the flush completes.
     revision: Revision,
+    /// Bytes to preallocate beyond the pages in use. See [`Store::reserve_bytes`].
+    reserve: u64,
     sweep: Option<Sweep>,
     swept: Option<SweepResult>,
 }
@@ -762,6 +794,11 @@ impl Flush {
         match self.write(yield_hook) {
             Err(Error::Refused(_)) => self.reclaim_and_retry(yield_hook)?,
             written => written?,
+        }
+        match self.db.preallocate(self.db.in_use_bytes() + self.reserve) {
+            // The member rejects writes that add data while the reserve does not fit.
+            Err(bolt::Error::NoSpace { .. }) => {}
+            reserved => reserved?,
         }
         if let Some(mut checkpointer) = self.checkpointer.lock() {
             if let Some(base) = self.base.take() {
@@ -784,7 +821,7 @@ impl Flush {
     /// commits reusable.
     fn reclaim_and_retry(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
         for _ in 0..2 {
-            self.commit(self.db.begin()?, &Changes::default(), yield_hook)?;
+            self.checkpointer.commit(self.db.begin()?, &Changes::default(), yield_hook)?;
         }
         self.write(yield_hook)
     }
@@ -830,31 +867,13 @@ impl Flush {
             failpoint::point!("compactBeforeCommitBatch");
         }
         failpoint::point!("beforeCommit");
-        self.commit(tx, &changes, yield_hook)?;
+        self.checkpointer.commit(tx, &changes, yield_hook)?;
         failpoint::point!("afterCommit");
         if is_batch {
             failpoint::point!("compactAfterCommitBatch");
         }
         (self.swept, self.records) = (swept, records);
         Ok(())
-    }
-
-    /// Commits `tx`, mapping a full disk to `Refused` and any other error to `Fatal`.
-    fn commit(
-        &self,
-        tx: bolt::WriteTx,
-        changes: &Changes,
-        yield_hook: YieldHook<'_>,
-    ) -> Result<(), Error> {
-        match tx.commit_observed(
-            yield_hook,
-            Some(&|pages| self.checkpointer.record_commit(changes, pages)),
-        ) {
-            Err(e @ bolt::Error::NoSpace { .. }) => {
-                Err(api::Error::Other(e.to_string().into()).into())
-            }
-            written => Ok(written?),
-        }
     }
 }
 
@@ -885,14 +904,17 @@ impl Defragment {
     ///
     /// # Errors
     /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file
-    /// stays in use. Returns `Fatal` if the rename fails.
+    /// stays in use. Returns `Damaged` if the old file is, and `Fatal` if the rename fails.
     pub fn run(&mut self, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let db = match self.copy(yield_hook).map_err(|e| e.in_file(&self.tmp)) {
+        let db = match self.copy(yield_hook) {
             Ok(db) => db,
             Err(e) => {
                 // If the removal fails, the next defrag or restart deletes the file.
                 let _ignored = self.disk.remove_file(&self.tmp);
-                return Err(Error::Refused(api::Error::Other(e.to_string().into())));
+                return Err(match e {
+                    Error::Damaged(_) => e.in_file(&self.path),
+                    _ => api::Error::Other(e.in_file(&self.tmp).to_string().into()).into(),
+                });
             }
         };
         self.checkpointer.record_commit(&Changes::default(), &db.allocation()?);
@@ -900,6 +922,9 @@ impl Defragment {
         self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
             self.disk.sync_dir(disk::parent_dir(&self.path)).map_err(io(&self.path))?;
+        }
+        if let Checksums::File(path) = &self.options.checksums {
+            db.save_checksums(path);
         }
         self.new_db = Some(db);
         Ok(())
@@ -909,8 +934,12 @@ impl Defragment {
         if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
             self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
         }
-        let options =
-            bolt::Options { page_size: Some(self.from.page_size()), ..self.options.clone() };
+        // The side file keeps describing the old database until the copy has replaced it.
+        let options = bolt::Options {
+            page_size: Some(self.from.page_size()),
+            checksums: Checksums::Memory,
+            ..self.options.clone()
+        };
         failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
         let db = Db::open(self.disk.clone(), &self.tmp, options)?;
         failpoint::point!("defragBeforeCopy");

@@ -194,6 +194,15 @@ table! {
     AUTOMATIC_ACTIONS: CounterVec = CounterVec::new(&["action"]),
         "oxetcd_automatic_actions_total",
         "The total number of actions that this member took without an operator.";
+    SCRUBS: Counter = Counter::new(),
+        "oxetcd_scrubs_total",
+        "The total number of completed verifications of all database pages.";
+    STATE_CONFIRMED: IntGauge = gauge(),
+        "oxetcd_state_confirmed_index",
+        "The latest raft index at which a majority was found to have the same data as this member.";
+    STATE_DISPUTED: IntGauge = gauge(),
+        "oxetcd_state_disputed",
+        "1 if this member's data differs from a peer's and no majority shows which is correct.";
     BACKGROUND_SLICE: Histogram = from_100us(),
         "oxetcd_background_slice_cpu_seconds",
         "The CPU time of each time slice of background work. The sum is its total CPU time.";

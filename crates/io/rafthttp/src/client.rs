@@ -63,8 +63,8 @@ impl From<String> for PeerError {
 /// hundred lease renewals per second would run out of ephemeral ports.
 #[derive(Clone)]
 pub struct PeerClient {
-    dialer: Dialer,
-    timeout: Duration,
+    pub(crate) dialer: Dialer,
+    pub(crate) timeout: Duration,
     idle: Arc<Mutex<Vec<HttpClient>>>,
 }
 
@@ -76,10 +76,10 @@ pub struct Versions {
     pub storage: String,
 }
 
-struct BufferedResponse {
-    status: StatusCode,
+pub(crate) struct BufferedResponse {
+    pub status: StatusCode,
     headers: HeaderMap,
-    body: Bytes,
+    pub body: Bytes,
 }
 
 impl BufferedResponse {
@@ -87,7 +87,7 @@ impl BufferedResponse {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    fn unexpected(&self, context: &str) -> PeerError {
+    pub fn unexpected(&self, context: &str) -> PeerError {
         PeerError::Failed(format!("{context}({})", self.text()))
     }
 }
@@ -112,7 +112,7 @@ impl PeerClient {
         PeerClient { timeout, ..self.clone() }
     }
 
-    async fn send(
+    pub(crate) async fn send(
         &self,
         url: &Url,
         request: Request<OutgoingBody>,
@@ -151,7 +151,7 @@ impl PeerClient {
     }
 }
 
-fn request(
+pub(crate) fn request(
     method: Method,
     path: &str,
     body: OutgoingBody,
@@ -162,7 +162,7 @@ fn request(
     Ok(request)
 }
 
-fn with_header(
+pub(crate) fn with_header(
     mut request: Request<OutgoingBody>,
     name: HeaderName,
     value: &str,

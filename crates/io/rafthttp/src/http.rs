@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size in bytes of a response that contains only a message or a small value.
 pub(crate) const RESPONSE_MAX: usize = 1 << 20;
 
-/// The body of an outgoing peer request.
+/// The body of an outgoing request or response.
 pub(crate) enum OutgoingBody {
     /// A complete body. `None` if it is empty or was already sent.
     Full(Option<Bytes>),

@@ -54,6 +54,7 @@ pub mod decoders;
 mod endpoints;
 mod http;
 mod idle;
+mod integrity;
 mod io;
 mod link;
 mod local;
@@ -74,6 +75,7 @@ pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
     promote, renew_lease, versions,
 };
+pub use integrity::{database, digests};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,

@@ -1,9 +1,11 @@
 //! The interface through which the peer transport accesses the local member, and its data types.
 
 use api::raft::Message;
-use api::{ClusterId, LeaseId, MemberId, Revision};
+use api::{ClusterId, LeaseId, LogIndex, MemberId, Revision};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Receives an asynchronous result from the member. A dropped sender means that the member stopped.
@@ -115,6 +117,20 @@ pub trait LocalMember: Send + Sync + 'static {
 
     /// Computes the KV hash at `revision`, where 0 means the current revision.
     fn hash_kv(&self, revision: Revision) -> ReplyReceiver<Result<HashKv, api::Error>>;
+
+    /// Returns the digests of the member's recent states, by raft index. By default it has none.
+    fn digests(&self) -> BTreeMap<LogIndex, u64> {
+        BTreeMap::new()
+    }
+
+    /// Opens a database snapshot for a peer whose own database is damaged. An error is sent to that
+    /// peer. By default the request fails.
+    fn database_for(
+        &self,
+        _peer: MemberId,
+    ) -> ReplyReceiver<Result<Arc<dyn DbSnapshotSource>, api::Error>> {
+        oneshot::channel().1
+    }
 
     /// Waits until the committed entries are applied, then renews a lease and returns its TTL in
     /// seconds.

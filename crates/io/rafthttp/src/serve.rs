@@ -11,8 +11,10 @@
 
 use crate::check::{CLUSTER_ID, CheckError, PEER_URLS, SERVER_FROM, compatible, parse_hex};
 use crate::endpoints::PROMOTE;
+use crate::http::OutgoingBody;
 use crate::http::next_chunk;
 use crate::idle::{BusyGuard, IdleConnections, TrackedConnection};
+use crate::integrity::{DATABASE, DIGESTS};
 use crate::io::{Acceptor, BoxedIo, RespondingFlag, RespondingGuard, TimeoutIo, configure_socket};
 use crate::stream::Outgoing;
 use crate::transport::{Shared, Timeouts};
@@ -210,6 +212,9 @@ impl RequestHandler {
             "/members" => self.members(&request),
             "/members/hashkv" => self.hash_kv(request).await,
             path if path.starts_with(PROMOTE) => self.promote(&request).await,
+            path if path.starts_with(DIGESTS) || path.starts_with(DATABASE) => {
+                self.integrity(&request).await
+            }
             "/leases" => return self.lease_renewal(request).await,
             "/leases/internal" => return self.lease_lookup(request).await,
             "/downgrade/enabled" => self.downgrade_enabled(&request).await,
@@ -368,8 +373,7 @@ pub(crate) struct Body {
 }
 
 enum Content {
-    /// A complete body. `None` if it is empty or was already sent.
-    Full(Option<Bytes>),
+    Plain(OutgoingBody),
     Stream(Box<Outgoing>),
 }
 
@@ -378,11 +382,8 @@ impl Body {
         Body { content: Content::Stream(Box::new(stream)), _guards: (None, None) }
     }
 
-    fn full(bytes: Bytes) -> Body {
-        Body {
-            content: Content::Full(Some(bytes).filter(|b| !b.is_empty())),
-            _guards: (None, None),
-        }
+    pub fn new(body: OutgoingBody) -> Body {
+        Body { content: Content::Plain(body), _guards: (None, None) }
     }
 }
 
@@ -395,7 +396,7 @@ impl http_body::Body for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut self.content {
-            Content::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Content::Plain(body) => Pin::new(body).poll_frame(cx),
             Content::Stream(stream) => {
                 stream.poll_bytes(cx).map(|bytes| bytes.map(|bytes| Ok(Frame::data(bytes))))
             }
@@ -403,14 +404,12 @@ impl http_body::Body for Body {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.content, Content::Full(None))
+        matches!(&self.content, Content::Plain(body) if body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Full(bytes) => {
-                SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64))
-            }
+            Content::Plain(body) => body.size_hint(),
             Content::Stream(_) => SizeHint::new(),
         }
     }
@@ -418,7 +417,7 @@ impl http_body::Body for Body {
 
 /// Builds a response without a body.
 pub(crate) fn empty(status: StatusCode) -> PeerResponse {
-    let mut response = Response::new(Body::full(Bytes::new()));
+    let mut response = Response::new(Body::new(OutgoingBody::empty()));
     *response.status_mut() = status;
     response
 }
@@ -428,7 +427,7 @@ pub(crate) fn plain(
     content_type: HeaderValue,
     body: impl Into<Bytes>,
 ) -> PeerResponse {
-    let mut response = empty(status).map(|_| Body::full(body.into()));
+    let mut response = empty(status).map(|_| Body::new(OutgoingBody::full(body)));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }

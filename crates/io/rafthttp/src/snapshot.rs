@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 const CHUNK_SIZE: u64 = 128 << 10;
 /// Maximum number of database snapshot reads, of up to `CHUNK_SIZE` bytes each, that are queued for
 /// the network.
-const QUEUE: usize = 2;
+pub(crate) const QUEUE: usize = 2;
 /// While a disk read is pending, one byte is sent at this interval to keep the connection open.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout
@@ -200,8 +200,8 @@ async fn post(
     }
 }
 
-/// Writes `head` and then the database snapshot to the request body.
-async fn feed(
+/// Writes `head` and then the database snapshot to an HTTP body.
+pub(crate) async fn feed(
     chunks: &mpsc::Sender<io::Result<Bytes>>,
     head: Bytes,
     db: &Arc<dyn DbSnapshotSource>,

@@ -296,6 +296,7 @@ impl Core {
                     self.hub.mark_gap();
                 }
                 Output::FetchVersions => self.forwarder.fetch_versions(),
+                Output::FetchDigests => self.forwarder.fetch_digests(),
                 Output::Removed => self.on_removed(),
                 Output::Forward(attempt) => self.forwarder.forward(attempt),
             }

@@ -13,6 +13,9 @@ pub enum ExitReason {
     /// The member hit a fatal error, which is already logged. Some of its threads still run, so the
     /// caller must exit the process.
     Failed(Fatal),
+    /// Like `Failed`, but the member's data is damaged and the next start repairs it. The caller
+    /// should replace the process with a new one.
+    NeedsRepair,
 }
 
 /// Reports fatal errors to the thread that waits for the member to stop.

@@ -1,11 +1,11 @@
 //! Sends the member's requests to other members' peer ports: attempts to forward a client request
-//! to the leader, and version queries. The member decides on retries and limits.
+//! to the leader, and queries of versions and state digests. The member decides on retries and limits.
 
 use super::inbox::Inbox;
 use super::shared::Shared;
 use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
-use api::{LeaseId, MemberId};
+use api::{ClusterId, Identity, LeaseId, MemberId};
 use member::{Fatal, ForwardAttempt, Input, Outcome, Principal, Request, Response};
 use rafthttp::{Connector, MemberInfo, PeerClient, PeerError, Url};
 use std::collections::BTreeMap;
@@ -20,6 +20,8 @@ enum Job {
     Leader(Box<ForwardAttempt>),
     /// Fetch the members' versions and send them to the core thread.
     Versions,
+    /// Fetch the peers' state digests and send them to the core thread.
+    Digests,
 }
 
 /// A handle to the thread that forwards requests to the leader.
@@ -60,6 +62,11 @@ impl Forwarder {
         drop(self.jobs.send(Job::Leader(Box::new(attempt))));
     }
 
+    /// Starts to fetch the peers' state digests.
+    pub fn fetch_digests(&self) {
+        drop(self.jobs.send(Job::Digests));
+    }
+
     /// Starts to fetch the members' versions.
     pub fn fetch_versions(&self) {
         drop(self.jobs.send(Job::Versions));
@@ -71,24 +78,48 @@ fn new_client(connector: Arc<dyn Connector>) -> PeerClient {
     PeerClient::new(connector, dial_timeout, timeout)
 }
 
-/// Fetches the server version of every member, including this one. An unreachable member maps to
-/// `None`.
-async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
+/// Sends `query` to all `members` at once, trying each member's peer URLs in turn. A member for
+/// which all of them fail maps to `None`.
+async fn query_members<T: Send + 'static, F: Future<Output = Result<T, PeerError>> + Send>(
+    members: Vec<pb::Member>,
+    client: &PeerClient,
+    query: impl Fn(PeerClient, Url, MemberId) -> F + Copy + Send + 'static,
+) -> BTreeMap<MemberId, Option<T>> {
     let mut tasks = JoinSet::new();
-    for member in shared.applied.load().members() {
-        let client = client.clone();
+    for member in members {
+        let (client, id) = (client.clone(), MemberId(member.id));
         tasks.spawn(async move {
             let urls =
                 Url::parse_list(member.peer_ur_ls.iter().map(String::as_str)).unwrap_or_default();
             for url in urls {
-                if let Ok(versions) = rafthttp::versions(&client, &url).await {
-                    return (MemberId(member.id), Some(versions.server));
+                if let Ok(response) = query(client.clone(), url, id).await {
+                    return (id, Some(response));
                 }
             }
-            (MemberId(member.id), None)
+            (id, None)
         });
     }
     tasks.join_all().await.into_iter().collect()
+}
+
+/// Fetches the server version of every member, including this one.
+async fn versions(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, Option<String>> {
+    let members = shared.applied.load().members();
+    query_members(members, client, |client, url, _| async move {
+        Ok(rafthttp::versions(&client, &url).await?.server)
+    })
+    .await
+}
+
+/// Fetches the state digests of the peers that provide them.
+async fn digests(shared: &Shared, client: &PeerClient) -> BTreeMap<MemberId, store::Digests> {
+    let (local, mut peers) = (shared.applied.load().header(), shared.applied.load().members());
+    peers.retain(|member| member.id != local.member_id);
+    let responses = query_members(peers, client, move |client, url, member_id| async move {
+        let peer = Identity { member_id, cluster_id: ClusterId(local.cluster_id) };
+        rafthttp::digests(&client, &url, peer).await
+    });
+    responses.await.into_iter().filter_map(|(id, digests)| Some((id, digests?))).collect()
 }
 
 async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox) {
@@ -96,6 +127,7 @@ async fn run_job(job: Job, shared: Arc<Shared>, client: PeerClient, inbox: Inbox
         Job::Leader(attempt) => {
             Input::Forwarded { id: attempt.id, result: forward(&shared, client, &attempt).await }
         }
+        Job::Digests => Input::Digests(digests(&shared, &client).await),
         Job::Versions => Input::Versions(versions(&shared, &client).await),
     };
     // Sending fails only if the member has stopped, in which case it no longer needs the result.

@@ -33,6 +33,7 @@ pub mod readers;
 mod reclaim;
 pub mod reply_batcher;
 mod responder;
+mod resync;
 pub mod scheduler;
 pub mod security;
 mod shared;

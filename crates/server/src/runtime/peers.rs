@@ -1,6 +1,7 @@
 //! Connects the peer transport to the core thread, and serves the requests that peers send to this
 //! member.
 
+use super::db_snapshot::ReadError;
 use super::heartbeats::HeartbeatMonitor;
 use super::inbox::{Inbox, Message as CoreMessage};
 use super::incoming;
@@ -452,6 +453,28 @@ impl LocalMember for PeerHandler {
         receiver
     }
 
+    fn digests(&self) -> store::Digests {
+        self.shared.applied.load().digests()
+    }
+
+    fn database_for(
+        &self,
+        peer: MemberId,
+    ) -> ReplyReceiver<Result<Arc<dyn rafthttp::DbSnapshotSource>, api::Error>> {
+        let ((opened, snapshot), (out, receiver)) = (oneshot::channel(), oneshot::channel());
+        // A full inbox drops the responder, which closes `snapshot`.
+        drop(
+            self.inbox
+                .try_send(Input::Resync { responder: Responder::Snapshot(opened), peer }.into()),
+        );
+        let shared = self.shared.clone();
+        tokio::spawn(async move {
+            let snapshot = snapshot.await.unwrap_or(Err(api::Error::RequestTooManyRequests));
+            drop(out.send(snapshot.map(|(db, _)| Arc::new(ScheduledSnapshot(db, shared)) as _)));
+        });
+        receiver
+    }
+
     fn renew_lease(&self, id: LeaseId) -> ReplyReceiver<Result<i64, ForwardedLeaseError>> {
         failpoint::point!("beforeServeHTTPLeaseRenew");
         self.call(Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: id.0 }), |outcome| {
@@ -513,6 +536,9 @@ impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
         self.1.scheduler.step(buffer.len());
-        self.0.read(offset, buffer).map_err(|e| std::io::Error::other(e.to_string()))
+        self.0.read(offset, buffer).map_err(|e| match e {
+            ReadError::Disk(e @ store::Error::Damaged(_)) => self.1.fatal.raise(e.into()),
+            e => io::Error::other(e.to_string()),
+        })
     }
 }

@@ -298,7 +298,7 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
         let outcome = read::run_encoded(&applied, request.clone(), window_bytes, keep_going)
             .map_err(|e| match e {
                 Error::Refused(e) => e,
-                e @ Error::Fatal(_) => shared.fatal.raise(e.into()),
+                e => shared.fatal.raise(e.into()),
             });
         if let Ok(Response::LargeRange(range)) = &outcome
             && let Some(rest) = &range.rest

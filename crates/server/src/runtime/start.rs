@@ -23,7 +23,7 @@ use crate::config::gates::Gate;
 use crate::config::{Config, Url};
 use crate::logging::{Level, LogRecord};
 use crossbeam_channel::bounded;
-use member::{BootConfig, Fatal, InitialCluster, Member, Tuning, Verify};
+use member::{BootConfig, Fatal, InitialCluster, Layout, Member, Tuning, Verify};
 use parking_lot::Mutex;
 use rafthttp::PeerIdentity;
 use std::sync::Arc;
@@ -59,6 +59,9 @@ const CHECKPOINT_MIN_FREE_BYTES: u64 = 2 * MAX_UNWRITTEN_BYTES as u64;
 /// CPU.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
+/// The state of a member that has started and is not shutting down.
+type Running = Mutex<Option<Arc<Shared>>>;
+
 /// Runs the member until SIGINT or SIGTERM, until it is removed from its cluster, or until it hits
 /// a fatal error.
 ///
@@ -67,20 +70,36 @@ const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 pub fn run(config: Config, verify: Verify) -> Result<ExitReason, Fatal> {
     let (sender, exits) = std::sync::mpsc::channel();
     let fatal = FatalSender(sender.clone());
+    let (layout, autopilot) = (Layout::new(&config.data_path(), None), config.autopilot);
+    let running = Arc::<Running>::default();
+    let serving = running.clone();
     // Run the server on another thread and only wait on this one, so that a fatal error is noticed
     // even during a shutdown.
-    spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal))))?;
+    spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal, &serving))))?;
     let exit =
         exits.recv().map_err(|_| Fatal::Internal("the acceptor thread panicked".into()))??;
     if let ExitReason::Failed(e) = &exit {
         let record = LogRecord::new(Level::Fatal, "stopping member after a fatal error");
         events::with_backend_path(record.with_str("error", &e.to_string())).log();
+        if let Some(shared) = running.lock().take() {
+            let applied = shared.applied.load_full();
+            match member::quarantine(&disk::RealDisk::shared(), &layout, e, &applied, autopilot) {
+                Ok(true) => return Ok(ExitReason::NeedsRepair),
+                Ok(false) => {}
+                Err(error) => warn!(%error, "failed to quarantine the member"),
+            }
+        }
     }
     Ok(exit)
 }
 
 /// Starts all threads, accepts clients until a signal arrives, and stops the threads again.
-fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReason, Fatal> {
+fn serve(
+    config: &Config,
+    verify: Verify,
+    fatal: FatalSender,
+    running: &Running,
+) -> Result<ExitReason, Fatal> {
     let clock = Clock::start();
     if config.memory_mlock {
         super::memory::lock()?;
@@ -103,7 +122,16 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     super::summary::log(config, had_wal);
     let boot = boot_config(config, initial, clock)?;
     let booting = Instant::now();
-    let (member, wal, warnings) = Member::boot(boot)?;
+    let (member, wal, warnings) = match Member::boot(boot.clone()) {
+        Err(Fatal::Damaged(reason)) if config.autopilot && had_wal => {
+            let repair = || super::resync::run(config, &boot, connector, reason);
+            net::close_connections_during(&peer_listeners, repair)??;
+            let mut booted = Member::boot(boot)?;
+            booted.0.record_action(member::Action::Resync);
+            booted
+        }
+        booted => booted?,
+    };
     for warning in warnings {
         warn!("{warning}");
     }
@@ -142,6 +170,7 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
             progress_interval_ms: millis(config.progress_interval()),
         },
     });
+    *running.lock() = Some(shared.clone());
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
@@ -235,6 +264,7 @@ fn serve(config: &Config, verify: Verify, fatal: FatalSender) -> Result<ExitReas
     };
     let spans = collector.as_ref().map(Collector::spans);
     let signal = net::serve(config, listeners, connections, handler, (deliveries, spans))?;
+    *running.lock() = None;
     drop(collector);
     // The core may be gone already; then there is nothing left to stop.
     drop(inbox.send(member::Input::Shutdown.into()));
@@ -261,6 +291,7 @@ fn boot_config(
     clock: Clock,
 ) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
+    let layout = Layout::new(&data_dir, None);
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let wall_ms =
         millis(wall.map_err(|e| Fatal::Io(format!("the system clock is set before 1970: {e}")))?);
@@ -286,8 +317,9 @@ fn boot_config(
             max_learners: usize::try_from(config.max_learners).unwrap_or(0),
             lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
             hash_stored_records: config.enabled(Gate::CompactHashCheck),
+            checksums: Some(layout.checksums()),
             checkpoint: Some(store::CheckpointOptions {
-                path: member::Layout::new(&config.data_path(), None).checkpoint(),
+                path: layout.checkpoint(),
                 min_db_bytes: CHECKPOINT_MIN_DB_BYTES,
                 slice_bytes: FLUSH_BYTES,
                 min_free_bytes: CHECKPOINT_MIN_FREE_BYTES,
@@ -339,7 +371,15 @@ fn tuning(config: &Config) -> Tuning {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
     let default_batching =
         config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
+    // Go etcd's periodic checks report a mismatch with the CORRUPT alarm, and need the member to
+    // keep running for that. An operator who has enabled them keeps that behavior.
+    let has_go_checks =
+        !config.corrupt_check_time.is_zero() || config.enabled(Gate::CompactHashCheck);
     Tuning {
+        compare_interval_ms: Tuning::default()
+            .compare_interval_ms
+            .filter(|_| config.autopilot || !has_go_checks),
+        scrub_interval_ms: Some(millis(config.scrub_interval)).filter(|ms| *ms > 0),
         idle_flushes: if default_batching { IDLE_FLUSHES } else { 0 },
         fast_lease_keep_alive: config.enabled(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),

@@ -5,7 +5,7 @@
 use super::events::size_text;
 use super::slow;
 use api::MemberId;
-use member::{ActionCounts, Member, MemberStats};
+use member::{ActionCounts, Agreement, Member, MemberStats};
 use metrics::{Progress, RaftStats};
 use parking_lot::Mutex;
 use raft::progress::ProgressState;
@@ -133,6 +133,11 @@ impl MetricsRecorder {
         metrics::FAILED_READ_INDEX.set(counters.reads_failed);
         metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
         metrics::PROPOSALS_RETRIED.set(counters.proposals_retried);
+        metrics::SCRUBS.set(counters.scrubs);
+        metrics::STATE_DISPUTED.set(matches!(stats.agreement, Agreement::Disputed(_)).into());
+        if let Agreement::Confirmed(index) = stats.agreement {
+            metrics::STATE_CONFIRMED.set(index.0.cast_signed());
+        }
         metrics::PROMOTE_SUCCESSES.set(counters.promoted);
         for (reason, count) in stats.promote_failures {
             metrics::PROMOTE_FAILURES.with(&[reason]).set(*count);

@@ -86,6 +86,8 @@ async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
         bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE)
     });
     std::fs::write(&path, bytes).expect("failed to write the file");
+    // Without this, the page checksums would find the change before the hash checks do.
+    std::fs::remove_file(launch.data_dir.join("member/db.checksums")).ok();
     (member_id, launch)
 }
 

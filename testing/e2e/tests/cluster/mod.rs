@@ -7,5 +7,6 @@ mod corruption;
 mod failover;
 mod learners;
 mod leases;
+mod repair;
 mod replication;
 mod rolling;

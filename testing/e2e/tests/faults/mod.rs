@@ -9,4 +9,6 @@ mod partitions;
 mod recovery;
 mod slow_apply;
 mod slow_disk;
+mod soak;
+mod space;
 mod tolerance;

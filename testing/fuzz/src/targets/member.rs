@@ -38,7 +38,9 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
             Output::Read { request, .. } => {
                 completed += 1;
                 match member::read::run(member.applied(), request, &|_| true) {
-                    Err(e @ store::Error::Fatal(_)) => return Err(e.to_string()),
+                    Err(e @ (store::Error::Fatal(_) | store::Error::Damaged(_))) => {
+                        return Err(e.to_string());
+                    }
                     result => drop(checked_ok(result)),
                 }
             }

@@ -76,7 +76,7 @@ pub const ENDPOINT_BODIES: Target = Target {
     ..EMPTY
 };
 
-/// Parses the input as each JSON body of the peer API, and checks that accepted values survive a
+/// Parses the input as each body of the peer API, and checks that accepted values survive a
 /// round trip.
 fn endpoint_bodies(input: &[u8]) -> bool {
     let members = decoders::members(input);
@@ -86,6 +86,9 @@ fn endpoint_bodies(input: &[u8]) -> bool {
             Some(members),
             "{text}"
         );
+    }
+    if let Some((digests, bytes)) = decoders::digests(input) {
+        assert_eq!(decoders::digests(&bytes).map(|(digests, _)| digests), Some(digests));
     }
     let hash = decoders::hash_kv(input);
     if let Some((hash, text)) = &hash {

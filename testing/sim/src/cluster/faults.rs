@@ -32,7 +32,7 @@ fn has_checksums(path: &Path) -> bool {
 }
 
 /// Returns whether offset `at` of the database file is in the used part of a meta page. Other pages
-/// have no checksum.
+/// are damaged by `Fault::Flip`.
 fn in_meta(at: usize, page_size: u32) -> bool {
     const HEADER_AND_META: usize = 16 + 64;
     let page = page_size as usize;
@@ -79,6 +79,8 @@ impl World {
             Fault::BadDisk => self.bad_disk(id),
             Fault::FullDisk => self.full_disk(id),
             Fault::Rot => self.corrupt_file(id),
+            Fault::Flip if self.plan.self_healing && self.plan.members >= 3 => self.flip_byte(),
+            Fault::Flip => {}
             Fault::Jump => self.jump_clock(id),
         }
         Ok(())
@@ -271,6 +273,9 @@ impl World {
     pub(super) fn on_fatal_error(&mut self, id: u64, e: &Fatal) -> Result<(), String> {
         let node = &self.nodes[&id];
         let text = e.to_string();
+        if node.explains_damage(&text) && !node.disk.crashed() {
+            return self.quarantine(id, &Fatal::Damaged(text));
+        }
         let has_reason = node.armed && DISK_ERRORS.iter().any(|failure| text.contains(failure));
         if !has_reason && !node.corrupted && !node.disk.crashed() {
             return Err(format!("{id:x} stopped although no fault was injected: {e}"));
@@ -297,7 +302,7 @@ impl World {
             let failure = job.run(&|_| ()).err();
             let interrupted = failure.is_some() && node.disk.crashed();
             assert!(
-                failure.is_none() || interrupted || node.armed || node.corrupted,
+                failure.is_none() || interrupted || node.armed || node.corrupted || node.damaged,
                 "{id:x}: job failed without a fault: {failure:?}"
             );
             self.report.interrupted_jobs += u64::from(interrupted);
@@ -335,7 +340,7 @@ impl World {
         // Skip the file checks for members with injected corruption: if the latest meta page is
         // damaged, the backend falls back to the previous commit, so its consistent index may
         // decrease.
-        if !node.corrupted {
+        if !node.corrupted && !node.damaged {
             let recorded = files::check_go_compatible(&node.disk.shared())
                 .map_err(|e| format!("{id:x}: {e}"))?;
             if recorded < node.snapshot_index {
@@ -365,7 +370,7 @@ impl World {
         }
         match node.boot(now_us, &mut self.rng, &self.plan) {
             Ok(effects) => {
-                node.startup_index = stored;
+                (node.startup_index, node.download) = (stored, None);
                 self.leases_reset_us = self.queue.now_us();
                 self.log_event(|| format!("{id:x}: started"));
                 self.report.corruptions_survived += u64::from(self.nodes[&id].corrupted);
@@ -384,6 +389,7 @@ impl World {
                 self.queue.schedule(downtime, Event::Restart(id, crash));
                 Ok(())
             }
+            Err(Fatal::Damaged(reason)) if node.damaged => self.repair(id, &reason),
             Err(e) if node.corrupted => {
                 self.log_event(|| format!("{id:x}: refused to start on corrupted data: {e}"));
                 self.report.corruptions_detected += 1;

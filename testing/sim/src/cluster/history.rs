@@ -224,6 +224,12 @@ impl History {
         }
     }
 
+    /// Returns the revision of the newest entry if it is a compaction that no client requested.
+    pub fn unrequested_compaction(&self) -> Option<i64> {
+        let Some(Op::Compact(r)) = &self.log.last()?.op else { return None };
+        Some(r.revision).filter(|revision| !self.compactions.contains(revision))
+    }
+
     /// Records that a client sent `op`.
     pub fn record_request(&mut self, op: &Op) {
         if let Op::Compact(r) = op {

@@ -86,7 +86,7 @@ impl World {
         self.report.trace = self.trace.hash.0;
     }
 
-    fn run_liveness_phase(&mut self) -> Result<(), String> {
+    pub(super) fn run_liveness_phase(&mut self) -> Result<(), String> {
         let now_us = self.queue.now_us();
         self.liveness_phase = true;
         self.liveness_since_us = now_us;
@@ -118,7 +118,12 @@ impl World {
             let probed = self.calls.is_empty() && self.probe_all()?;
             // Run for at least 20 seconds, so that expired leases are revoked.
             let long = self.queue.now_us() > begin_us + 20 * SECOND_US;
-            if long && probed && self.is_converged() && self.drain_streams()? {
+            if long
+                && probed
+                && self.is_converged()
+                && self.pending_upkeep().is_none()
+                && self.drain_streams()?
+            {
                 return Ok(());
             }
             if self.queue.now_us() > until_us {
@@ -236,8 +241,9 @@ impl World {
         let members = &self.members;
         format!(
             "cluster did not converge: {states:?}; last entry {}; pending: {waiting:?}; members \
-             {members:?}",
-            self.history.last_index()
+             {members:?}; upkeep: {:?}",
+            self.history.last_index(),
+            self.pending_upkeep()
         )
     }
 

@@ -17,6 +17,7 @@
 //! | `readers` | reads that run concurrently with the member |
 //! | `db_snapshots` | database snapshots streamed to clients |
 //! | `incoming` | database snapshots received from the leader |
+//! | `repair` | damaged pages, divergence, and their repair by autopilot |
 //! | `scenarios` | configurations that trigger known etcd bugs |
 //! | `liveness` | the liveness phase and final checks |
 //! | `repro` | shrinking a failing seed to a small reproducer |
@@ -34,6 +35,7 @@ mod operator;
 mod plan;
 mod queue;
 mod readers;
+mod repair;
 mod repro;
 mod scenarios;
 mod shadow_wal;
@@ -217,6 +219,12 @@ pub struct Report {
     pub corruptions_survived: u64,
     pub corruptions_detected: u64,
     pub replaced: u64,
+    /// Number of times a member stopped on bad data in order to be repaired.
+    pub quarantined: u64,
+    pub divergences: u64,
+    pub repaired: u64,
+    pub crashes_in_repair: u64,
+    pub early_compactions: u64,
     pub auth_changes: u64,
     pub auth_enabled: u64,
     pub forbidden_at_admission: u64,
@@ -385,6 +393,11 @@ impl Report {
             ("corruptions detected", self.corruptions_detected),
             ("corruptions survived", self.corruptions_survived),
             ("corrupted members replaced", self.replaced),
+            ("members quarantined", self.quarantined),
+            ("members quarantined, after diverging", self.divergences),
+            ("members repaired", self.repaired),
+            ("repairs interrupted by a crash", self.crashes_in_repair),
+            ("checked: early compactions keep the minimum history", self.early_compactions),
             ("users and roles changed", self.auth_changes),
             ("authentication enabled", self.auth_enabled),
             ("forbidden at admission", self.forbidden_at_admission),

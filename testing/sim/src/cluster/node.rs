@@ -44,6 +44,11 @@ pub enum Responder {
         incarnation: u64,
         id: u64,
     },
+    /// A damaged member that has requested the database.
+    Resync {
+        from: u64,
+        incarnation: u64,
+    },
 }
 
 /// An input to a simulated member.
@@ -124,6 +129,10 @@ pub struct Node {
     pub pending_full_disk: Option<(u64, u64)>,
     /// Whether corruption has been injected into this machine's files.
     pub corrupted: bool,
+    /// Whether a backend page may be damaged, or the member is quarantined.
+    pub damaged: bool,
+    /// The leader's database and its consistent index, once it has arrived for a repair.
+    pub download: Option<(api::LogIndex, Vec<u8>)>,
     pub shadow: ShadowWal,
     /// Index of the latest raft snapshot that is durably recorded in the WAL.
     pub snapshot_index: u64,
@@ -167,6 +176,8 @@ impl Node {
             armed: false,
             pending_full_disk: None,
             corrupted: false,
+            damaged: false,
+            download: None,
             shadow: ShadowWal::default(),
             snapshot_index: 0,
             flushed_index: 0,
@@ -248,7 +259,7 @@ impl Node {
         )
     }
 
-    fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
+    pub fn boot_config(&self, now_us: u64, rng: &mut Rng, plan: &Plan) -> BootConfig {
         let now_ms = self.clock_ms(now_us);
         let off_ms =
             if plan.wall_clock_skew_ms > 0 { rng.below(plan.wall_clock_skew_ms) } else { 0 };
@@ -301,10 +312,17 @@ impl Node {
             lease_checkpoint_ms: plan.lease_checkpoint_ms,
             tuning: Tuning {
                 deletes_per_step: plan.keys_per_step,
+                space_window_ms: 1000,
+                reclaim_min_bytes: 32 << 10,
+                scrub_interval_ms: Some(5000),
+                compare_interval_ms: Some(1000),
                 stall_bytes: plan.stall.0,
                 stall_entries: plan.stall.1,
                 snapshot_bytes: 64 << 10,
                 batch_entries: plan.stall.1.div_ceil(2),
+                autopilot: plan.self_healing.then(|| member::Autopilot {
+                    min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
+                }),
                 ..Tuning::default()
             },
             flush_bytes: plan.flush_bytes,

@@ -34,9 +34,11 @@ pub enum Fault {
     Rot,
     /// A machine's monotonic clock jumps forward, as after a VM migration. It never goes backward.
     Jump,
+    /// A byte in a backend page is flipped. Requires `Plan::self_healing`.
+    Flip,
 }
 
-pub const FAULTS: [Fault; 13] = [
+pub const FAULTS: [Fault; 14] = [
     Fault::Kill,
     Fault::Power,
     Fault::Blackout,
@@ -50,6 +52,7 @@ pub const FAULTS: [Fault; 13] = [
     Fault::FullDisk,
     Fault::Rot,
     Fault::Jump,
+    Fault::Flip,
 ];
 
 /// The cluster configuration, workload and faults of one run.
@@ -139,6 +142,8 @@ pub struct Plan {
     pub stall: (usize, u64),
     /// Maximum duration of an occasional slow apply job, in microseconds.
     pub slow_apply_us: u64,
+    /// Whether autopilot repairs damaged members and compacts early.
+    pub self_healing: bool,
 }
 
 impl Plan {
@@ -146,7 +151,7 @@ impl Plan {
         // Newer options use a separate generator, so that adding one does not change the rest of an
         // existing seed's plan.
         let mut extra_rng = Rng::new(rng.clone().next_u64());
-        let later = [Fault::FullDisk, Fault::Rot, Fault::Jump];
+        let later = [Fault::FullDisk, Fault::Rot, Fault::Jump, Fault::Flip];
         let faults =
             FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
         let mut plan = Plan {
@@ -201,6 +206,7 @@ impl Plan {
             segment_bytes: 0,
             stall: (usize::MAX, u64::MAX),
             slow_apply_us: 0,
+            self_healing: false,
         };
         // A corrupted member gets replaced, which could lose the quorum if other membership changes
         // ran concurrently.
@@ -237,6 +243,17 @@ impl Plan {
             plan.stall = (plan.flush_bytes, 1 + extra_rng.below(8));
         }
         plan.slow_apply_us = [1_000, 30_000, 30_000, 2_500_000][extra_rng.below(4) as usize];
+        // A member that cannot write its checksums, and is then damaged and restarted, has two
+        // faults. Checksums are only meant to detect one.
+        let breaks_files =
+            |fault: &Fault| matches!(fault, Fault::BadDisk | Fault::FullDisk | Fault::Rot);
+        if plan.members >= 3 && !plan.reconfigure && !plan.faults.iter().any(breaks_files) {
+            plan.self_healing = true;
+            plan.faults.push(Fault::Flip);
+            if extra_rng.one_in(3) {
+                plan.quota = 100_000 + extra_rng.below(200_000) as i64;
+            }
+        }
         plan
     }
 
@@ -244,6 +261,7 @@ impl Plan {
     pub fn allow_shrinking_to_one(&mut self) {
         (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
         self.faults.clear();
+        self.self_healing = false;
         (self.lost, self.late, self.slow_link) = (0, 0, 1);
         // Space out the requests so that the workload outlasts the first five seconds, during which
         // members refuse membership changes.

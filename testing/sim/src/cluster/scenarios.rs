@@ -36,6 +36,7 @@ fn baseline(plan: &mut Plan) {
     plan.request_every_us = 10_000;
     (plan.reconfigure, plan.shrink_to_one) = (false, false);
     plan.move_leader = false;
+    plan.self_healing = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
     (plan.auth, plan.downgrade, plan.move_watchers, plan.update_peer_urls) =
         (false, false, false, false);

@@ -51,6 +51,13 @@ impl ShadowWal {
         self.synced = self.synced.min((first.index - 1).0);
     }
 
+    /// Allows a repair to discard the entries after `committed`, if the log conflicts with it.
+    pub fn allow_superseding(&mut self, committed: &Entry) {
+        if self.entry(committed.index.0).is_some_and(|entry| entry.term != committed.term) {
+            self.synced = self.synced.min(committed.index.0);
+        }
+    }
+
     pub fn sync(&mut self) {
         (self.synced, self.synced_ballot) = (self.last, self.ballot);
     }

@@ -122,6 +122,8 @@ pub struct World {
     pub(super) next_call: u64,
     /// Highest log index that any client has observed.
     pub(super) observed_index: u64,
+    /// Time at which each revision was first applied.
+    pub(super) revision_times_us: Vec<u64>,
     pub(super) probes: Probes,
     /// Whether the liveness phase has begun, in which no faults are injected.
     pub(super) liveness_phase: bool,
@@ -154,6 +156,7 @@ impl World {
             calls: BTreeMap::new(),
             next_call: 1,
             observed_index: 0,
+            revision_times_us: Vec::new(),
             probes: Probes::default(),
             liveness_phase: false,
             liveness_since_us: 0,
@@ -487,7 +490,7 @@ impl World {
     }
 
     /// Schedules `packet` to arrive at member `to` after `delay_us`.
-    fn schedule_arrival(&mut self, delay_us: u64, to: u64, packet: Packet) {
+    pub(super) fn schedule_arrival(&mut self, delay_us: u64, to: u64, packet: Packet) {
         self.queue.schedule(delay_us, Event::Arrive(to, Box::new(packet)));
     }
 
@@ -694,6 +697,15 @@ impl World {
                 self.fetch_peer_versions(id);
                 Ok(())
             }
+            Output::FetchDigests => {
+                self.fetch_digests(id);
+                Ok(())
+            }
+            // The damaged member repeats a request that was refused.
+            Output::Reply { responder: Responder::Resync { .. }, .. } => Ok(()),
+            Output::Snapshot { responder: Responder::Resync { from, incarnation } } => {
+                self.send_database(id, from, incarnation)
+            }
             Output::Forward(attempt) => {
                 self.forward(id, attempt);
                 Ok(())
@@ -745,7 +757,8 @@ impl World {
     /// Handles a failed state check: crashes the member if an injected disk fault caused the
     /// failure, and fails the run otherwise.
     pub(super) fn on_state_error(&mut self, id: u64, e: String) -> Result<(), String> {
-        match self.nodes[&id].disk.crashed() || e.contains(disk::BAD_SECTOR) {
+        let node = &self.nodes[&id];
+        match node.disk.crashed() || e.contains(disk::BAD_SECTOR) || node.explains_damage(&e) {
             true => self.on_fatal_error(id, &Fatal::Io(e)),
             false => Err(format!("{id:x}: {e}")),
         }
@@ -824,7 +837,7 @@ impl World {
     }
 
     /// Sends a packet on a dedicated connection, where it may be lost but is never duplicated.
-    fn send_once(&mut self, from: u64, to: u64, packet: Packet) {
+    pub(super) fn send_once(&mut self, from: u64, to: u64, packet: Packet) {
         let now_us = self.queue.now_us();
         if let Some(at_us) = self.net.transmit(&mut self.rng, now_us, (from, to), true).first() {
             self.schedule_arrival(at_us - now_us, to, packet);
@@ -841,7 +854,7 @@ impl World {
         self.schedule_arrival(timeout_ms * 1000, from, timed_out);
     }
 
-    fn process(&mut self, id: u64) -> &mut Process {
+    pub(super) fn process(&mut self, id: u64) -> &mut Process {
         self.nodes
             .get_mut(&id)
             .and_then(|node| node.process.as_mut())
@@ -867,13 +880,16 @@ impl World {
         Ok(())
     }
 
+    /// Returns whether `peer` runs and member `id` can exchange requests with it.
+    pub(super) fn is_reachable(&self, id: u64, peer: u64) -> bool {
+        let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
+        runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
+    }
+
     fn fetch_peer_versions(&mut self, id: u64) {
-        let is_reachable = |peer: u64| {
-            let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
-            runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
+        let version = |m: &pb::Member| {
+            (MemberId(m.id), self.is_reachable(id, m.id).then(|| "3.7.5".to_owned()))
         };
-        let version =
-            |m: &pb::Member| (MemberId(m.id), is_reachable(m.id).then(|| "3.7.5".to_owned()));
         let versions = self.members.1.iter().filter(|m| m.id != id).map(version).collect();
         let incarnation = self.nodes[&id].incarnation;
         let delay = self.rng.below(20_000);

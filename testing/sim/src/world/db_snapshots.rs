@@ -82,7 +82,9 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&Fatal::Io(e)),
+            Err(store::Error::Fatal(e) | store::Error::Damaged(e)) => {
+                return self.on_fatal_error(&Fatal::Io(e));
+            }
         };
         let expected = pin.model.range(&range).map(Response::Range);
         match seen == expected {

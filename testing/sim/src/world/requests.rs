@@ -166,7 +166,9 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(store::Error::Fatal(e)) => return self.on_fatal_error(&member::Fatal::Io(e)),
+            Err(store::Error::Fatal(e) | store::Error::Damaged(e)) => {
+                return self.on_fatal_error(&member::Fatal::Io(e));
+            }
         };
         self.report.reads += 1;
         self.log_event(|| format!("read {call_id}: {seen:?}"));

@@ -158,6 +158,7 @@ impl World {
             | Output::Forward(_)
             | Output::Apply(_)
             | Output::FetchVersions
+            | Output::FetchDigests
             | Output::SendSnapshot { .. }
             | Output::Replaced { .. } => {
                 Err("unexpected output for a single-member cluster".into())

@@ -358,6 +358,10 @@ fn check_alarms(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
             .find(|member| member.id == *id)
             .map_or_else(|| format!("{id:x}"), Member::display_name);
         let remedy = match alarm.as_str() {
+            "NOSPACE" if diagnostics.members.iter().all(is_oxetcd) => format!(
+                "delete unneeded keys, then run: {} ; the alarm clears itself below 80% of the quota",
+                hints::compaction_command("")
+            ),
             "NOSPACE" => format!(
                 "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm \
                  disarm",
@@ -410,20 +414,27 @@ fn size(bytes: i64) -> String {
     gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
 }
 
+/// Returns whether the member's metrics show that it runs oxetcd.
+fn is_oxetcd(member: &Member) -> bool {
+    member.scrape.as_ref().is_ok_and(|scrape| scrape.metrics.sum("oxetcd_scrubs_total").is_some())
+}
+
 fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {
-    let quota = state.quota;
-    if quota > 0 && state.size as f64 >= QUOTA_WARNING * quota as f64 {
+    // oxetcd counts only the bytes in use against the quota, and Go etcd counts the whole file.
+    let (quota, used) =
+        (state.quota, if is_oxetcd(member) { state.size_in_use } else { state.size });
+    if quota > 0 && used as f64 >= QUOTA_WARNING * quota as f64 {
         let severity =
-            if state.size as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
-        let percent = state.size.saturating_mul(100) / quota;
+            if used as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
+        let percent = used.saturating_mul(100) / quota;
         let problem = format!(
             "database size is {} of {}, {percent}% of --quota-backend-bytes",
-            size(state.size),
+            size(used),
             size(quota)
         );
+        let defrag = if is_oxetcd(member) { "" } else { " ; etcdctl defrag --cluster" };
         let remedy = format!(
-            "delete unneeded keys, then run: {} ; etcdctl defrag --cluster; or raise the quota on \
-             all members",
+            "delete unneeded keys, then run: {}{defrag}; or raise the quota on all members",
             hints::compaction_command("")
         );
         findings.push(member.finding(severity, "quota", problem, remedy));
@@ -514,6 +525,11 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
             return;
         }
     };
+    if scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0) {
+        let problem = "its data differs from a peer's, and no majority shows which is correct";
+        let remedy = "start any stopped members, or compare the data and replace the wrong member";
+        findings.push(member.finding(Critical, "state", problem.to_owned(), remedy));
+    }
     if let Some(offset) = scrape.clock_offset.filter(|offset| offset.abs() > CLOCK_SKEW_MAX_S) {
         let direction = if offset > 0.0 { "ahead of" } else { "behind" };
         let problem =
@@ -869,6 +885,17 @@ mod tests {
                 finding_keys(&diagnostics)
             );
         }
+    }
+
+    #[test]
+    fn oxetcd_metrics_change_the_quota_rule_and_report_disputes() {
+        let mut diagnostics = cluster(3);
+        let state = diagnostics.members[1].state.as_mut().unwrap();
+        (state.quota, state.size, state.size_in_use) = (100, 99, 50);
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "quota", "m2"));
+        diagnostics.members[1].scrape.as_mut().unwrap().metrics =
+            crate::metrics::Metrics::parse("oxetcd_scrubs_total 0\noxetcd_state_disputed 1\n");
+        assert_eq!(finding_keys(&diagnostics), one(Critical, "state", "m2"));
     }
 
     #[test]

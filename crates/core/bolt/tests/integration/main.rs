@@ -4,3 +4,4 @@ mod full_disk;
 mod meta_pages;
 mod model;
 mod reference;
+mod upkeep;

@@ -7,7 +7,7 @@ use bolt::{Db, Fill, Options};
 use bytes::Bytes;
 use disk::RealDisk;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn churn(path: &Path, page_size: u32, seed: u64) {
@@ -40,8 +40,8 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
     }
 }
 
-#[test]
-fn written_files_pass_bbolt_check() {
+/// Returns the path of Go's `bbolt` tool, or reports that its checks are skipped.
+pub fn bbolt() -> Option<PathBuf> {
     let Some(reference) = std::env::var_os("OXETCD_REFERENCE") else {
         // Write to stderr directly, because the test harness hides `println!` output of passing
         // tests.
@@ -49,17 +49,24 @@ fn written_files_pass_bbolt_check() {
             std::io::stderr(),
             "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"
         ));
-        return;
+        return None;
     };
+    Some(Path::new(&reference).join("tools/bbolt"))
+}
+
+/// Asserts that the file at `path` passes `bbolt check`, and removes it.
+pub fn check_and_remove(bbolt: &Path, path: &Path) {
+    let out = Command::new(bbolt).arg("check").arg(path).output().unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert!(out.status.success(), "{path:?}: {}", String::from_utf8_lossy(&out.stdout));
+}
+
+#[test]
+fn written_files_pass_bbolt_check() {
+    let Some(bbolt) = bbolt() else { return };
     for (seed, page_size) in [(1, 4096), (2, 4096), (3, 16_384), (4, 65_536)] {
         let path = std::env::temp_dir().join(format!("oxetcd-bolt-{}-{seed}", std::process::id()));
         churn(&path, page_size, seed);
-        let out = Command::new(Path::new(&reference).join("tools/bbolt"))
-            .arg("check")
-            .arg(&path)
-            .output()
-            .unwrap();
-        std::fs::remove_file(&path).unwrap();
-        assert!(out.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&out.stdout));
+        check_and_remove(&bbolt, &path);
     }
 }

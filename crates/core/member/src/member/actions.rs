@@ -11,8 +11,6 @@ pub enum Action {
     ClearAlarm,
     /// Compacted early because the database neared its quota.
     Compact,
-    /// Stopped serving because its data is damaged or differs from the majority's.
-    Quarantine,
     /// Replaced its backend with the leader's.
     Resync,
     /// Promoted a learner.
@@ -29,7 +27,6 @@ impl Action {
         (Action::Reclaim, "reclaim"),
         (Action::ClearAlarm, "clear_alarm"),
         (Action::Compact, "compact"),
-        (Action::Quarantine, "quarantine"),
         (Action::Resync, "resync"),
         (Action::Promote, "promote"),
         (Action::Rejoin, "rejoin"),

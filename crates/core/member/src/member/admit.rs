@@ -235,7 +235,7 @@ impl<T> Member<T> {
     /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects
     /// the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn check_space(&mut self, responder: T, cost: i64) -> Option<T> {
-        if cost > 0 && !self.space.has_space() {
+        if cost > 0 && !self.has_space_for(cost as u64) {
             self.reply(responder, Err(api::Error::NoSpace));
             return None;
         }
@@ -249,7 +249,7 @@ impl<T> Member<T> {
     fn check_quota(&self, cost: i64) -> bool {
         self.config.quota_bytes <= 0
             || cost == 0
-            || self.apply.status().size + cost < self.config.quota_bytes
+            || self.apply.status().size_in_use + cost < self.config.quota_bytes
     }
 
     /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.

@@ -33,6 +33,8 @@ pub struct StoreStatus {
     pub size: i64,
     /// Size of the backend pages in use, in bytes.
     pub size_in_use: i64,
+    /// Bytes of the backend file that are reserved for deleting and compacting on a full disk.
+    pub reserve_bytes: u64,
     /// Bytes that the next flush adds to the backend.
     pub new_bytes: usize,
     /// Memory used by changes that wait for the next flush, in bytes.
@@ -47,6 +49,7 @@ impl StoreStatus {
         StoreStatus {
             size: store.size(),
             size_in_use: store.size_in_use(),
+            reserve_bytes: store.reserve_bytes(),
             new_bytes: store.new_bytes(),
             overlay_bytes: store.overlay_bytes(),
             unflushed_bytes: store.unflushed_bytes(),

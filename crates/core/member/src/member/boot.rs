@@ -49,6 +49,7 @@ pub struct InitialCluster {
 }
 
 /// Configuration for starting a member.
+#[derive(Clone)]
 pub struct BootConfig {
     pub disk: SharedDisk,
     pub data_dir: PathBuf,
@@ -201,7 +202,7 @@ fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Res
 }
 
 /// Decodes the member ID and cluster ID from the WAL metadata record.
-fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
+pub(super) fn identity(metadata: &Bytes) -> Result<Identity, Fatal> {
     let metadata = Metadata::decode(metadata.clone())
         .map_err(|e| Fatal::Corrupt(format!("failed to decode the WAL metadata record: {e}")))?;
     Ok(Identity {
@@ -222,8 +223,9 @@ fn bootstrap_entry(index: LogIndex, initial_member: &InitialMember) -> Entry {
     Entry { term: Term(1), index, kind: EntryKind::ConfChange, data: change.encode().into() }
 }
 
-fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
-    let snapshots = wal::valid_snapshots(&boot.disk, &layout.wal)?;
+/// Returns the raft snapshot from which the WAL is replayed.
+pub(super) fn newest_snapshot(disk: &SharedDisk, layout: &Layout) -> Result<WalSnapshot, Fatal> {
+    let snapshots = wal::valid_snapshots(disk, &layout.wal)?;
     // Use the highest index, not the last record: a local snapshot may have been recorded after a
     // newer one from the leader.
     let newest = match failpoint::mutant!("olderSnapshotRecorded") {
@@ -237,12 +239,18 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
             layout.wal.display()
         )));
     };
+    Ok(snapshot)
+}
+
+fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
+    let snapshot = newest_snapshot(&boot.disk, layout)?;
+    super::resync::check_quarantine(&boot.disk, layout)?;
     if !boot
         .disk
         .exists(&layout.db)
         .map_err(|e| Fatal::Io(format!("{}: {e}", layout.db.display())))?
     {
-        return Err(Fatal::Corrupt(format!(
+        return Err(Fatal::Damaged(format!(
             "database file ({}) of the backend is missing",
             layout.db.display()
         )));
@@ -349,7 +357,7 @@ pub(super) fn check_indexes(
 ) -> Result<(), Fatal> {
     let index = store.consistent_index();
     if index < snapshot.index {
-        return Err(Fatal::Corrupt(format!(
+        return Err(Fatal::Damaged(format!(
             "failed to find database snapshot file (snap: snapshot file doesn't exist): database \
              file ({} index {index}) does not match with snapshot (index {}). Restore the \
              database file that belongs to this WAL, or restore a backup",
@@ -540,7 +548,10 @@ fn assemble<T>(
         applied,
         flush: FlushState::new(snapshotter, snapshot.index, boot.now_ms),
         compaction: compaction::CompactionState::new(&config, boot.now_ms),
-        space: DiskSpace::new(),
+        space: DiskSpace::new(boot.wal.segment_bytes),
+        usage: Default::default(),
+        upkeep: super::upkeep::Upkeep::new(&config.tuning, boot.now_ms),
+        comparison: Default::default(),
         stall: Default::default(),
         install: Default::default(),
         snapshots: Default::default(),

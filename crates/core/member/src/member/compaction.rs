@@ -21,6 +21,10 @@ const BATCHES_MAX: u64 = 128;
 /// [`super::Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
 const SWEEP_BYTES_FACTOR: usize = 16;
 
+/// Limit on how often an oversized sweep doubles on a full disk. It then scans 1 GiB, and holds the
+/// surviving records in memory.
+const BURST_DOUBLINGS_MAX: u32 = 5;
+
 /// Scheduling state of the running compaction. The store tracks its progress.
 #[derive(Debug)]
 pub struct CompactionState<T> {
@@ -54,13 +58,23 @@ struct SweepLimiter {
     /// Maximum number of batches in the next sweep. It starts at 1 and doubles with each sweep,
     /// because on a nearly full disk only a small sweep fits, and frees the space for the next.
     batches: u64,
-    /// Whether the next sweep ignores both limits and processes [`BATCHES_MAX`] batches.
-    burst: bool,
+    /// Maximum number of bytes that the next sweep scans. A full disk lowers it to the minimum, and
+    /// each successful sweep doubles it.
+    bytes: usize,
+    /// Number of flushes that have failed on a full disk since the last successful one.
+    failures: u32,
 }
 
 impl SweepLimiter {
     fn new(batch: usize, sleep_ms: u64) -> SweepLimiter {
-        SweepLimiter { batch: batch.max(1), sleep_ms, due_ms: 0, batches: 1, burst: false }
+        SweepLimiter {
+            batch: batch.max(1),
+            sleep_ms,
+            due_ms: 0,
+            batches: 1,
+            bytes: usize::MAX,
+            failures: 0,
+        }
     }
 
     /// Resets the limiter so that it allows one batch at `at_ms`.
@@ -68,18 +82,24 @@ impl SweepLimiter {
         (self.due_ms, self.batches) = (at_ms, 1);
     }
 
-    /// Returns how many records a sweep that starts now may process, or `None` if none is due.
-    fn begin(&mut self, now_ms: u64) -> Option<usize> {
+    /// Returns the limits for a sweep that starts now, or `None` if none is due. `bytes` is the
+    /// limit while the disk has space.
+    fn begin(&mut self, now_ms: u64, bytes: usize) -> Option<SweepLimit> {
         let late_ms = now_ms.checked_sub(self.due_ms)?;
         let allowed = late_ms.checked_div(self.sleep_ms).map_or(u64::MAX, |missed| 1 + missed);
         self.due_ms = self.due_ms.saturating_add(allowed.saturating_mul(self.sleep_ms));
-        let batches = if self.burst { BATCHES_MAX } else { self.batches.min(allowed) };
-        Some(self.batch.saturating_mul(batches as usize))
+        if self.failures > 0 && self.failures.is_multiple_of(2) {
+            let factor = 1 << (self.failures / 2).min(BURST_DOUBLINGS_MAX);
+            return Some(SweepLimit { records: usize::MAX, bytes: bytes.saturating_mul(factor) });
+        }
+        let records = self.batch.saturating_mul(self.batches.min(allowed) as usize);
+        Some(SweepLimit { records, bytes: bytes.min(self.bytes) })
     }
 
     /// Records that a sweep has succeeded.
     fn end(&mut self) {
-        (self.batches, self.burst) = (BATCHES_MAX.min(2 * self.batches), false);
+        self.batches = BATCHES_MAX.min(2 * self.batches);
+        self.bytes = self.bytes.saturating_mul(2);
     }
 }
 
@@ -104,14 +124,18 @@ impl<T> CompactionState<T> {
         self.waiting.drain(..).map(|physical| physical.responder).collect()
     }
 
+    /// Records that a flush has succeeded, so that no oversized sweep is needed.
+    pub fn on_flushed(&mut self) {
+        self.limiter.failures = 0;
+    }
+
     /// Schedules a retry after a flush failed because the disk is full.
     ///
-    /// Retries alternate between two strategies. A single batch needs little space and frees some
-    /// for the next. A maximum-size pass may delete unflushed records before they have to be
-    /// written.
+    /// Retries alternate between two strategies. A minimal sweep needs little space and frees some
+    /// for the next. An oversized one may delete unflushed records before they have to be written.
     pub fn on_flush_aborted(&mut self, retry_at_ms: u64) {
         self.limiter.start(retry_at_ms);
-        self.limiter.burst = !self.limiter.burst;
+        (self.limiter.bytes, self.limiter.failures) = (4096, self.limiter.failures + 1);
     }
 }
 
@@ -176,14 +200,14 @@ impl<T> Member<T> {
             return None;
         }
         let bytes = self.config.flush_bytes.saturating_mul(SWEEP_BYTES_FACTOR);
-        self.compaction.limiter.begin(self.now_ms).map(|records| SweepLimit { records, bytes })
+        self.compaction.limiter.begin(self.now_ms, bytes)
     }
 
     /// Records that a compaction pass is durable. Returns the compact revision if the compaction is
     /// now finished.
     pub(super) fn end_sweep(&mut self, swept: &SweepResult) -> Option<Revision> {
         self.compaction.limiter.end();
-        swept.finished()
+        swept.finished().inspect(|_| self.upkeep.on_compacted(self.now_ms))
     }
 
     /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them
@@ -208,7 +232,7 @@ mod tests {
         let mut now_ms = 0;
         [(); N].map(|()| {
             let begun_ms = now_ms.max(limiter.due_ms);
-            let records = limiter.begin(begun_ms).unwrap();
+            let records = limiter.begin(begun_ms, 1).unwrap().records;
             limiter.end();
             now_ms = begun_ms + duration_ms;
             (begun_ms, records)
@@ -236,8 +260,11 @@ mod tests {
     fn flush_during_pause_does_not_sweep() {
         let mut limiter = SweepLimiter::new(1000, 10);
         limiter.start(100);
-        limiter.begin(100);
+        limiter.begin(100, 1);
         limiter.end();
-        assert_eq!([109, 110].map(|now_ms| limiter.begin(now_ms)), [None, Some(1000)]);
+        assert_eq!(
+            [109, 110].map(|now_ms| Some(limiter.begin(now_ms, 1)?.records)),
+            [None, Some(1000)]
+        );
     }
 }

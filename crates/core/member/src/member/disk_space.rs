@@ -1,7 +1,9 @@
 //! Tracks free disk space, so that the member rejects writes before the disk fills up. A WAL append
 //! that failed for lack of space would be fatal.
 
+use super::Member;
 use crate::WalSynced;
+use crate::wal_writer::LOW_SPACE_SEGMENTS;
 
 /// The space that the WAL and the backend have left.
 #[derive(Debug)]
@@ -22,13 +24,19 @@ pub struct DiskSpace {
     wal_inflight_bytes: u64,
     /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
     wal_reserved_bytes: u64,
-    /// Whether the disk had enough space the last time a backend flush was due.
+    /// Whether the backend can take more data and still keep its reserve.
     backend_has_space: bool,
+    /// Size in bytes to which the backend file can grow, as of the last tick or flush.
+    backend_capacity: u64,
+    /// Free space on the backend's disk in bytes, as of the last tick or flush.
+    available: u64,
+    /// Size of a WAL segment in bytes.
+    pub segment_bytes: u64,
 }
 
 impl DiskSpace {
     /// Assumes unlimited space until the first WAL sync reports the real amount.
-    pub fn new() -> DiskSpace {
+    pub fn new(segment_bytes: u64) -> DiskSpace {
         DiskSpace {
             wal_has_space: true,
             wal_has_next_segment: true,
@@ -38,6 +46,9 @@ impl DiskSpace {
             wal_inflight_bytes: 0,
             wal_reserved_bytes: 0,
             backend_has_space: true,
+            backend_capacity: u64::MAX,
+            available: u64::MAX,
+            segment_bytes,
         }
     }
 
@@ -50,17 +61,11 @@ impl DiskSpace {
         !self.wal_has_space
     }
 
-    /// Returns whether the WAL is full, or will be at the end of its current segment.
-    pub fn is_wal_low(&self) -> bool {
-        !self.wal_has_space || !self.wal_has_next_segment
-    }
-
-    pub fn is_backend_full(&self) -> bool {
-        !self.backend_has_space
-    }
-
-    pub fn set_backend_has_space(&mut self, has_space: bool) {
-        self.backend_has_space = has_space;
+    /// Returns whether the disk of the WAL or of the backend is full or nearly full.
+    pub fn is_low(&self) -> bool {
+        !self.has_space()
+            || !self.wal_has_next_segment
+            || self.available < LOW_SPACE_SEGMENTS * self.segment_bytes
     }
 
     /// Returns whether the leader's latest entries were dropped because the WAL is full.
@@ -94,7 +99,7 @@ impl DiskSpace {
     }
 
     /// Records that a database snapshot replaced the backend and any dropped entries. The next
-    /// flush checks the free space again.
+    /// tick checks the free space again.
     pub fn on_snapshot_installed(&mut self) {
         (self.wal_dropped_entries, self.backend_has_space) = (false, true);
     }
@@ -115,5 +120,48 @@ impl DiskSpace {
         self.wal_has_space =
             done.has_space && self.wal_free_at_reject == 0 && self.wal_free_bytes > 0;
         self.wal_inflight_bytes = self.wal_inflight_bytes.saturating_sub(done.appended_bytes);
+    }
+}
+
+impl<T> Member<T> {
+    /// Measures the free disk space, and updates whether the backend can take more data.
+    pub(super) fn measure_disk_space(&mut self) {
+        // Read the length first, so that a concurrent flush cannot make its growth count twice.
+        let len = self.applied.file_len();
+        let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
+        // The WAL may take a segment at any time. Rely on that space only for a few flushes, which
+        // the reserve can absorb.
+        let at_risk = available.min((self.config.flush_bytes as u64).saturating_mul(8));
+        let usable = available.saturating_sub(self.space.segment_bytes).max(at_risk);
+        (self.space.available, self.space.backend_capacity) =
+            (available, len.saturating_add(usable));
+        self.space.backend_has_space = self.flush.retry_at_ms.is_none() && self.backend_fits(0);
+    }
+
+    /// Returns whether the disk has space for a request that adds `bytes` of data.
+    pub(super) fn has_space_for(&mut self, bytes: u64) -> bool {
+        if self.space.backend_has_space && !self.backend_fits(bytes) {
+            self.measure_disk_space();
+            self.space.backend_has_space &= self.backend_fits(bytes);
+        }
+        self.space.has_space()
+    }
+
+    /// Returns whether all accepted writes and `bytes` more leave the backend's reserve unused.
+    fn backend_fits(&self, bytes: u64) -> bool {
+        let status = self.apply.status();
+        // Data that is not in pages yet counts twice, because pages can be half empty.
+        // `size_in_use` already includes unflushed data once.
+        let unapplied = self.uncommitted_bytes() as u64 + bytes;
+        let needed = status.size_in_use as u64 + status.new_bytes as u64 + 2 * unapplied;
+        needed + status.reserve_bytes <= self.space.backend_capacity
+    }
+
+    /// Returns whether a flush may fit on the disk if it uses the reserve. A flush that cannot fit
+    /// is not started, and its changes remain in the WAL and in memory.
+    pub(super) fn has_space_for_flush(&mut self) -> bool {
+        self.measure_disk_space();
+        let capacity = self.applied.file_len().saturating_add(self.space.available);
+        self.apply.status().size_in_use as u64 <= capacity
     }
 }

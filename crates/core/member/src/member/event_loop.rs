@@ -38,6 +38,10 @@ pub enum Input<T> {
     Forwarded { id: u64, result: Option<Outcome> },
     /// The server version of each peer, or `None` for one that did not respond.
     Versions(BTreeMap<MemberId, Option<String>>),
+    /// The state digests of the peers that responded to an [`Output::FetchDigests`].
+    Digests(BTreeMap<MemberId, store::Digests>),
+    /// A damaged peer requests a copy of the database. Yields [`Output::Snapshot`] or an error.
+    Resync { responder: T, peer: MemberId },
     /// A corruption check failed for this member ID, which is 0 if the member is unknown.
     Corrupt(MemberId),
     /// Whether any watcher needs previous values in its events.
@@ -99,6 +103,9 @@ pub enum Output<T> {
     Replaced { applied: Arc<Applied> },
     /// Fetch the versions of all peers and pass them back as [`Input::Versions`].
     FetchVersions,
+    /// Fetch the state digests of all peers, and pass them back as [`Input::Digests`] even if none
+    /// responds.
+    FetchDigests,
     /// Send a request to the leader, because only the leader can serve it.
     Forward(ForwardAttempt),
     /// Run the job on the apply thread and pass the result back as [`Input::ApplyDone`].
@@ -147,6 +154,8 @@ impl<T: Responder> Member<T> {
                 self.out.outputs.extend(reply);
             }
             Input::Versions(versions) => self.peer_versions(&versions),
+            Input::Digests(digests) => self.compare_digests(digests)?,
+            Input::Resync { responder, peer } => self.serve_resync(responder, peer),
             Input::Corrupt(member_id) => self.raise_corrupt(member_id),
             Input::CapturePrev(on) => self.apply.set_capture_prev(on),
             Input::Shutdown => self.begin_shutdown(),

@@ -8,6 +8,7 @@
 //! at a time.
 
 use super::install::{Install, Installed};
+use super::upkeep::UpkeepStep;
 use super::{Member, Output};
 use crate::{Fatal, Response, WalTask};
 use api::LogIndex;
@@ -22,9 +23,6 @@ const DELETION_FLUSH_FACTOR: usize = 4;
 /// Interval between purges of WAL segments and `.snap` files that exceed their retention limits
 /// (etcd `purgeFileInterval`).
 pub const PURGE_INTERVAL_MS: u64 = 30_000;
-/// Disk space, in bytes, that a flush needs in addition to the changed records: branch pages, meta
-/// pages and a `.snap` file.
-const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Delay before retrying a flush that failed because the disk is full.
 const DISK_FULL_RETRY_MS: u64 = 1000;
@@ -116,6 +114,7 @@ pub struct FlushJob {
     defragment: Option<store::Defragment>,
     install: Option<Install>,
     purge: Option<Purge>,
+    upkeep: UpkeepStep,
 }
 
 /// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the
@@ -149,6 +148,7 @@ pub struct FlushDone {
     /// The result to return to the clients that requested defragmentation.
     defragmented: Result<(), api::Error>,
     installed: Option<Installed>,
+    upkeep: UpkeepStep,
 }
 
 impl FlushDone {
@@ -173,6 +173,7 @@ impl FlushJob {
             defragment: None,
             install: None,
             purge: None,
+            upkeep: UpkeepStep::default(),
         }
     }
 
@@ -201,8 +202,16 @@ impl FlushJob {
     /// # Errors
     /// The disk failed, or the database snapshot does not match its raft snapshot.
     pub fn run(self, yield_hook: store::YieldHook<'_>) -> Result<FlushDone, Fatal> {
-        let FlushJob { mut flush, snapshot, snapshotter, mut defragment, install, purge, .. } =
-            self;
+        let FlushJob {
+            mut flush,
+            snapshot,
+            snapshotter,
+            mut defragment,
+            install,
+            purge,
+            mut upkeep,
+            ..
+        } = self;
         let disk_full = match flush.as_mut().map_or(Ok(()), |flush| flush.run(yield_hook)) {
             Err(store::Error::Refused(e)) => Some(e),
             written => written.map(|()| None)?,
@@ -219,6 +228,7 @@ impl FlushJob {
             Err(store::Error::Refused(e)) => Err(e),
             outcome => Ok(outcome?),
         };
+        upkeep.run(yield_hook)?;
         let installed = install.map(Install::run).transpose()?;
         if let Some(Purge { max, applied, recorded }) = purge
             && let Err(e) = snapshotter.purge(max, applied, recorded)
@@ -235,7 +245,20 @@ impl FlushJob {
             defragment,
             defragmented,
             installed,
+            upkeep,
         })
+    }
+}
+
+/// Builds the contents of a `.snap` file: the membership as of the last applied entry.
+pub(super) fn raft_snapshot(applied: &store::Applied) -> Snapshot {
+    Snapshot {
+        data: store::v2_snapshot_json(applied).into(),
+        metadata: SnapshotMetadata {
+            conf_state: applied.conf_state().clone(),
+            index: applied.index(),
+            term: applied.term(),
+        },
     }
 }
 
@@ -258,25 +281,18 @@ impl<T> Member<T> {
     /// entries about to be applied. With peers the WAL may never be idle.
     pub(super) fn maybe_start_flush(&mut self) {
         let apply_imminent = self.is_single_member() && !self.out.wal_tasks.is_empty();
-        if self.flush.running || apply_imminent || !(self.is_flush_due() || self.take_idle_flush())
-        {
+        if self.flush.running || apply_imminent {
             return;
         }
-        let c = &self.flush;
-        let (paused, has_space) = (
-            c.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms),
-            self.has_space_for_flush(),
-        );
-        self.space.set_backend_has_space(c.retry_at_ms.is_none() && has_space);
+        if !(self.is_flush_due() || self.take_idle_flush()) {
+            return self.start_upkeep();
+        }
+        let paused = self.flush.retry_at_ms.is_some_and(|retry_at_ms| self.now_ms < retry_at_ms);
+        let has_space = self.has_space_for_flush();
         // Skip the flush while the disk is full, unless a compaction pass is due and no retry delay
         // is running. The pass may delete the unflushed records that do not fit.
         if paused || !(has_space || self.is_sweep_due()) {
-            // Purge old `.snap` files even though the flush is skipped, because that may free disk
-            // space.
-            if std::mem::take(&mut self.flush.purge_due) {
-                let purge = Some(self.purge());
-                self.start_job(|snapshotter| FlushJob { purge, ..FlushJob::empty(snapshotter) });
-            }
+            self.start_upkeep();
             let path = self.files.layout.db.display();
             let text = format!(
                 "not enough disk space to flush pending changes to database file {path}; free \
@@ -294,6 +310,7 @@ impl<T> Member<T> {
             index <= self.raft.basic_status().hard_state.commit,
             "a flush must write only committed entries"
         );
+        let c = &self.flush;
         let snapshot_due =
             index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_limits();
         let sweep = self.begin_sweep();
@@ -309,8 +326,9 @@ impl<T> Member<T> {
             self.log_snapshot_triggered();
             self.flush.appended_bytes = 0;
         }
-        let snapshot = snapshot_due.then(|| self.raft_snapshot());
-        let envelope = self.snapshots.has_requests().then(|| self.raft_snapshot());
+        let upkeep = if defragment.is_none() { self.upkeep_step() } else { UpkeepStep::default() };
+        let snapshot = snapshot_due.then(|| raft_snapshot(&self.applied));
+        let envelope = self.snapshots.has_requests().then(|| raft_snapshot(&self.applied));
         self.snapshots.on_flush_started(envelope);
         let c = &mut self.flush;
         c.frozen_index = index;
@@ -327,7 +345,22 @@ impl<T> Member<T> {
             defragment,
             install: None,
             purge,
+            upkeep,
         });
+    }
+
+    /// Starts a job for the work that needs no flush, if there is any. It also runs on a full disk,
+    /// where it may free space.
+    fn start_upkeep(&mut self) {
+        let purge = std::mem::take(&mut self.flush.purge_due).then(|| self.purge());
+        let upkeep = self.upkeep_step();
+        if purge.is_some() || !upkeep.is_empty() {
+            self.start_job(|snapshotter| FlushJob {
+                purge,
+                upkeep,
+                ..FlushJob::empty(snapshotter)
+            });
+        }
     }
 
     fn purge(&self) -> Purge {
@@ -364,7 +397,7 @@ impl<T> Member<T> {
         self.out.outputs.extend(job.map(Output::Flush));
         if let Some(index) = recorded {
             self.flush.durable_snapshot_index = index;
-            if self.space.is_wal_low() {
+            if self.space.is_low() {
                 self.out.wal_tasks.push(WalTask::Purge);
             }
             tracing::info!(snapshot_index = index.0, "saved snapshot to disk");
@@ -417,29 +450,6 @@ impl<T> Member<T> {
             || entries > 0 && self.flush.appended_bytes > self.config.tuning.snapshot_bytes
     }
 
-    /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.
-    ///
-    /// A flush that cannot fit is not started. Its changes remain in the WAL and in memory, and
-    /// requests that add data are rejected.
-    pub(super) fn has_space_for_flush(&self) -> bool {
-        let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
-        let free_pages = self.apply.status().size.abs_diff(self.apply.status().size_in_use);
-        let bytes = self.apply.status().new_bytes as u64 + FLUSH_MARGIN_BYTES;
-        available.saturating_add(free_pages) >= bytes
-    }
-
-    /// Builds the contents of a `.snap` file: the membership as of the last applied entry.
-    fn raft_snapshot(&self) -> Snapshot {
-        Snapshot {
-            data: store::v2_snapshot_json(&self.applied).into(),
-            metadata: SnapshotMetadata {
-                conf_state: self.applied.conf_state().clone(),
-                index: self.applied.index(),
-                term: self.applied.term(),
-            },
-        }
-    }
-
     /// Handles the result of a finished flush job.
     pub fn on_flush_done(&mut self, now_ms: u64, done: FlushDone) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
@@ -458,10 +468,13 @@ impl<T> Member<T> {
             (Some(flush), None) => {
                 self.apply.store_mut().finish_flush(flush)?;
                 self.flush.retry_at_ms = None;
-                self.space.set_backend_has_space(true);
+                self.flush.last_flush_ms = self.now_ms;
+                self.compaction.on_flushed();
+                self.measure_disk_space();
             }
             (None, _) => {}
         }
+        self.finish_upkeep(done.upkeep);
         if let Some(defragment) = done.defragment {
             self.apply.store_mut().finish_defragment(defragment)?;
             if done.defragmented.is_ok() {
@@ -473,7 +486,6 @@ impl<T> Member<T> {
         }
         let c = &mut self.flush;
         c.running = false;
-        c.last_flush_ms = self.now_ms;
         c.snapshotter = Some(done.snapshotter);
         let snapshots = std::mem::take(&mut c.serving_snapshots);
         let defragments = std::mem::take(&mut c.serving_defragments);
@@ -513,7 +525,7 @@ impl<T> Member<T> {
         c.snapshots.append(&mut c.serving_snapshots);
         c.defragments.append(&mut c.serving_defragments);
         c.retry_at_ms = Some(self.now_ms + DISK_FULL_RETRY_MS);
-        self.space.set_backend_has_space(false);
+        self.measure_disk_space();
         self.fail_flush_waiters(e);
     }
 

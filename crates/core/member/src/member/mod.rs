@@ -20,6 +20,7 @@ mod autopilot;
 mod backpressure;
 mod boot;
 mod compaction;
+mod comparison;
 mod disk_space;
 mod event_loop;
 mod events;
@@ -35,10 +36,13 @@ mod member_set;
 mod membership;
 mod peers;
 mod proposals;
+mod quota;
 mod read_index;
 mod ready;
 mod replies;
+mod resync;
 mod stats;
+mod upkeep;
 mod verify;
 mod versions;
 
@@ -47,12 +51,14 @@ pub use admit::APPLY_GAP_MAX;
 pub use apply::{ApplyDone, ApplyJob};
 pub use autopilot::Autopilot;
 pub use boot::{BootConfig, InitialCluster, InitialMember};
+pub use comparison::Agreement;
 pub use event_loop::{Effects, Input, Output};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
 pub use forward::ForwardAttempt;
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
 pub use peers::PeerMessage;
 pub use proposals::Outcome;
+pub use resync::{Resync, quarantine};
 pub use stats::{Counters, MemberStats};
 pub use verify::Verify;
 
@@ -153,6 +159,16 @@ pub struct Tuning {
     /// entries, because a restart loads all entries since the last one. It has no flag; tests lower
     /// it.
     pub snapshot_bytes: u64,
+    /// Period over which the database's growth is measured, and for which usage must stay low before
+    /// NOSPACE is cleared. It has no flag; simulations lower it.
+    pub space_window_ms: u64,
+    /// Unused bytes in the backend file that are never worth reclaiming. It has no flag; simulations
+    /// lower it.
+    pub reclaim_min_bytes: u64,
+    /// Pause between two scrubs of the backend (`--scrub-interval`); `None` disables them.
+    pub scrub_interval_ms: Option<u64>,
+    /// Pause between two comparisons of this member's state with its peers'; `None` disables them.
+    pub compare_interval_ms: Option<u64>,
     /// Shortens the first election once two peers are connected
     /// (`--initial-election-tick-advance`).
     pub initial_election_tick_advance: bool,
@@ -165,6 +181,10 @@ impl Default for Tuning {
         Tuning {
             batch_entries: backpressure::BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
+            space_window_ms: 10_000,
+            reclaim_min_bytes: 1 << 20,
+            scrub_interval_ms: Some(3_600_000),
+            compare_interval_ms: Some(2000),
             fast_lease_keep_alive: true,
             downgrade_check_ms: 5000,
             flush_entries: None,
@@ -227,6 +247,9 @@ pub struct Member<T> {
     flush: FlushState<T>,
     compaction: compaction::CompactionState<T>,
     space: disk_space::DiskSpace,
+    usage: quota::Usage,
+    upkeep: upkeep::Upkeep,
+    comparison: comparison::Comparison,
     stall: peers::DiskMonitor,
     install: install::SnapshotInstall,
     snapshots: install::OutgoingSnapshots,
@@ -280,6 +303,9 @@ impl<T> Member<T> {
             self.prune_held();
             self.expire_waiters();
             self.leadership.observe(self.now_ms, self.raft.leader());
+            // These two also react to a request that did not fit, which `tick_stall` forgets.
+            self.tick_events();
+            self.tick_quota();
             self.tick_stall();
             self.tick_membership();
             self.complete_transfers();
@@ -288,7 +314,8 @@ impl<T> Member<T> {
             self.tick_purge();
             self.tick_log_compaction();
             self.tick_autocompaction();
-            self.tick_events();
+            self.tick_reclaim();
+            self.tick_comparison();
             if self.space.is_wal_full() {
                 self.out.wal_tasks.push(WalTask::CheckSpace);
             }

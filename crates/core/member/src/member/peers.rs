@@ -186,10 +186,10 @@ impl<T> Member<T> {
             return true;
         }
         // Forwarded proposals are subject to the same disk and memory limits as local ones.
-        let over_memory_limit = || self.uncommitted_bytes() > self.config.max_unwritten_bytes;
+        let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         if message.kind == MessageType::MsgProp
-            && (!self.space.has_space() && !message.entries.iter().all(adds_no_data)
-                || over_memory_limit())
+            && (!self.has_space_for(bytes as u64) && !message.entries.iter().all(adds_no_data)
+                || self.uncommitted_bytes() > self.config.max_unwritten_bytes)
         {
             return false;
         }
@@ -209,7 +209,6 @@ impl<T> Member<T> {
             }
             return false;
         }
-        let bytes = message.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
         self.install.admit(bytes, self.config.max_unwritten_bytes)
     }
 
@@ -330,25 +329,24 @@ impl<T> Member<T> {
 
     /// Reacts to low disk space.
     ///
-    /// If the WAL is running out of space, forces a `.snap` file while the required flush still
+    /// If the disk is running out of space, forces a `.snap` file while the required flush still
     /// fits, so that old segments can be deleted. A leader that must reject puts transfers
     /// leadership, because other members may still have space.
     fn tick_disk_space(&mut self) {
-        if !self.space.is_wal_low() {
+        let is_full = !self.space.has_space();
+        self.measure_disk_space();
+        if !self.space.is_low() || self.flush.appended_bytes > self.space.segment_bytes / 4 {
             self.stall.snapshot_forced = false;
-        } else if !self.stall.snapshot_forced && self.applied.index() > self.flush.snapshot_index {
+        }
+        if self.space.is_low()
+            && !self.stall.snapshot_forced
+            && self.applied.index() > self.flush.snapshot_index
+        {
             self.stall.snapshot_forced = true;
             self.flush.force_snapshot = true;
         }
-        // Recheck whether the backend's disk is still full. Normally a flush does this, but none
-        // starts while there is nothing to write.
-        if self.space.is_backend_full() && self.flush.retry_at_ms.is_none() {
-            self.space.set_backend_has_space(self.has_space_for_flush());
-        }
-        if self.leader_term.is_some()
-            && !self.space.has_space()
-            && self.now_ms >= self.stall.next_transfer_ms
-        {
+
+        if self.leader_term.is_some() && is_full && self.now_ms >= self.stall.next_transfer_ms {
             let timeout_ms = self.config.tick_ms * self.config.election_ticks;
             self.stall.next_transfer_ms = self.now_ms + DISK_FULL_BACKOFF_TIMEOUTS * timeout_ms;
             self.transfer_leadership("the disk is full");

@@ -75,6 +75,8 @@ pub enum Internal {
     LeaseCheckpoint,
     Compaction(Revision),
     Alarm,
+    /// An automatic action, which is counted once it has been applied.
+    Automatic(super::Action),
 }
 
 /// Pending proposals by request ID. All have the same timeout, so their deadlines are ordered by

@@ -140,7 +140,8 @@ impl<T> Member<T> {
                     );
                 }
             }
-            Internal::LeaseCheckpoint | Internal::Alarm => {}
+            Internal::Automatic(action) if reply.is_ok() => self.record_action(action),
+            Internal::LeaseCheckpoint | Internal::Alarm | Internal::Automatic(_) => {}
         }
     }
 

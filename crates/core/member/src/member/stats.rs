@@ -21,6 +21,8 @@ pub struct Counters {
     pub proposals_retried: u64,
     /// Number of learners promoted while this member was the leader.
     pub promoted: u64,
+    /// Number of completed scrubs of the whole backend.
+    pub scrubs: u64,
     /// Number of automatic actions by kind.
     pub actions: ActionCounts,
 }
@@ -37,6 +39,8 @@ pub struct MemberStats<'a> {
     pub db_size: i64,
     /// Size of the backend pages in use, in bytes.
     pub db_in_use: i64,
+    /// The last conclusive result of comparing this member's state with its peers'.
+    pub agreement: &'a super::Agreement,
     /// Number of pending proposals.
     pub pending: usize,
     /// Memory used by changes that wait for the next backend flush, in bytes.
@@ -54,6 +58,7 @@ impl<T> Member<T> {
             promote_failures: &self.membership.promote_failures,
             db_size: self.apply.status().size,
             db_in_use: self.apply.status().size_in_use,
+            agreement: &self.comparison.agreement,
             pending: self.proposals.len(),
             overlay_bytes: self.apply.status().overlay_bytes,
             frozen_bytes: self.apply.status().unflushed_bytes - self.apply.status().overlay_bytes,

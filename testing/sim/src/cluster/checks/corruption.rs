@@ -5,6 +5,7 @@
 //! member's database file and uses the hash that this member computes.
 
 use crate::cluster::faults::DATABASE;
+use crate::cluster::repair::layout;
 use crate::cluster::world::World;
 use crate::model::Model;
 use crate::verify;
@@ -142,6 +143,17 @@ impl World {
         let id = healthy[(which % healthy.len() as u64) as usize];
         let model = self.history.newest().clone();
         let Some(corrupted) = self.corrupt_value(id, &model, first)? else { return Ok(()) };
+        self.check_hashes_differ(id, &corrupted, &model)?;
+        drop(corrupted);
+        if self.plan.self_healing { self.check_divergence(id) } else { Ok(()) }
+    }
+
+    fn check_hashes_differ(
+        &mut self,
+        id: u64,
+        corrupted: &Applied,
+        model: &Model,
+    ) -> Result<(), String> {
         let at = corrupted.revision();
         // At the compaction revision, HashKV returns the hash stored during compaction, which
         // predates the corruption.
@@ -151,7 +163,7 @@ impl World {
             return Ok(());
         }
         let hash = |applied: &Applied| applied.hash_kv(at, &|_| ()).map_err(|e| e.to_string());
-        let mut hashes = BTreeMap::from([(MemberId(id), hash(&corrupted)?)]);
+        let mut hashes = BTreeMap::from([(MemberId(id), hash(corrupted)?)]);
         for other in self.nodes.keys().filter(|other| **other != id) {
             hashes.insert(MemberId(*other), hash(&*self.visible(*other)?)?);
         }
@@ -190,6 +202,10 @@ impl World {
         };
         for at in &offsets {
             node.disk.corrupt(path, *at as u64, 1);
+        }
+        // Remove the side files, as if another program had written the value.
+        for path in [layout().checksums(), layout().checkpoint()] {
+            drop(node.disk.shared().remove_file(&path));
         }
         node.boot(now_us, &mut self.rng, &self.plan)
             .map_err(|e| format!("{id:x} failed to start: {e}"))?;

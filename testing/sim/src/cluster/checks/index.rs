@@ -27,12 +27,14 @@ impl World {
             ));
         }
         for index in first..=last.0 {
+            let node = &self.nodes[&id];
             match node.shadow.entry(index) {
                 Some(entry) => {
                     if self.history.record_applied(entry).map_err(|e| format!("{id:x}: {e}"))? {
                         self.lease_checker.update(self.history.newest(), now_us).map_err(|e| {
                             format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry))
                         })?;
+                        self.check_min_history()?;
                     }
                 }
                 // The entry is covered by a raft snapshot.

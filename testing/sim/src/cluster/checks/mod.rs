@@ -15,4 +15,5 @@ pub mod reads;
 pub mod responses;
 pub mod state;
 pub mod tokens;
+pub mod upkeep;
 pub mod writes;

@@ -1,0 +1,323 @@
+//! Page checksums. bbolt's format has no field for them, so they are kept in memory and in a side
+//! file that Go etcd ignores.
+//!
+//! ```text
+//! block 0, 1   the first 88 bytes of meta page 0 and 1, padded to 512 bytes
+//! block 2..    127 × CRC-32C of a page, or 0 if unknown | CRC-32C of those, seeded with the
+//!              block's number; all u32 LE
+//! ```
+//!
+//! Each commit puts a *stamp*, a running hash of the checksums written so far, in the eight unused
+//! bytes after its meta page's fields. bbolt ignores these bytes and writes zeros there. The side
+//! file is used only if it has a copy of the current meta page with its stamp, so a commit by
+//! another program makes the side file stale instead of making the database look corrupted.
+//!
+//! Invariants:
+//! * A commit's checksums are durable before its meta page is written. An interrupted commit
+//!   changes only the checksums of free pages, so a crash cannot cause a false mismatch.
+//! * In memory, a page that may be overwritten has no checksum, and every page in use has one.
+//! * A missing, stale, damaged or unwritable side file is never an error. The checksums that it
+//!   lacks are computed from the pages when the database is opened.
+
+use crate::db::Inner;
+use crate::page::{META_BYTES, Meta, u32_at};
+use crate::sync::{Mutex, MutexGuard};
+use crate::{Db, Error, View, YieldHook};
+use disk::{File, OpenOptions, SharedDisk};
+use std::collections::BTreeSet;
+use std::hash::Hasher as _;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+/// Size of a block of the side file in bytes: one sector, which disks write atomically.
+const BLOCK_BYTES: usize = 512;
+/// Number of page checksums in a block.
+const BLOCK_PAGES: usize = BLOCK_BYTES / 4 - 1;
+/// Number of blocks that hold copies of meta pages.
+const HEADER_BLOCKS: usize = 2;
+/// Maximum number of bytes in one read or write of consecutive pages or blocks.
+const IO_BYTES: usize = 256 << 10;
+/// Number of commits to wait after a failed write before the side file is written again in full.
+const RETRY_COMMITS: u32 = 16;
+/// The table entry of a page that has no checksum.
+const UNKNOWN: u32 = 0;
+
+/// Whether a database verifies its pages, and where it keeps their checksums.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Checksums {
+    #[default]
+    Off,
+    /// Only in memory, until [`Db::save_checksums`] is called.
+    Memory,
+    /// In memory and in this side file, which the first commit creates.
+    File(PathBuf),
+}
+
+/// Returns the checksum of one page, which is never [`UNKNOWN`].
+pub(crate) fn of_page(page: &[u8]) -> u32 {
+    crc32c::crc32c(page).max(1)
+}
+
+fn of_block(number: usize, block: &[u8]) -> u32 {
+    crc32c::crc32c_append(number as u32, &block[..4 * BLOCK_PAGES])
+}
+
+fn mismatch(page: u64) -> Error {
+    Error::corrupt(page, 0, "the page does not match its checksum")
+}
+
+/// The checksum of each page.
+#[derive(Default)]
+struct Table {
+    by_page: Vec<u32>,
+    /// Numbers of the blocks with checksums that the side file lacks.
+    dirty: BTreeSet<usize>,
+}
+
+impl Table {
+    fn get(&self, page: u64) -> u32 {
+        self.by_page.get(page as usize).copied().unwrap_or(UNKNOWN)
+    }
+
+    fn set(&mut self, page: u64, checksum: u32) {
+        let block = page as usize / BLOCK_PAGES;
+        self.by_page.resize(self.by_page.len().max((block + 1) * BLOCK_PAGES), UNKNOWN);
+        self.by_page[page as usize] = checksum;
+        self.dirty.insert(HEADER_BLOCKS + block);
+    }
+
+    fn encode_block(&self, number: usize, out: &mut Vec<u8>) {
+        let (start, first) = (out.len(), (number - HEADER_BLOCKS) * BLOCK_PAGES);
+        out.extend(self.by_page[first..][..BLOCK_PAGES].iter().flat_map(|sum| sum.to_le_bytes()));
+        out.extend(of_block(number, &out[start..]).to_le_bytes());
+    }
+
+    /// Reads the side file if it belongs to the commit with this meta page and stamp.
+    fn read(file: &dyn File, meta: &Meta, stamp: u64) -> io::Result<Table> {
+        let mut header = [0; META_BYTES];
+        file.read_exact_at(&mut header, meta.slot() * BLOCK_BYTES as u64)?;
+        let is_current = header == meta.encode_stamped(stamp)[..META_BYTES];
+        if !is_current && !failpoint::mutant!("staleChecksumsTrusted") {
+            return Err(io::Error::other("the database has changed since they were saved"));
+        }
+        let mut blocks = vec![0; (meta.hwm as usize).div_ceil(BLOCK_PAGES) * BLOCK_BYTES];
+        file.read_at(&mut blocks, (HEADER_BLOCKS * BLOCK_BYTES) as u64)?;
+        let mut table = Table::default();
+        for (number, block) in (HEADER_BLOCKS..).zip(blocks.chunks(BLOCK_BYTES)) {
+            let is_intact = of_block(number, block) == u32_at(block, 4 * BLOCK_PAGES);
+            let entry = |i| if is_intact { u32_at(block, 4 * i) } else { UNKNOWN };
+            table.by_page.extend((0..BLOCK_PAGES).map(entry));
+        }
+        Ok(table)
+    }
+}
+
+/// The writer's state.
+struct SideFile {
+    disk: SharedDisk,
+    path: Option<PathBuf>,
+    /// The open file, or `None` if it must be written from scratch.
+    file: Option<Box<dyn File>>,
+    /// The stamp of the last commit.
+    stamp: u64,
+    retry_in: u32,
+}
+
+/// The page checksums of one open database.
+pub(crate) struct PageChecksums {
+    table: Mutex<Table>,
+    /// Has its own lock, so that readers never wait for its I/O.
+    side: Mutex<SideFile>,
+}
+
+impl PageChecksums {
+    /// Loads the checksums of the commit `meta`. Returns `None` if they are turned off.
+    pub fn open(
+        disk: &SharedDisk,
+        options: &crate::Options,
+        meta: &Meta,
+        stamp: u64,
+    ) -> Option<PageChecksums> {
+        let path = match &options.checksums {
+            Checksums::Off => return None,
+            Checksums::Memory => None,
+            Checksums::File(path) => Some(path.clone()),
+        };
+        let mode = if options.read_only { OpenOptions::read() } else { OpenOptions::write() };
+        let load = |path: &PathBuf| {
+            let file = disk.open(path, mode).ok()?;
+            let table = Table::read(&*file, meta, stamp).inspect_err(|reason| {
+                tracing::info!(path = %path.display(), %reason, "recomputing page checksums");
+            });
+            Some((table.ok()?, file))
+        };
+        let (table, file) = path.as_ref().and_then(load).unzip();
+        let side = SideFile { disk: disk.clone(), path, file, stamp, retry_in: 0 };
+        Some(PageChecksums { table: Mutex::new(table.unwrap_or_default()), side: Mutex::new(side) })
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().expect("checksum table mutex poisoned")
+    }
+
+    fn side(&self) -> MutexGuard<'_, SideFile> {
+        self.side.lock().expect("checksum file mutex poisoned")
+    }
+
+    /// Verifies consecutive pages that are in use, starting at page `first`. Records the checksum
+    /// of a page that has none yet.
+    pub fn verify(&self, first: u64, bytes: &[u8], page_size: usize) -> Result<(), Error> {
+        for (id, found) in (first..).zip(bytes.chunks(page_size).map(of_page)) {
+            let mut table = self.table();
+            match table.get(id) {
+                UNKNOWN => table.set(id, found),
+                expected if expected == found || failpoint::mutant!("pageChecksumIgnored") => {}
+                _ => return Err(mismatch(id)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the checksums of pages that may be overwritten from now on.
+    pub fn forget(&self, pages: Range<u64>) {
+        let by_page = &mut self.table().by_page;
+        let [start, end] = [pages.start, pages.end].map(|id| id.min(by_page.len() as u64) as usize);
+        by_page[start..end].fill(UNKNOWN);
+    }
+
+    /// Durably records the `(page ID, checksum)` pairs that the commit `meta` has written. Returns
+    /// the stamp for its meta page.
+    pub fn commit(&self, meta: &Meta, written: &[(u64, u32)]) -> u64 {
+        let mut side = self.side();
+        let mut hasher = fnv::FnvHasher::default();
+        hasher.write(&side.stamp.to_le_bytes());
+        for &(id, checksum) in written {
+            self.table().set(id, checksum);
+            hasher.write(&checksum.to_le_bytes());
+        }
+        side.stamp = hasher.finish().max(1);
+        side.retry_in = side.retry_in.saturating_sub(1);
+        if side.retry_in == 0 {
+            self.save(&mut side, meta);
+        }
+        side.stamp
+    }
+
+    fn save(&self, side: &mut SideFile, meta: &Meta) {
+        let Some(path) = side.path.clone() else { return };
+        if let Err(error) = self.write(side, &path, meta) {
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                "failed to save page checksums; until a later attempt succeeds, a restart \
+                 recomputes them"
+            );
+            // Use another stamp, because the file may have this one without all of its checksums.
+            (side.stamp, side.retry_in) = (0, RETRY_COMMITS);
+        }
+    }
+
+    fn write(&self, side: &mut SideFile, path: &Path, meta: &Meta) -> io::Result<()> {
+        let mut dirty = Vec::from_iter(std::mem::take(&mut self.table().dirty));
+        let file = match side.file.take() {
+            Some(file) => file,
+            None => {
+                // Empty the file durably, so that a crash cannot mix old and new blocks.
+                let file = side.disk.open(path, OpenOptions::create())?;
+                file.set_len(0)?;
+                file.sync_data()?;
+                side.disk.sync_dir(disk::parent_dir(path))?;
+                dirty = (HEADER_BLOCKS..).take(self.table().by_page.len() / BLOCK_PAGES).collect();
+                file
+            }
+        };
+        let runs = dirty.chunk_by(|a, b| a + 1 == *b);
+        for run in runs.flat_map(|run| run.chunks(IO_BYTES / BLOCK_BYTES)) {
+            let mut bytes = Vec::with_capacity(run.len() * BLOCK_BYTES);
+            run.iter().for_each(|number| self.table().encode_block(*number, &mut bytes));
+            file.write_at(&bytes, (run[0] * BLOCK_BYTES) as u64)?;
+        }
+        let header = meta.encode_stamped(side.stamp);
+        file.write_at(&header[..BLOCK_BYTES], meta.slot() * BLOCK_BYTES as u64)?;
+        if !failpoint::mutant!("checksumSyncSkipped") {
+            file.sync_data()?;
+        }
+        side.file = Some(file);
+        Ok(())
+    }
+}
+
+impl Inner {
+    /// Makes exactly the `used` pages have a checksum. They are ascending runs of
+    /// `(first page ID, page count)`.
+    pub fn complete_checksums(&self, used: &[(u64, u64)]) -> Result<(), Error> {
+        let Some(checksums) = &self.checksums else { return Ok(()) };
+        let (mut next, mut page) = (0, vec![0; self.page_size]);
+        for &(start, len) in used.iter().chain(&[(u64::MAX, 0)]) {
+            checksums.forget(next..start);
+            next = start + len;
+            for id in (start..next).filter(|id| checksums.table().get(*id) == UNKNOWN) {
+                self.read_verified(&mut page, id * self.page_size as u64)?;
+                checksums.table().set(id, of_page(&page));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fills `buf` with the file's bytes at `offset`, and verifies each page in that range that has
+    /// a checksum. The range may include free pages. The caller must hold a view that covers it.
+    pub fn read_verified(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
+        let read =
+            |buf: &mut [u8]| self.file.read_exact_at(buf, offset).map_err(Error::io("read a page"));
+        let Some(checksums) = &self.checksums else { return read(buf) };
+        let skipped = offset as usize % self.page_size;
+        if skipped > 0 || !buf.len().is_multiple_of(self.page_size) {
+            let mut pages = vec![0; (skipped + buf.len()).next_multiple_of(self.page_size)];
+            self.read_verified(&mut pages, offset - skipped as u64)?;
+            buf.copy_from_slice(&pages[skipped..][..buf.len()]);
+            return Ok(());
+        }
+        let ids = (offset / self.page_size as u64..).take(buf.len() / self.page_size);
+        let before = Vec::from_iter(ids.map(|id| (id, checksums.table().get(id))));
+        read(buf)?;
+        for ((id, expected), page) in before.into_iter().zip(buf.chunks(self.page_size)) {
+            // If the checksum has changed during the read, a commit has reused the page.
+            if expected != UNKNOWN
+                && expected != of_page(page)
+                && expected == checksums.table().get(id)
+            {
+                return Err(mismatch(id));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Db {
+    /// Writes the checksums to a side file at `path`, which later commits keep up to date. A failure
+    /// is only logged. Must not be called during a commit.
+    pub fn save_checksums(&self, path: &Path) {
+        let Some(checksums) = &self.0.checksums else { return };
+        let (meta, mut side) = (self.view().meta(), checksums.side());
+        (side.path, side.file) = (Some(path.to_owned()), None);
+        checksums.save(&mut side, &meta);
+    }
+}
+
+impl View {
+    /// Verifies the pages in this byte range of the file against their checksums, bypassing the
+    /// database's own cache. The range may extend past [`View::size`].
+    ///
+    /// # Errors
+    /// Returns [`Error::Corrupt`] for the first damaged page, or an I/O error.
+    pub fn scrub(&self, bytes: Range<u64>, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        let end = bytes.end.min(self.size());
+        for at in (bytes.start..end).step_by(IO_BYTES) {
+            let mut chunk = vec![0; IO_BYTES.min((end - at) as usize)];
+            self.read_raw(&mut chunk, at)?;
+            yield_hook(chunk.len());
+        }
+        Ok(())
+    }
+}

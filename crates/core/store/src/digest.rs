@@ -1,0 +1,94 @@
+//! State digests, which let members compare their replicated state without reading it.
+//!
+//! A digest covers every stored version of every key, the number of live keys, the revision, the
+//! compact revision, the lease IDs and the auth revision. It is built from sums that each change
+//! updates in O(1), and depends only on the state, not on how the member reached it. Tombstones are
+//! left out, because etcd versions differ in which ones a compaction keeps. There is no digest
+//! while a compaction runs, because members delete records at different times.
+//!
+//! Members are rarely at the same index, so each keeps the digest of the latest index that is an
+//! odd multiple of 1, of 2, of 4, and so on. Two members that are `n` entries apart then usually
+//! share an index that is only a few times `n` old.
+//!
+//! Members of different releases compare digests. Changing what a digest covers therefore needs a
+//! new version in the path from which peers fetch them.
+
+use crate::index::Rev;
+use crate::records::RecordInfo;
+use crate::{Applied, Store};
+use api::{LeaseId, LogIndex};
+use std::collections::BTreeMap;
+
+/// Number of digests that a member keeps. It suffices for a lag of about 100,000 entries.
+const KEPT: usize = 20;
+
+/// Digests of a member's state, by the raft index at which it had that state.
+pub type Digests = BTreeMap<LogIndex, u64>;
+
+/// The kept digests, by the number of trailing zero bits in their index. Index 0 means unused.
+pub(crate) type RecentDigests = [(LogIndex, u64); KEPT];
+
+/// The finalizer of SplitMix64, in which every input bit affects every output bit.
+fn mix(mut x: u64) -> u64 {
+    x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ x >> 31
+}
+
+/// A hash of a set of records and leases, independent of their order.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SetHash(u64);
+
+impl SetHash {
+    /// Adds a record that is not in the set, or removes one that is.
+    pub fn toggle_record(&mut self, record: &RecordInfo) {
+        if !record.tombstone {
+            self.0 ^= mix(u64::from(record.len) << 32 | u64::from(record.crc));
+        }
+    }
+
+    /// Adds a lease that is not in the set, or removes one that is.
+    pub fn toggle_lease(&mut self, id: LeaseId) {
+        self.0 ^= mix(id.0 as u64);
+    }
+
+    /// Removes the elements of `subset`.
+    pub fn remove_all(&mut self, subset: SetHash) {
+        self.0 ^= subset.0;
+    }
+}
+
+impl Store {
+    /// Computes the digest of a store that has just been opened.
+    pub(crate) fn restore_digest(&mut self) {
+        self.records.iter_from(Rev::default()).for_each(|r| self.contents.toggle_record(&r));
+        self.state.leases.iter().for_each(|(id, _)| self.contents.toggle_lease(*id));
+        self.record_digest();
+    }
+
+    /// Records the digest of the current state. No entry may be partially applied.
+    pub(crate) fn record_digest(&mut self) {
+        if self.compaction.is_some() && !failpoint::mutant!("digestDuringCompaction") {
+            return;
+        }
+        let state = &mut self.state;
+        let parts = [
+            state.keys.live_count() as u64,
+            state.revision.0 as u64,
+            state.compact_revision.0 as u64,
+            state.auth.revision(),
+            state.auth.is_enabled().into(),
+        ];
+        let digest = parts.into_iter().fold(self.contents.0, |digest, part| mix(digest) ^ part);
+        let slot = (state.index.0.trailing_zeros() as usize).min(KEPT - 1);
+        state.digests[slot] = (state.index, digest);
+    }
+}
+
+impl Applied {
+    /// Returns the digests of this state and of up to 19 earlier ones. Members with the same data
+    /// have the same digest at each index.
+    pub fn digests(&self) -> Digests {
+        self.digests.into_iter().filter(|(index, _)| *index > LogIndex(0)).collect()
+    }
+}

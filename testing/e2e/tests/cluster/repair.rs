@@ -1,0 +1,116 @@
+//! Tests what members do when their backend is damaged or has diverged.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
+use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
+use oxetcd_e2e::process::{run, text};
+use oxetcd_e2e::request;
+use oxetcd_e2e::temp::TempDir;
+use std::os::unix::fs::FileExt as _;
+use std::process::Command;
+
+const VALUE: &str = "balance=100";
+const REPAIRED: &str = "replaced the database with the leader's";
+
+/// Starts three members, and waits until each has [`VALUE`] in its backend file.
+async fn start(dir: &TempDir, flags: &[&str]) -> TestCluster {
+    let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), flags);
+    let _: pb::PutResponse = cluster
+        .retrying(0)
+        .unary(request::PUT, &request::put("account", VALUE))
+        .await
+        .expect("put failed");
+    for n in 0..3 {
+        assert_serves_value(&cluster, n).await;
+        let _: pb::DefragmentResponse = cluster
+            .retrying(n)
+            .unary(request::DEFRAGMENT, &pb::DefragmentRequest {})
+            .await
+            .expect("defrag failed");
+    }
+    cluster
+}
+
+/// Changes the balance to 900 in the backend file of member `n`.
+fn flip(cluster: &TestCluster, n: usize) {
+    let path = cluster.member_file(n, "snap/db");
+    let (bytes, file) =
+        (std::fs::read(&path).unwrap(), std::fs::File::options().write(true).open(path).unwrap());
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(VALUE.as_bytes())) {
+        file.write_all_at(b"9", (at + "balance=".len()) as u64).unwrap();
+    }
+}
+
+async fn assert_serves_value(cluster: &TestCluster, n: usize) {
+    let found: pb::RangeResponse = cluster
+        .retrying(n)
+        .unary(request::RANGE, &request::get("account"))
+        .await
+        .expect("range failed");
+    assert_eq!(found.kvs[0].value, VALUE);
+}
+
+/// Runs the stopped member `n` until it fails, and asserts that it logs `reason`.
+fn assert_fails_with(cluster: &mut TestCluster, n: usize, reason: &str) {
+    let mut server = cluster.launch(n).spawn();
+    assert!(server.wait_for_log(reason, CLUSTER_TIMEOUT), "{}", server.log());
+    assert_eq!(server.wait_for_exit().code(), Some(1));
+}
+
+#[tokio::test]
+async fn scrub_finds_damage_and_autopilot_repairs_it() {
+    let dir = TempDir::for_cluster("repair");
+    let mut cluster = start(&dir, &["--autopilot", "--scrub-interval=200ms"]).await;
+    let n = cluster.leader().await;
+    let id = cluster.id(n).await;
+    flip(&cluster, n);
+    assert!(cluster.server(n).wait_for_log(REPAIRED, CLUSTER_TIMEOUT), "{}", cluster.logs());
+    cluster.assert_consistent().await;
+    assert_serves_value(&cluster, n).await;
+    assert_eq!((cluster.id(n).await, cluster.actions(n, "resync")), (id, 1.0));
+    assert!(
+        text(&std::fs::read(cluster.member_file(n, "damaged/db")).unwrap()).contains("balance=900")
+    );
+
+    // A member that has lost only its backend is repaired too, and the others write in the meantime.
+    cluster.kill(n);
+    std::fs::remove_file(cluster.member_file(n, "snap/db")).unwrap();
+    cluster.assert_consistent().await;
+    cluster.start(n);
+    cluster.assert_consistent().await;
+    assert_eq!(cluster.id(n).await, id);
+}
+
+#[tokio::test]
+async fn member_with_bad_data_stops_while_the_majority_writes() {
+    let dir = TempDir::for_cluster("diverged");
+    let mut cluster = start(&dir, &[]).await;
+    cluster.stop(0);
+    flip(&cluster, 0);
+    assert_fails_with(&mut cluster, 0, "does not match its checksum");
+    let data_dir = &cluster.launch(0).data_dir;
+    let defrag = run(Command::new(programs_dir().join("etcdutl"))
+        .args(["defrag", "--data-dir"])
+        .arg(data_dir));
+    assert!(text(&defrag.stderr).contains("does not match its checksum"), "{defrag:?}");
+
+    std::fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
+    assert_fails_with(&mut cluster, 0, "differs from the majority's");
+    assert_fails_with(&mut cluster, 0, "this member is quarantined");
+    cluster.assert_consistent().await;
+
+    let hasty = cluster.launch(0).clone().with_flags(&[
+        "--autopilot",
+        "--heartbeat-interval=5",
+        "--election-timeout=50",
+    ]);
+    let usual = std::mem::replace(cluster.launch(0), hasty);
+    assert_fails_with(&mut cluster, 0, "no healthy leader provided its database");
+    *cluster.launch(0) = usual;
+    (1..3).for_each(|n| cluster.kill(n));
+    for n in 0..3 {
+        *cluster.launch(n) = cluster.launch(n).clone().with_flags(&["--autopilot"]);
+    }
+    cluster.start_members(&[0, 1, 2]);
+    assert_serves_value(&cluster, 0).await;
+}
