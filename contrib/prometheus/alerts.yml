@@ -131,7 +131,7 @@ groups:
           runbook: docs/operations/alerts.md#etcdalarm
       - alert: EtcdSpaceLow
         expr: |
-          etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.85
+          etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.85
         for: 10m
         labels:
           severity: warning
@@ -140,7 +140,7 @@ groups:
           runbook: docs/operations/alerts.md#etcdspacelow
       - alert: EtcdSpaceRunsOut
         expr: |
-          predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 4 * 3600) > etcd_server_quota_backend_bytes and etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.5
+          predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes[4h], 4 * 3600) > etcd_server_quota_backend_bytes and etcd_mvcc_db_total_size_in_use_in_bytes / etcd_server_quota_backend_bytes > 0.5
         for: 10m
         labels:
           severity: warning

@@ -88,15 +88,21 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
     cluster.stop(0);
     flip(&cluster, 0);
     assert_fails_with(&mut cluster, 0, "does not match its checksum");
-    let data_dir = &cluster.launch(0).data_dir;
-    let defrag = run(Command::new(programs_dir().join("etcdutl"))
-        .args(["defrag", "--data-dir"])
-        .arg(data_dir));
-    assert!(text(&defrag.stderr).contains("does not match its checksum"), "{defrag:?}");
+    let data_dir = cluster.launch(0).data_dir.clone();
+    let assert_tool_fails = |args: [&str; 2], reason: &str| {
+        let output = run(Command::new(programs_dir().join("etcdutl"))
+            .args(args)
+            .arg(&data_dir)
+            .current_dir(dir.path()));
+        assert!(!output.status.success() && text(&output.stderr).contains(reason), "{output:?}");
+    };
+    assert_tool_fails(["defrag", "--data-dir"], "does not match its checksum");
+    assert_tool_fails(["recover", "--data-dir=new"], "does not match its checksum");
 
     std::fs::remove_file(cluster.member_file(0, "db.checksums")).unwrap();
     assert_fails_with(&mut cluster, 0, "differs from the majority's");
     assert_fails_with(&mut cluster, 0, "this member is quarantined");
+    assert_tool_fails(["recover", "--data-dir=new"], "marks this member's data as wrong");
     cluster.assert_consistent().await;
 
     let hasty = cluster.launch(0).clone().with_flags(&[

@@ -17,7 +17,9 @@ const SERVER_SOURCES: [&str; 7] = [
 ];
 /// Source patterns that construct a fatal error. The string literal after each match is a message
 /// that docs/errors.md must list.
-const FATAL_CALLS: [&str; 6] = [
+const FATAL_CALLS: [&str; 8] = [
+    "Fatal::Damaged(",
+    "Fatal::Diverged(",
     "Fatal::new(",
     "Fatal::Config(",
     "Fatal::Corrupt(",

@@ -397,6 +397,11 @@ fn cluster_recovers_from_exceeded_quota() {
             assert!(Instant::now() < deadline, "{output:?}");
         }
         env.run_section("The quota is full");
+        while !env.etcdctl("alarm list").is_empty() {
+            assert!(Instant::now() < deadline, "the alarm was not cleared");
+            std::thread::sleep(std::time::Duration::from_millis(200));
+        }
+        env.etcdctl("put /probe ok");
         env.check(3, "", KEPT.0, Some(KEPT.1));
         env.check(3, "", "/probe", Some("ok"));
         assert_eq!(env.etcdctl("alarm list"), "");

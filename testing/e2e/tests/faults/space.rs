@@ -3,11 +3,12 @@
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::mount::SmallDisk;
-use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary};
-use oxetcd_e2e::process::Launch;
+use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary, programs_dir};
+use oxetcd_e2e::process::{Launch, stdout_of};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
+use std::process::Command;
 
 /// Writes new keys from number `first` onward until member 0 rejects them for lack of space. Returns
 /// the number of the first key that was rejected.
@@ -111,4 +112,22 @@ async fn disk_that_the_database_has_filled_can_be_emptied() {
         disk.fill();
         free_space(&cluster).await;
     }
+}
+
+#[tokio::test]
+async fn restore_drops_alarms() {
+    let dir = TempDir::new("restored-alarm");
+    let cluster =
+        TestCluster::bootstrap(&[oxetcd_binary()], dir.path(), &["--quota-backend-bytes=2000000"]);
+    fill(&cluster, 0, 3000).await;
+    let tool = |name, args: &[&str]| {
+        stdout_of(Command::new(programs_dir().join(name)).args(args).current_dir(dir.path()))
+    };
+    tool("etcdctl", &["--endpoints", &cluster.url(0), "snapshot", "save", "backup"]);
+    tool("etcdutl", &["snapshot", "restore", "backup", "--data-dir=restored"]);
+    let restored = Launch::new(&oxetcd_binary(), &dir.join("restored")).start();
+    assert!(
+        tool("etcdctl", &["--endpoints", &cluster.url(0), "alarm", "list"]).contains("NOSPACE")
+    );
+    assert_eq!(tool("etcdctl", &["--endpoints", &restored.client_url(), "alarm", "list"]), "");
 }

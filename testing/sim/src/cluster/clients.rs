@@ -178,6 +178,10 @@ impl World {
 
     fn send_write(&mut self, node: u64) -> Result<(), String> {
         let mut op = self.generate(node, |generator| generator.op());
+        // Leave compaction to autopilot if the quota will make it compact.
+        if matches!(op, Op::Compact(_)) && self.plan.self_healing && self.plan.quota > 0 {
+            return Ok(());
+        }
         if let Op::Grant { id, .. } = &mut op
             && self.rng.one_in(4)
         {

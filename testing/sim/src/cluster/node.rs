@@ -313,6 +313,7 @@ impl Node {
             tuning: Tuning {
                 deletes_per_step: plan.keys_per_step,
                 space_window_ms: 1000,
+                nospace_clear_ms: 1000,
                 reclaim_min_bytes: 32 << 10,
                 scrub_interval_ms: Some(5000),
                 compare_interval_ms: Some(1000),

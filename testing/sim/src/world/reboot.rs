@@ -206,7 +206,15 @@ impl World {
             compaction_sleep_ms: COMPACTION_PAUSE_MS,
             strict_reconfig_check: true,
             lease_checkpoint_ms: self.plan.lease_checkpoint.then_some(CHECKPOINT_MS),
-            tuning: Tuning::default(),
+            // This simulator does not see the log, so it cannot tell when an alarm is cleared. The
+            // cluster simulator covers that.
+            tuning: Tuning {
+                nospace_clear_ms: u64::MAX,
+                space_window_ms: 200,
+                reclaim_min_bytes: 0,
+                scrub_interval_ms: Some(2000),
+                ..Tuning::default()
+            },
             flush_bytes: self.plan.flush_bytes,
             flush_interval_ms: self.plan.flush_ms,
             max_unwritten_bytes: self.plan.unflushed_bytes,

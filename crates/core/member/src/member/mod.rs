@@ -159,9 +159,11 @@ pub struct Tuning {
     /// entries, because a restart loads all entries since the last one. It has no flag; tests lower
     /// it.
     pub snapshot_bytes: u64,
-    /// Period over which the database's growth is measured, and for which usage must stay low before
-    /// NOSPACE is cleared. It has no flag; simulations lower it.
+    /// Period over which the database's growth is measured. It has no flag; simulations lower it.
     pub space_window_ms: u64,
+    /// How long usage must stay well below the quota before NOSPACE is cleared. It has no flag;
+    /// simulations change it.
+    pub nospace_clear_ms: u64,
     /// Unused bytes in the backend file that are never worth reclaiming. It has no flag; simulations
     /// lower it.
     pub reclaim_min_bytes: u64,
@@ -182,6 +184,7 @@ impl Default for Tuning {
             batch_entries: backpressure::BATCH_ENTRIES,
             snapshot_bytes: 256 << 20,
             space_window_ms: 10_000,
+            nospace_clear_ms: 10_000,
             reclaim_min_bytes: 1 << 20,
             scrub_interval_ms: Some(3_600_000),
             compare_interval_ms: Some(2000),

@@ -100,9 +100,9 @@ impl<T> Member<T> {
         if self.now_ms < self.usage.clearing_until_ms || self.is_between_leaders() {
             return;
         }
-        let window_ms = self.config.tuning.space_window_ms;
+        let wait_ms = self.config.tuning.nospace_clear_ms;
         let is_relieved =
-            self.usage.relieved_since_ms.is_some_and(|ms| self.now_ms >= ms + window_ms)
+            self.usage.relieved_since_ms.is_some_and(|ms| self.now_ms - ms >= wait_ms)
                 && !failpoint::mutant!("nospaceNeverCleared");
         let is_leader = self.leader_term.is_some();
         let conf = self.applied.conf_state();

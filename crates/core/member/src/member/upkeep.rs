@@ -19,6 +19,8 @@ const EXCESS_MAX_WHEN_LOW: u64 = 32 << 20;
 /// Free space is kept if writes will fill it within this many `Tuning::space_window_ms`. That is ten
 /// minutes, or two of Kubernetes' compaction intervals.
 const REUSE_WINDOWS: u64 = 60;
+/// Minimum size of a step in bytes, because each reclaim step also rewrites a few branch pages.
+const STEP_BYTES_MIN: usize = 32 << 10;
 /// Number of consecutive steps without progress that end a pass. Moved pages become free two
 /// commits later, and the file can be truncated one commit after that.
 const IDLE_STEPS_MAX: u32 = 4;
@@ -127,7 +129,8 @@ impl<T> Member<T> {
 
     /// Returns the upkeep for a job that starts now.
     pub(super) fn upkeep_step(&self) -> UpkeepStep {
-        let (bytes, offset) = (self.config.flush_bytes, self.upkeep.scrub_offset);
+        let (bytes, offset) =
+            (self.config.flush_bytes.max(STEP_BYTES_MIN), self.upkeep.scrub_offset);
         let reclaim = |pass: &Pass| (self.apply.store().reclaim(pass.cursor.clone(), bytes), false);
         UpkeepStep {
             reclaim: self.upkeep.pass.as_ref().map(reclaim),
