@@ -178,6 +178,12 @@ impl World {
 
     fn send_write(&mut self, node: u64) -> Result<(), String> {
         let mut op = self.generate(node, |generator| generator.op());
+        // Let some alarms name a removed member, as if it had raised them just before its removal.
+        if let (Op::Alarm(alarm), Some(removed)) = (&mut op, self.retired.first())
+            && self.rng.one_in(2)
+        {
+            alarm.member_id = *removed;
+        }
         // Leave compaction to autopilot if the quota will make it compact.
         if matches!(op, Op::Compact(_)) && self.plan.self_healing && self.plan.quota > 0 {
             return Ok(());

@@ -79,8 +79,7 @@ impl World {
             Fault::BadDisk => self.bad_disk(id),
             Fault::FullDisk => self.full_disk(id),
             Fault::Rot => self.corrupt_file(id),
-            Fault::Flip if self.plan.self_healing && self.plan.members >= 3 => self.flip_byte(),
-            Fault::Flip => {}
+            Fault::Flip => self.flip_byte(),
             Fault::Jump => self.jump_clock(id),
         }
         Ok(())

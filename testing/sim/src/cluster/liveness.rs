@@ -49,6 +49,11 @@ impl World {
             self.run_until(next)?;
         }
         self.run_liveness_phase()?;
+        if self.plan.self_healing {
+            // No client reads now, so mostly scrubbing has to find this damage.
+            self.flip_byte();
+            self.converge(self.queue.now_us() + CONVERGE_TIMEOUT_US)?;
+        }
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         ids.into_iter().for_each(|id| self.crash(id, Crash::Lose));
         self.run_liveness_phase()?;

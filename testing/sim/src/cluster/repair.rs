@@ -32,6 +32,9 @@ impl Node {
 impl World {
     /// Flips a byte in a data page of the member with the lowest ID.
     pub(super) fn flip_byte(&mut self) {
+        if !self.plan.self_healing {
+            return;
+        }
         let page_size = self.plan.page_size as usize;
         let Some(node) = self.nodes.values_mut().next().filter(|node| node.process.is_some())
         else {

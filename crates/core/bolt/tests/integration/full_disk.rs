@@ -88,7 +88,7 @@ fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
     let mut free_bytes = 0;
     while let Err(e) = put(&db, 1000..12_000, b'y') {
         assert!(matches!(e, Error::NoSpace { .. }), "{e}");
-        free_bytes += 4 << 20;
+        free_bytes += 1 << 20;
         disk.inject(Fault::Full(free_bytes));
     }
     assert_eq!(content(&db).len(), 11_200);
@@ -97,7 +97,7 @@ fn file_grows_by_exact_amount_when_disk_is_nearly_full() {
     put(&db, 12_000..13_000, b'z').unwrap();
     assert_eq!(
         file_len(&disk),
-        32 << 20,
+        26 << 20,
         "the file must grow in full steps once space is available"
     );
 }

@@ -249,6 +249,10 @@ fn puts_resume_after_snapshot_request_fails_on_full_disk() {
     let leader = cluster.leader();
     cluster.advance(6000);
     cluster.run_jobs();
+    // Leave more unflushed data than the backend's reserve can hold.
+    let put =
+        pb::PutRequest { key: "k".into(), value: vec![7; 200 << 10].into(), ..Default::default() };
+    cluster.call(leader, Request::Put(put)).unwrap();
     cluster.node(leader).disk.inject(Fault::Full(0));
     let snapshot = cluster.call(leader, Request::Snapshot(pb::SnapshotRequest::default()));
     assert!(
