@@ -23,6 +23,7 @@ pub mod fair;
 mod fatal;
 mod ids;
 pub mod incoming;
+pub mod join;
 mod layout;
 mod member;
 pub mod read;

@@ -8,7 +8,8 @@ use crate::check::{CLUSTER_ID_MISMATCH, parse_hex};
 use crate::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
 use crate::http::{Dialer, HttpClient, OutgoingBody, RESPONSE_MAX, read_body};
 use crate::io::Connector;
-use crate::local::{HashKv, LeaseInfo, MemberInfo};
+use crate::joining::NO_DATA;
+use crate::local::{HashKv, LeaseInfo, MemberInfo, PeerIdentity};
 use crate::url::Url;
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
@@ -180,19 +181,56 @@ pub async fn members(
     client: &PeerClient,
     url: &Url,
 ) -> Result<(ClusterId, Vec<MemberInfo>), PeerError> {
+    members_if_joined(client, url).await?.ok_or_else(|| NO_DATA.to_owned().into())
+}
+
+/// Like [`members`], but returns `None` if the peer is a [`JoiningServer`](crate::JoiningServer).
+///
+/// # Errors
+/// As [`members`].
+pub async fn members_if_joined(
+    client: &PeerClient,
+    url: &Url,
+) -> Result<Option<(ClusterId, Vec<MemberInfo>)>, PeerError> {
     let response = client
         .send(url, request(Method::GET, "/members", OutgoingBody::empty())?, MEMBERS_MAX)
         .await?;
+    if response.status == StatusCode::SERVICE_UNAVAILABLE && response.text().trim_end() == NO_DATA {
+        return Ok(None);
+    }
     let members = endpoints::parse_members(&response.body)
         .ok_or_else(|| response.unexpected("invalid member list in response"))?;
     let cluster =
         response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
     match (cluster, members.is_empty()) {
-        (Some(cluster), false) => Ok((ClusterId(cluster), members)),
+        (Some(cluster), false) => Ok(Some((ClusterId(cluster), members))),
         (None, _) => Err(response.unexpected("missing or invalid cluster ID in response")),
         (_, true) => {
             Err("failed to get raft cluster member(s) from the given URLs".to_owned().into())
         }
+    }
+}
+
+/// Sends one raft message with `POST /raft`, for a process that has no transport yet.
+///
+/// # Errors
+/// Fails if the request fails or the peer rejects the message.
+pub async fn post_message(
+    client: &PeerClient,
+    url: &Url,
+    cluster: ClusterId,
+    message: &api::raft::Message,
+) -> Result<(), PeerError> {
+    // Without URLs, the peer does not register the sender as a remote.
+    let identity = PeerIdentity { member: message.from, cluster, urls: Vec::new() };
+    let mut request = request(Method::POST, "/raft", OutgoingBody::full(message.encode()))?;
+    *request.headers_mut() =
+        crate::transport::identity_headers(&identity).map_err(|e| e.to_string())?;
+    let request = with_header(request, CONTENT_TYPE, "application/protobuf")?;
+    let response = client.send(url, request, RESPONSE_MAX).await?;
+    match response.status {
+        StatusCode::NO_CONTENT => Ok(()),
+        _ => Err(response.unexpected("raft message rejected")),
     }
 }
 

@@ -19,6 +19,7 @@
 //! | `pipeline`, `snapshot`, `probe` | outgoing requests |
 //! | `serve`, `receive`, `endpoints` | incoming requests |
 //! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
+//! | `joining` | the peer port of a process that is not a member yet |
 //! | `secure` | TLS |
 //! | `http`, `io`, `link`, `meters` | connections, deadlines, per-peer state, counters |
 //!
@@ -56,6 +57,7 @@ mod http;
 mod idle;
 mod integrity;
 mod io;
+mod joining;
 mod link;
 mod local;
 mod meters;
@@ -73,10 +75,11 @@ mod url;
 
 pub use client::{
     PeerClient, PeerError, Versions, downgrade_enabled, hash_kv, lease_time_to_live, members,
-    promote, renew_lease, versions,
+    members_if_joined, post_message, promote, renew_lease, versions,
 };
 pub use integrity::{database, digests};
 pub use io::{Acceptor, BoxedIo, Connecting, Connector, Io, Plain};
+pub use joining::JoiningServer;
 pub use local::{
     DbSnapshotSink, DbSnapshotSource, ForwardedLeaseError, HashKv, LeaseInfo, LocalMember,
     MemberInfo, PeerIdentity, ReplyReceiver,

@@ -326,7 +326,7 @@ impl Shared {
     }
 }
 
-fn identity_headers(identity: &PeerIdentity) -> io::Result<HeaderMap> {
+pub(crate) fn identity_headers(identity: &PeerIdentity) -> io::Result<HeaderMap> {
     let fields: [(HeaderName, String); 5] = [
         (SERVER_FROM, hex(identity.member)),
         (SERVER_VERSION, api::version::SERVER.to_owned()),

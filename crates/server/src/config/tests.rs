@@ -182,6 +182,13 @@ fn invalid_configs_are_rejected() {
             "error parsing CompactionRetention: time: unknown unit \"x\" in duration \"0x5\"",
         ),
         ("--auto-compaction-mode=", "undefined auto-compaction-mode"),
+        ("--autopilot-min-voters=2", "--autopilot-min-voters must be at least 3 (set to 2)"),
+        ("--autopilot-remove-dead-after=1h", "--autopilot-remove-dead-after requires --autopilot"),
+        (
+            "--autopilot --autopilot-remove-dead-after=4s",
+            "--autopilot-remove-dead-after must be at least 5 election timeouts",
+        ),
+        ("--join=http://a:1 --discovery-srv=a", "--join cannot be combined with discovery"),
         ("--background-cpu-percent=0", "--background-cpu-percent must be from 1 to 100 (set to 0)"),
         ("--compact-hash-check-time=0", "--compact-hash-check-time must be >0 (set to 0s)"),
         ("--compact-hash-check-time=-1s", "--compact-hash-check-time must be >0 (set to -1s)"),

@@ -64,6 +64,7 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         let given = config.background_cpu_percent;
         return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
     }
+    check_automatic_membership(config)?;
     add_warnings(config, logs);
     Ok(())
 }
@@ -185,6 +186,25 @@ fn check_discovery(config: &Config) -> Result<(), String> {
     match config.discovery_endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
         true => Err("--discovery-endpoints must not contain empty endpoints".into()),
         false => Ok(()),
+    }
+}
+
+fn check_automatic_membership(config: &Config) -> Result<(), String> {
+    let uses_discovery = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
+    if !config.join.is_empty() && uses_discovery {
+        return Err("--join cannot be combined with discovery".into());
+    }
+    if config.autopilot_min_voters < 3 {
+        let given = config.autopilot_min_voters;
+        return Err(format!("--autopilot-min-voters must be at least 3 (set to {given})"));
+    }
+    match config.autopilot_remove_dead_after {
+        Duration::ZERO => Ok(()),
+        _ if !config.autopilot => Err("--autopilot-remove-dead-after requires --autopilot".into()),
+        after if after < 5 * Duration::from_millis(config.election_timeout) => {
+            Err("--autopilot-remove-dead-after must be at least 5 election timeouts".into())
+        }
+        _ => Ok(()),
     }
 }
 

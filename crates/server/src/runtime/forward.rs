@@ -199,7 +199,8 @@ async fn forward_once(
     }
 }
 
-fn member(info: MemberInfo) -> pb::Member {
+/// Converts an entry of a `/members` response to its protobuf form.
+pub fn member(info: MemberInfo) -> pb::Member {
     pb::Member {
         id: info.id.0,
         name: info.name,

@@ -5,8 +5,12 @@
 //! flags, DNS ─► peer URLs ─┬─ new ─► [discovery] ─► check not bootstrapped ─► initial members
 //!                          └─ existing ─► fetch members, check version ─► assigned member ID
 //! ```
+//!
+//! With `--join` or `--autopilot`, the state of the peers decides instead; see `automatic`.
 
+mod automatic;
 mod discovery;
+mod peer_urls;
 mod remote_cluster;
 mod remote_peers;
 mod srv;
@@ -22,8 +26,8 @@ use crate::config::{self, Config, Url, UrlsMap};
 use api::MemberId;
 use api::identity::{cluster_id, member_id};
 use client::dns;
-use member::{InitialCluster, InitialMember};
-use rafthttp::{Connector, MemberInfo};
+use member::{Action, InitialCluster, InitialMember, Member};
+use rafthttp::{Connector, JoiningServer, MemberInfo};
 use remote_peers::RemotePeers;
 use std::sync::Arc;
 
@@ -33,21 +37,59 @@ pub fn reverse_resolver() -> tls::ReverseLookup {
 }
 
 /// The initial cluster for a new WAL, and the peers to contact until the membership is replicated.
+#[derive(Default)]
 pub struct Bootstrap {
     pub initial: InitialCluster,
     /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list
     /// its members.
     pub remotes: Vec<MemberInfo>,
+    pub changes: OwnChanges,
+}
+
+/// The membership changes that this process proposed in order to join.
+#[derive(Clone, Copy, Default)]
+pub struct OwnChanges {
+    /// Whether it added itself as a learner.
+    added: bool,
+    /// Whether it removed the member whose data it has lost.
+    removed: bool,
+}
+
+/// Returns whether a member without a WAL adds itself to its cluster.
+pub fn is_automatic(config: &Config) -> bool {
+    !config.join.is_empty() || config.autopilot && !uses_discovery(config)
+}
+
+/// Tells the booted member how it joined, and warns if its stored peer URLs contradict the flags.
+pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
+    if changes.added || !config.join.is_empty() {
+        member.promote_when_caught_up();
+    }
+    if changes.removed {
+        member.record_action(Action::Rejoin);
+    }
+    peer_urls::warn_of_mismatch(config, member.identity().member_id, &member.applied().members());
 }
 
 /// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for
-/// a new WAL.
+/// a new WAL. `joining` serves the peer port if the member has no WAL and [`is_automatic`].
 ///
 /// # Errors
 /// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
-pub fn resolve(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, String> {
-    let is_joining = config.initial_cluster_state == "existing";
+pub fn resolve(
+    config: &Config,
+    connector: &Arc<dyn Connector>,
+    joining: Option<&JoiningServer>,
+) -> Result<Bootstrap, String> {
+    if let Some(server) = joining {
+        return automatic::join(config, connector, server);
+    }
+    let is_joining = config.initial_cluster_state == "existing" || !config.join.is_empty();
     match config::has_wal(config) {
+        // With autopilot, a member that the flags cannot bootstrap has joined by itself.
+        true if is_automatic(config) => {
+            Ok(with_existing_wal(config, is_joining).unwrap_or_default())
+        }
         true => with_existing_wal(config, is_joining),
         false if is_joining => join(config, connector),
         false => bootstrap_new(config, connector),
@@ -64,7 +106,7 @@ fn with_existing_wal(config: &Config, joined: bool) -> Result<Bootstrap, String>
         );
     }
     if joined {
-        return Ok(Bootstrap { initial: InitialCluster::default(), remotes: Vec::new() });
+        return Ok(Bootstrap::default());
     }
     if uses_discovery(config) || !config.discovery_srv.is_empty() {
         return Err(
@@ -147,7 +189,7 @@ fn from_initial_members(
         .ok_or("the local member is not in the initial cluster")?;
     let initial =
         InitialCluster { cluster_id: cluster_id(&ids), id: local.id, members: initial_members };
-    Ok(Bootstrap { initial, remotes: Vec::new() })
+    Ok(Bootstrap { initial, ..Bootstrap::default() })
 }
 
 /// Joins an existing cluster, using the member list of the first peer that responds.
@@ -165,6 +207,7 @@ fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Bootstrap, St
     Ok(Bootstrap {
         initial: InitialCluster { cluster_id: cluster.id, id, members: Vec::new() },
         remotes: cluster.members,
+        changes: OwnChanges::default(),
     })
 }
 

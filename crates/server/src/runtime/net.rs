@@ -193,7 +193,8 @@ pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> 
         .collect()
 }
 
-/// Runs `work` while accepting and immediately closing every connection to `listeners`.
+/// Runs `work` while accepting and immediately closing every connection to `listeners`, or while
+/// `joining` serves them if it is given.
 ///
 /// Members that start together ask each other about the cluster. Leaving those connections in the
 /// backlog would make them wait for one another. Refusing them would make a proxy in front of the
@@ -201,25 +202,47 @@ pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> 
 ///
 /// # Errors
 /// The operating system provided no thread or file descriptor.
-pub fn close_connections_during<T>(
+pub fn reject_peers_during<T>(
+    config: &Config,
+    credentials: &Credentials,
     listeners: &[PeerListener<'_>],
+    joining: Option<&Arc<rafthttp::JoiningServer>>,
     work: impl FnOnce() -> T,
 ) -> Result<T, Fatal> {
     let failed = |e: io::Error| Fatal::Io(format!("cannot start the network: {e}"));
     let runtime = single_threaded().map_err(failed)?;
     for listener in listeners {
         let _entered = runtime.enter();
+        let joining = joining.cloned();
+        let acceptor: Arc<dyn rafthttp::Acceptor> = match joining.is_some() && listener.url.is_tls()
+        {
+            true => Arc::new(credentials.peer_acceptor(config, listener.url)?),
+            false => Arc::new(rafthttp::Plain),
+        };
+        let reject = move |io: rafthttp::BoxedIo, remote| {
+            if let Some(server) = &joining {
+                tokio::spawn(server.clone().serve(acceptor.clone(), io, remote));
+            }
+        };
         match &listener.socket {
             PeerSocket::Tcp(socket) => {
                 let socket = socket
                     .try_clone()
                     .and_then(tokio::net::TcpListener::from_std)
                     .map_err(failed)?;
-                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+                runtime.spawn(async move {
+                    while let Ok((io, from)) = socket.accept().await {
+                        reject(Box::new(io), Some((from.ip().to_canonical(), from.port()).into()));
+                    }
+                })
             }
             PeerSocket::Unix(socket) => {
                 let socket = socket.try_clone().and_then(UnixListener::from_std).map_err(failed)?;
-                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+                runtime.spawn(async move {
+                    while let Ok((io, _)) = socket.accept().await {
+                        reject(Box::new(io), None);
+                    }
+                })
             }
         };
     }

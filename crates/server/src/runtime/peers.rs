@@ -345,7 +345,8 @@ fn lease_error(e: &api::Error) -> ForwardedLeaseError {
     }
 }
 
-fn infos(members: Vec<pb::Member>) -> Vec<MemberInfo> {
+/// Converts members to the entries of a `/members` response.
+pub fn infos(members: Vec<pb::Member>) -> Vec<MemberInfo> {
     let info = |m: pb::Member| MemberInfo {
         id: MemberId(m.id),
         peer_urls: m.peer_ur_ls,

@@ -112,26 +112,29 @@ fn serve(
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
     let peer_listeners = net::listen_to_peers(config)?;
-    let (initial, remotes) = match net::close_connections_during(&peer_listeners, || {
-        join::resolve(config, connector)
-    })? {
-        Ok(start) => (Ok(start.initial), start.remotes),
-        Err(reason) => (Err(reason), Vec::new()),
+    let joining = (!had_wal && join::is_automatic(config)).then(Arc::default);
+    let resolve = || join::resolve(config, connector, joining.as_deref());
+    let resolved =
+        net::reject_peers_during(config, &credentials, &peer_listeners, joining.as_ref(), resolve)?;
+    let (initial, remotes, changes) = match resolved {
+        Ok(start) => (Ok(start.initial), start.remotes, start.changes),
+        Err(reason) => (Err(reason), Vec::new(), join::OwnChanges::default()),
     };
     let collector = Collector::from_config(config)?;
     super::summary::log(config, had_wal);
     let boot = boot_config(config, initial, clock)?;
     let booting = Instant::now();
-    let (member, wal, warnings) = match Member::boot(boot.clone()) {
+    let (mut member, wal, warnings) = match Member::boot(boot.clone()) {
         Err(Fatal::Damaged(reason)) if config.autopilot && had_wal => {
             let repair = || super::resync::run(config, &boot, connector, reason);
-            net::close_connections_during(&peer_listeners, repair)??;
+            net::reject_peers_during(config, &credentials, &peer_listeners, None, repair)??;
             let mut booted = Member::boot(boot)?;
             booted.0.record_action(member::Action::Resync);
             booted
         }
         booted => booted?,
     };
+    join::finish(config, changes, &mut member);
     for warning in warnings {
         warn!("{warning}");
     }
@@ -389,9 +392,12 @@ fn tuning(config: &Config) -> Tuning {
         drop_v2_data: config.drops_v2_data(),
         defrag_threshold_bytes: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         initial_election_tick_advance: config.initial_election_tick_advance,
-        autopilot: config
-            .autopilot
-            .then(|| member::Autopilot { min_history_ms: millis(config.autopilot_min_history) }),
+        autopilot: config.autopilot.then(|| member::Autopilot {
+            min_history_ms: millis(config.autopilot_min_history),
+            remove_dead_after_ms: Some(millis(config.autopilot_remove_dead_after))
+                .filter(|ms| *ms > 0),
+            min_voters: usize::try_from(config.autopilot_min_voters).unwrap_or(usize::MAX),
+        }),
         ..Tuning::default()
     }
 }
@@ -437,6 +443,9 @@ mod tests {
         assert_eq!(autopilot("autopilot: true\n"), Some(member::Autopilot::default()));
         let custom = autopilot("autopilot: true\nautopilot-min-history: 7s\n").unwrap();
         assert_eq!(custom.min_history_ms, 7000);
+        let text = "autopilot: true\nautopilot-remove-dead-after: 8s\nautopilot-min-voters: 5\n";
+        let custom = autopilot(text).unwrap();
+        assert_eq!((custom.remove_dead_after_ms, custom.min_voters), (Some(8000), 5));
     }
 
     #[test]

@@ -140,6 +140,11 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("dbSnapshotIndexUnchecked", "a database that is ahead of its raft snapshot is accepted"),
     ("outboxUnbounded", "watch events for a slow client are queued without limit"),
     ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
+    ("bootstrapWithoutAllPeers", "a member that lost its disk bootstraps while its peers are down"),
+    ("rejoinKeepsId", "a member that lost its disk rejoins under its old ID"),
+    ("joinerPromotedAtOnce", "a joining learner proposes its promotion before it has caught up"),
+    ("unstableLearnerPromoted", "autopilot promotes a learner as soon as it has started"),
+    ("minVotersIgnored", "autopilot removes a dead voter from a cluster of the minimum size"),
     ("strayMessageTaken", "a member accepts a message addressed to another member"),
     (
         "fastPathWithPeers",

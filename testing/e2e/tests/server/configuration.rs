@@ -138,7 +138,15 @@ fn help_lists_same_flags_as_go() {
         }
     }
     let missing: Vec<&String> = ours.keys().filter(|flag| !go.contains_key(*flag)).collect();
-    let additions = ["autopilot", "autopilot-min-history", "background-cpu-percent"];
+    let additions = [
+        "autopilot",
+        "autopilot-min-history",
+        "autopilot-min-voters",
+        "autopilot-remove-dead-after",
+        "background-cpu-percent",
+        "join",
+        "scrub-interval",
+    ];
     assert_eq!(missing, additions, "flags that only oxetcd has");
 }
 

@@ -227,6 +227,7 @@ impl World {
         };
         self.calls.is_empty()
             && !self.members.1.is_empty()
+            && (!self.plan.self_managed || self.is_membership_complete())
             && self.members.1.iter().all(|m| up(m.id))
     }
 

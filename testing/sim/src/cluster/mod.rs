@@ -11,6 +11,7 @@
 //! | `plan` | the configuration generated from a seed |
 //! | `world`, `node`, `net`, `queue` | the event loop, machines, links and time |
 //! | `clients`, `operator`, `faults` | client requests, membership changes and fault injection |
+//! | `joiners` | lost disks, `--join`, and the membership changes of autopilot |
 //! | `history` | the committed log and the model state after each entry |
 //! | `shadow_wal` | the expected contents of each member's WAL |
 //! | `checks` | safety invariants |
@@ -28,6 +29,7 @@ mod db_snapshots;
 mod faults;
 mod history;
 mod incoming;
+mod joiners;
 mod liveness;
 mod net;
 mod node;
@@ -198,6 +200,10 @@ pub struct Report {
     pub paused_leaders: u64,
     pub leaders: u64,
     pub promoted: u64,
+    pub promoted_automatically: u64,
+    /// Number of members that were removed by their own machine after it lost its disk.
+    pub rejoined: u64,
+    pub dead_removed: u64,
     /// Number of database snapshots streamed to clients.
     pub client_db_snapshots: u64,
     /// Number of database snapshots that switched to a temporary copy while being streamed.
@@ -376,6 +382,9 @@ impl Report {
             ("leaders", self.leaders),
             ("leaders paused", self.paused_leaders),
             ("learners promoted", self.promoted),
+            ("learners promoted automatically", self.promoted_automatically),
+            ("members replaced after a lost disk", self.rejoined),
+            ("dead members removed automatically", self.dead_removed),
             ("members joined", self.joined),
             ("members retired", self.retired),
             ("leaders removed from a cluster of two voters", self.leaders_removed_from_pairs),

@@ -108,7 +108,7 @@ pub struct Process {
 pub struct Node {
     pub id: u64,
     pub disk: SimDisk,
-    initial_members: Vec<InitialMember>,
+    pub initial_members: Vec<InitialMember>,
     /// Clock drift relative to simulation time, in parts per million. Positive means fast.
     pub drift_ppm: i64,
     /// Wall-clock time of each process start.
@@ -214,6 +214,9 @@ impl Node {
             config.wall_ms += 1;
         }
         let (mut member, wal, _warnings) = Member::boot(config)?;
+        if plan.self_managed && super::joiners::promotes_itself(self.id) {
+            member.promote_when_caught_up();
+        }
         let mut effects = member.take_effects();
         // Drop the intermediate states of WAL replay, because clients only see the state after
         // startup.
@@ -321,8 +324,12 @@ impl Node {
                 stall_entries: plan.stall.1,
                 snapshot_bytes: 64 << 10,
                 batch_entries: plan.stall.1.div_ceil(2),
-                autopilot: plan.self_healing.then(|| member::Autopilot {
+                autopilot: (plan.self_healing || plan.self_managed).then(|| member::Autopilot {
                     min_history_ms: super::checks::upkeep::MIN_HISTORY_MS,
+                    remove_dead_after_ms: plan
+                        .self_managed
+                        .then_some(super::joiners::REMOVE_DEAD_AFTER_MS),
+                    ..Default::default()
                 }),
                 ..Tuning::default()
             },

@@ -149,7 +149,9 @@ impl World {
         // A new member is listed even before it learns of its own addition, so any unlisted member
         // has been removed.
         removed.into_iter().for_each(|id| self.retire(id));
-        members.into_iter().try_for_each(|id| self.add_node(id))
+        let ready = self.members.1.iter().filter(|m| !self.joiners.is_waiting(m));
+        let ready: Vec<u64> = ready.map(|m| m.id).collect();
+        ready.into_iter().try_for_each(|id| self.add_node(id))
     }
 
     /// Moves the watch clients of a removed member to other members, if the plan lets watchers

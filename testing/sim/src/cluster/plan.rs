@@ -72,6 +72,8 @@ pub struct Plan {
     pub requests: u64,
     /// Whether the operator adds, promotes and removes members.
     pub reconfigure: bool,
+    /// Whether members lose their disks, and joiners and autopilot repair the membership.
+    pub self_managed: bool,
     /// Whether the operator may remove a voter from a cluster of two. That is safe only without
     /// faults and message loss: the remaining voter needs the removed one's vote until it learns
     /// that the removal is committed.
@@ -163,6 +165,7 @@ impl Plan {
             request_every_us: [3_000, 10_000, 40_000][rng.below(3) as usize],
             requests: 1000 + rng.below(1000),
             reconfigure: rng.one_in(3),
+            self_managed: false,
             shrink_to_one: false,
             move_leader: rng.one_in(3),
             defragments: 1,
@@ -243,11 +246,18 @@ impl Plan {
             plan.stall = (plan.flush_bytes, 1 + extra_rng.below(8));
         }
         plan.slow_apply_us = [1_000, 30_000, 30_000, 2_500_000][extra_rng.below(4) as usize];
+        let has_operator =
+            plan.reconfigure || plan.update_peer_urls || plan.faults.contains(&Fault::Rot);
+        plan.self_managed = extra_rng.one_in(2) && plan.members >= 3 && !has_operator;
         // A member that cannot write its checksums, and is then damaged and restarted, has two
         // faults. Checksums are only meant to detect one.
         let breaks_files =
             |fault: &Fault| matches!(fault, Fault::BadDisk | Fault::FullDisk | Fault::Rot);
-        if plan.members >= 3 && !plan.reconfigure && !plan.faults.iter().any(breaks_files) {
+        if plan.members >= 3
+            && !plan.reconfigure
+            && !plan.self_managed
+            && !plan.faults.iter().any(breaks_files)
+        {
             plan.self_healing = true;
             plan.faults.push(Fault::Flip);
             if extra_rng.one_in(3) {
@@ -260,6 +270,7 @@ impl Plan {
     /// Starts with two voters and lets the operator remove either, on a network that loses nothing.
     pub fn allow_shrinking_to_one(&mut self) {
         (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
+        self.self_managed = false;
         self.faults.clear();
         self.self_healing = false;
         (self.lost, self.late, self.slow_link) = (0, 0, 1);

@@ -29,7 +29,7 @@ enum Override {
 type Simplification = (&'static str, fn(&mut Plan));
 
 const SIMPLIFICATIONS: [Simplification; 17] = [
-    ("same-members", |plan| plan.reconfigure = false),
+    ("same-members", |plan| (plan.reconfigure, plan.self_managed) = (false, false)),
     ("no-unflushed-limit", |plan| plan.unflushed_bytes = usize::MAX),
     ("no-leader-transfers", |plan| plan.move_leader = false),
     ("no-defragment", |plan| plan.defragments = 0),
@@ -55,7 +55,11 @@ impl Override {
                 SCENARIOS.iter().filter(|s| s.name == *name).for_each(|s| (s.configure)(plan))
             }
             Override::Requests(requests) => plan.requests = *requests,
-            Override::Members(members) => plan.members = *members,
+            Override::Members(members) => {
+                plan.members = *members;
+                plan.self_managed &= *members >= 3;
+                plan.self_healing &= *members >= 3;
+            }
             Override::Without(fault) => plan.faults.retain(|kept| kept != fault),
             Override::Simplify(name) => {
                 if let Some((_, change)) = SIMPLIFICATIONS.iter().find(|(known, _)| known == name) {

@@ -34,7 +34,7 @@ fn baseline(plan: &mut Plan) {
     plan.fault_every_us = 1_000_000;
     plan.max_fault_us = 3_000_000;
     plan.request_every_us = 10_000;
-    (plan.reconfigure, plan.shrink_to_one) = (false, false);
+    (plan.reconfigure, plan.shrink_to_one, plan.self_managed) = (false, false, false);
     plan.move_leader = false;
     plan.self_healing = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);

@@ -8,6 +8,7 @@ use super::checks::{index, state};
 use super::clients::PendingCall;
 use super::history::History;
 use super::incoming::Transfer;
+use super::joiners::Joiners;
 use super::liveness::Probes;
 use super::net::Net;
 use super::node::{Effects, Input, Node, Process, Responder, initial_member, peer_url};
@@ -65,6 +66,8 @@ pub enum Event {
     Exit(u64),
     /// The operator requests a membership change.
     Operate,
+    /// The machines without data take their next step toward joining the cluster.
+    Joiners,
     /// A random fault is injected.
     Fault,
     RestoreLinks,
@@ -111,6 +114,7 @@ pub struct World {
     pub(super) exiting: BTreeSet<u64>,
     /// The highest applied index that any member has published, and the member list at that index.
     pub(super) members: (u64, Vec<pb::Member>),
+    pub(super) joiners: Joiners,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
     pub(super) confirmations: Confirmations,
@@ -148,6 +152,7 @@ impl World {
             retired: BTreeSet::new(),
             exiting: BTreeSet::new(),
             members: (0, Vec::new()),
+            joiners: Joiners::default(),
             history: History::default(),
             raft_checker: RaftChecker::default(),
             confirmations: Confirmations::default(),
@@ -193,6 +198,9 @@ impl World {
         self.queue.schedule(2_000_000, Event::ClientRequest);
         self.queue.schedule(3_000_000, Event::Fault);
         self.queue.schedule(4_000_000, Event::Operate);
+        if plan.self_managed {
+            self.queue.schedule(4_000_000, Event::Joiners);
+        }
     }
 
     pub(super) fn log_event(&mut self, message: impl FnOnce() -> String) {
@@ -251,6 +259,7 @@ impl World {
                 self.advance_transfer(id, incarnation, transfer)
             }
             Event::Arrive(id, packet) => self.arrive(id, *packet),
+            Event::Restart(id, _) if self.joiners.lost.contains(&id) => Ok(()),
             Event::Restart(id, crash) => self.restart(id, crash),
             Event::ClientRequest if self.liveness_phase => Ok(()),
             Event::ClientRequest => {
@@ -264,6 +273,7 @@ impl World {
                 Ok(())
             }
             Event::Operate => self.operate(),
+            Event::Joiners => self.run_joiners(),
             Event::Replace(id) => self.replace(id),
             Event::Fault => self.inject_fault(),
             Event::FreeDiskSpace(id) => {
@@ -746,7 +756,9 @@ impl World {
             return self.on_state_error(id, e);
         }
         if applied.index() > LogIndex(self.members.0) {
-            self.members = (applied.index().0, applied.members());
+            let members = applied.members();
+            self.check_automatic_changes(applied.index().0, &members)?;
+            self.members = (applied.index().0, members);
         }
         let (index, revision) = (applied.index(), applied.revision());
         self.trace.mix(&[now_us, id, index.0, revision.0 as u64]);

@@ -187,7 +187,9 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &InitialCluster) -> Re
 fn retry_bootstrap(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
     let Identity { member_id: node_id, cluster_id } = identity(&replay.metadata)?;
     let initial = initial(boot)?;
-    if initial.members.is_empty() {
+    // Autopilot rejoins under a new ID although the flags still describe an initial member.
+    let has_rejoined = boot.member.tuning.autopilot.is_some() && node_id != initial.id;
+    if initial.members.is_empty() || has_rejoined {
         return Ok(());
     }
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {

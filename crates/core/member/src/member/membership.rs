@@ -4,6 +4,7 @@
 //! (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when
 //! it is applied.
 
+use super::auto_membership::AutoMembership;
 use super::events::hex;
 use super::proposals::Held;
 use super::{Member, request_timeout_ms};
@@ -59,6 +60,7 @@ pub struct Membership<T> {
     promotions: Vec<PendingPromotion<T>>,
     /// Number of failed learner promotions by reason. The set of reasons is small.
     pub(super) promote_failures: BTreeMap<String, u64>,
+    pub(super) auto: AutoMembership,
 }
 
 #[derive(Debug)]
@@ -85,6 +87,7 @@ impl<T> Default for Membership<T> {
             transfers: Vec::new(),
             promotions: Vec::new(),
             promote_failures: BTreeMap::new(),
+            auto: AutoMembership::default(),
         }
     }
 }
@@ -239,7 +242,7 @@ impl<T> Member<T> {
     /// Returns whether the leader accepts conf changes. A new leader silently drops them until it
     /// has applied all entries from earlier terms, which is certain once an entry of its own term
     /// is applied.
-    fn accepts_conf_changes(&self) -> bool {
+    pub(super) fn accepts_conf_changes(&self) -> bool {
         let status = self.raft.basic_status();
         !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
     }
@@ -431,6 +434,7 @@ impl<T> Member<T> {
     }
 
     pub(super) fn tick_membership(&mut self) {
+        self.tick_auto_membership();
         for promotion in std::mem::take(&mut self.membership.promotions) {
             if let Err((responder, error)) = self.promote(promotion) {
                 self.reply(responder, Err(error));
@@ -491,7 +495,8 @@ impl<T> Member<T> {
     }
 }
 
-fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
+/// Returns a conf change without a request ID.
+pub(crate) fn change(kind: ConfChangeKind, node_id: MemberId, context: String) -> ConfChange {
     ConfChange { id: 0, kind, node_id, context: context.into() }
 }
 

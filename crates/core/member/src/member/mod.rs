@@ -16,6 +16,7 @@
 mod actions;
 mod admit;
 mod apply;
+mod auto_membership;
 mod autopilot;
 mod backpressure;
 mod boot;
@@ -56,6 +57,7 @@ pub use event_loop::{Effects, Input, Output};
 pub use flush::{FlushDone, FlushJob, JobKind, PURGE_INTERVAL_MS};
 pub use forward::ForwardAttempt;
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, db_snapshot_name};
+pub(crate) use membership::change as conf_change;
 pub use peers::PeerMessage;
 pub use proposals::Outcome;
 pub use resync::{Resync, quarantine};

@@ -146,6 +146,7 @@ impl<T> Member<T> {
         if invalid || self.phase == Phase::Stopping || self.applied.is_removed(message.from) {
             return;
         }
+        self.membership.auto.on_message(message.from);
         let Some(message) =
             self.hold_peer_proposal(message).filter(|message| self.admit_entries(message))
         else {

@@ -261,7 +261,8 @@ impl<T> Member<T> {
             self.apply.store_mut().set_conf_state(&state);
         }
         self.publish();
-        if done.change.is_some() {
+        if let Some(change) = &done.change {
+            self.complete_automatic(change);
             self.members_changed();
         }
         if done.request_id != 0 {

@@ -67,7 +67,7 @@ impl<T> Member<T> {
         }
     }
 
-    fn publish_attributes(&mut self) {
+    pub(super) fn publish_attributes(&mut self) {
         failpoint::point!("beforePublishing");
         let attributes = membershippb::Attributes {
             name: self.config.name.clone(),
@@ -84,8 +84,11 @@ impl<T> Member<T> {
         if !self.versions.published {
             self.versions.published = true;
             self.log_published();
-            self.out.push(Output::Serving);
+            if !self.membership.auto.awaits_promotion() {
+                self.out.push(Output::Serving);
+            }
         }
+        self.on_probe_applied();
     }
 
     /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did

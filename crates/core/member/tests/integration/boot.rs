@@ -51,7 +51,12 @@ fn try_boot(
     initial: InitialCluster,
     force: bool,
 ) -> Result<(Member<u32>, WalWriter), member::Fatal> {
-    let boot = BootConfig {
+    let (member, wal_writer, _) = Member::boot(boot_config(disk, initial, force))?;
+    Ok((member, wal_writer))
+}
+
+fn boot_config(disk: &SimDisk, initial: InitialCluster, force: bool) -> BootConfig {
+    BootConfig {
         disk: disk.shared(),
         data_dir: "/data".into(),
         wal_dir: None,
@@ -62,9 +67,7 @@ fn try_boot(
         force_new_cluster: force.then(|| vec!["http://10.0.0.1:2380".into()]),
         now_ms: 0,
         wall_ms: 1_700_000_000_000,
-    };
-    let (member, wal_writer, _) = Member::boot(boot)?;
-    Ok((member, wal_writer))
+    }
 }
 
 fn crash(disk: &SimDisk) {
@@ -118,6 +121,17 @@ fn joining_member_with_empty_wal_restarts_without_bootstrap_flags() {
     crash(&disk);
     let (member, _wal_writer) = boot(&disk, InitialCluster::default(), false);
     assert_eq!((member.identity(), member.leader()), (identity(5), MemberId::NONE));
+}
+
+#[test]
+fn rejoined_member_with_empty_wal_restarts_with_its_original_flags() {
+    let disk = disk();
+    drop(boot(&disk, InitialCluster { id: MemberId(5), ..initial_cluster(&[]) }, false));
+    crash(&disk);
+    let mut config = boot_config(&disk, initial_cluster(&[1, 2, 3]), false);
+    config.member.tuning.autopilot = Some(member::Autopilot::default());
+    let (member, ..) = Member::<u32>::boot(config).unwrap();
+    assert_eq!((member.identity(), member.raft().last_index()), (identity(5), LogIndex(0)));
 }
 
 #[test]

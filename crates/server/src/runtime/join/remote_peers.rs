@@ -53,7 +53,13 @@ impl<'a> RemotePeers<'a> {
         Ok(RemotePeers { config, urls, connector, runtime })
     }
 
-    fn client(&self, dial_timeout: Duration, timeout: Duration) -> PeerClient {
+    /// Runs requests to peers to completion.
+    pub fn block_on<T>(&self, requests: impl Future<Output = T>) -> T {
+        self.runtime.block_on(requests)
+    }
+
+    /// Returns an HTTP client with the given timeouts.
+    pub fn client(&self, dial_timeout: Duration, timeout: Duration) -> PeerClient {
         PeerClient::new(self.connector.clone(), dial_timeout, timeout)
     }
 

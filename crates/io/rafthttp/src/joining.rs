@@ -1,0 +1,82 @@
+//! The peer port of a process that has no WAL and is still looking for its cluster.
+//!
+//! It responds to every request with status 503 and [`NO_DATA`]. Other joining processes can thus
+//! tell it from a member that is down, which they must do before they bootstrap a cluster.
+
+use crate::check::{CLUSTER_ID, PEER_URLS, parse_hex};
+use crate::io::{Acceptor, BoxedIo};
+use crate::serve::error;
+use crate::url::Url;
+use api::ClusterId;
+use http::{HeaderMap, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// The response body of a process that has no WAL.
+pub(crate) const NO_DATA: &str = "this member has no data and has not joined a cluster yet";
+/// Maximum number of open connections. Further ones are closed, and peers retry.
+const CONNECTIONS_MAX: usize = 256;
+/// Time allowed for a connection's handshake and its only request.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of callers' URLs to remember. One is enough to find the cluster.
+const CALLERS_MAX: usize = 16;
+
+/// Serves the peer port until the member's identity is known.
+#[derive(Debug)]
+pub struct JoiningServer {
+    slots: Semaphore,
+    callers: Mutex<BTreeSet<(ClusterId, String)>>,
+}
+
+impl Default for JoiningServer {
+    fn default() -> JoiningServer {
+        JoiningServer { slots: Semaphore::new(CONNECTIONS_MAX), callers: Mutex::default() }
+    }
+}
+
+impl JoiningServer {
+    /// Returns the peer URLs of the members of `cluster` that have sent raft requests to this port.
+    pub fn callers(&self, cluster: ClusterId) -> Vec<String> {
+        let callers = self.callers.lock();
+        callers.iter().filter(|(id, _)| *id == cluster).map(|(_, url)| url.clone()).collect()
+    }
+
+    /// Responds to one request on a new connection.
+    pub async fn serve(
+        self: Arc<Self>,
+        acceptor: Arc<dyn Acceptor>,
+        raw: BoxedIo,
+        remote: Option<SocketAddr>,
+    ) {
+        let Ok(_slot) = self.slots.try_acquire() else { return };
+        let server = self.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            server.record_caller(request.headers());
+            std::future::ready(Ok::<_, Infallible>(error(StatusCode::SERVICE_UNAVAILABLE, NO_DATA)))
+        });
+        let exchange = async {
+            let io = TokioIo::new(acceptor.accept(raw, remote).await.ok()?);
+            http1::Builder::new().keep_alive(false).serve_connection(io, service).await.ok()
+        };
+        // The peer logs a failed request and retries it.
+        let _failed = tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await;
+    }
+
+    fn record_caller(&self, headers: &HeaderMap) {
+        let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default();
+        let Some(cluster) = parse_hex(text(CLUSTER_ID)) else { return };
+        let mut callers = self.callers.lock();
+        let urls = text(PEER_URLS).split(',').filter(|url| Url::parse(url).is_ok());
+        let free = CALLERS_MAX - callers.len();
+        callers.extend(urls.take(free).map(|url| (ClusterId(cluster), url.to_owned())));
+    }
+}
