@@ -113,6 +113,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("server/logging/rotate.rs::open_for_append", "only forwards a path"),
     ("etcdutl/dump/prototext.rs::descriptor", "decodes built-in protobuf descriptors"),
     ("etcdctl/auth.rs::exact_args", "counts arguments parsed by cli/flags.rs"),
+    ("etcdctl/learner.rs::lag_text", "only reads optional fields of a serde_json::Value"),
     ("etcdctl/hints/rpc.rs::jwt_expiry", "the operator supplies the token"),
     (
         "server/runtime/auth/passwords.rs::verify",

@@ -244,7 +244,8 @@ fn member_id(arg: &str) -> Result<u64, Exit> {
         .map_err(|e| Exit::arguments(format!("bad member ID arg ({e}), expecting ID in Hex")))
 }
 
-fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
+/// Returns the URLs of the required flag `--peer-urls`.
+pub fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
     match call.parsed.text("peer-urls") {
         "" => Err(Exit::arguments("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_owned).collect()),
@@ -299,7 +300,7 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
 }
 
 /// Returns the environment variables with which to start the new member.
-fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
+pub fn new_member_env(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let cluster: Vec<String> = response
         .members
@@ -353,9 +354,14 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl
-        .block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id }))
-        .map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id }));
+    if response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady))
+        && cli::advice::is_enabled()
+        && let Some(lag) = ctl.block_on_quietly(crate::learner::describe_lag(&ctl, id))
+    {
+        cli::advice::hint(lag);
+    }
+    let response = response.map_err(rpc_error)?;
     ctl.display.print(Output::MemberPromote(id, &response))
 }
 

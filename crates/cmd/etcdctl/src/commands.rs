@@ -441,6 +441,19 @@ const MEMBER: Command = Command {
             run: Some(cluster::member_promote),
             ..Command::EMPTY
         },
+        Command {
+            usage: "replace <memberName or memberID> [options]",
+            short: "Replaces a member without lowering the fault tolerance",
+            long: "Replaces a member without lowering the fault tolerance.\n\nAdds a learner at \
+                   --peer-urls, waits until it has been started and has caught up, and promotes \
+                   it. The old member is removed first if it is down, and last if it is \
+                   running.\n\nThe command waits indefinitely unless --command-timeout is set. If \
+                   it is interrupted, run it again to resume. Its output is always plain text.",
+            flags: crate::replace::FLAGS,
+            is_extension: true,
+            run: Some(crate::replace::run),
+            ..Command::EMPTY
+        },
     ],
     ..Command::EMPTY
 };

@@ -7,6 +7,7 @@ mod corruption;
 mod failover;
 mod learners;
 mod leases;
+mod membership;
 mod repair;
 mod replication;
 mod rolling;

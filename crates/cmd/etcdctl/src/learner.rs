@@ -1,0 +1,47 @@
+//! Explains why a learner cannot be promoted yet. The server's error cannot say so, because clients
+//! match on its text.
+
+use crate::globals::Ctl;
+use crate::web;
+use api::pb::etcdserverpb as pb;
+use serde_json::Value;
+
+/// Returns how far learner `id` is behind, or `None` if the leader's status is not available from
+/// this host within the command timeout.
+pub async fn describe_lag(ctl: &Ctl, id: u64) -> Option<String> {
+    let query = async {
+        let request = pb::MemberListRequest { linearizable: false };
+        let members = ctl.client.member_list(request).await.ok()?.members;
+        let leader = ctl.client.status(pb::StatusRequest {}).await.ok()?.leader;
+        let find = |id| members.iter().find(|m| m.id == id);
+        let learner = find(id)?;
+        for endpoint in find(leader)?.client_ur_ls.iter().chain(ctl.client.endpoints()) {
+            let tls = web::tls_for_endpoint(&ctl.context.config, endpoint);
+            let page = web::fetch(endpoint, tls, "/debug/vars").await;
+            if let Some(text) = page.ok().and_then(|page| lag_text(&page.body, learner)) {
+                return Some(text);
+            }
+        }
+        None
+    };
+    tokio::time::timeout(ctl.timeout(), query).await.ok().flatten()
+}
+
+/// Describes the learner's progress in `vars`, the leader's `/debug/vars`.
+fn lag_text(vars: &str, learner: &pb::Member) -> Option<String> {
+    let vars: Value = serde_json::from_str(vars).ok()?;
+    let (status, id) = (&vars["raft.status"], format!("{:x}", learner.id));
+    let progress = &status["progress"][&id];
+    let (matched, commit) = (progress["match"].as_u64()?, status["commit"].as_u64()?);
+    let behind = format!("is {} entries behind the leader", commit.saturating_sub(matched));
+    let check =
+        format!("check that it is running and reachable at {}", learner.peer_ur_ls.join(","));
+    let text = match progress["state"].as_str()? {
+        "StateSnapshot" => format!("{behind}, which is sending it a database snapshot"),
+        "StateReplicate" => format!("{behind} and is catching up"),
+        _ if matched > 0 => format!("{behind} and is not replicating; {check}"),
+        _ if learner.client_ur_ls.is_empty() => format!("has never connected; {check}"),
+        _ => format!("has not connected to the current leader; {check}"),
+    };
+    Some(format!("learner {id} {text}"))
+}

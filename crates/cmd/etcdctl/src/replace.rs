@@ -1,0 +1,327 @@
+//! `member replace`: exchanges one member for another without lowering the fault tolerance.
+//!
+//! ```text
+//! old member is down:     remove it ─► add a learner ─► promote the learner
+//! old member is running:  add a learner ─► promote the learner ─► remove the old member
+//! ```
+//! Each step follows from the current member list, so running the command again resumes it.
+
+use crate::globals::Ctl;
+use crate::kv::rpc_error;
+use crate::metrics::Metrics;
+use crate::{cluster, learner, web};
+use api::pb::etcdserverpb as pb;
+use cli::{Call, Exit, Flag, Kind, eprint_line, print, print_line};
+use client::{Client, Error};
+use std::time::{Duration, Instant};
+
+/// Flags of `member replace`.
+pub static FLAGS: &[Flag] = &[
+    Flag::new("peer-urls", Kind::Text, "", "comma separated peer URLs for the new member."),
+    Flag::new("name", Kind::Text, "", "name of the new member in the printed settings"),
+];
+
+/// Delay before a step that could not be taken is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time for one request. Raft silently drops a membership change that overlaps with another
+/// or with an election, so it must be retried long before a generous `--command-timeout` ends.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a request that checks whether a member is running.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reason why a step was not taken.
+enum Blocked {
+    /// The obstacle may go away, so the step is retried.
+    Wait(String),
+    Fail(Exit),
+}
+
+impl From<Exit> for Blocked {
+    fn from(exit: Exit) -> Blocked {
+        Blocked::Fail(exit)
+    }
+}
+
+impl From<Error> for Blocked {
+    fn from(error: Error) -> Blocked {
+        use api::Error as E;
+        let permanent = [
+            E::PermissionDenied,
+            E::UserEmpty,
+            E::AuthFailed,
+            E::InvalidAuthToken,
+            E::MemberBadURLs,
+        ];
+        match permanent.iter().any(|e| error.is(e)) {
+            true => Blocked::Fail(rpc_error(error)),
+            false => Blocked::Wait(error.to_string()),
+        }
+    }
+}
+
+struct Replacement<'a> {
+    ctl: &'a Ctl,
+    client: Client,
+    /// ID of the member to remove, or `None` if an earlier run has removed it.
+    old: Option<u64>,
+    /// Whether the old member was given by name, which its replacement may have too.
+    by_name: bool,
+    new_name: String,
+    urls: Vec<String>,
+    has_printed_settings: bool,
+}
+
+/// Runs `member replace MEMBER --peer-urls=…`.
+pub fn run(call: &mut Call) -> Result<(), Exit> {
+    if call.args().len() != 1 {
+        return Err(Exit::arguments("member name or ID is not provided"));
+    }
+    let (target, urls) = (call.arg(0), cluster::peer_urls(call)?);
+    let urls = gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
+    let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+    let ctl = Ctl::open_quiet(call)?;
+    let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
+    let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
+    if old.is_none() {
+        print_line(format!("Member {target} is not in the cluster; resuming after its removal"))?;
+    }
+    let names = [call.parsed.text("name"), old.map_or("", |old| &old.name), &target];
+    let mut replacement = Replacement {
+        ctl: &ctl,
+        client: ctl.client.clone(),
+        old: old.map(|old| old.id),
+        by_name: old.is_some_and(|old| old.name == target),
+        new_name: names.into_iter().find(|name| !name.is_empty()).unwrap_or_default().to_owned(),
+        urls,
+        has_printed_settings: false,
+    };
+    let (started, mut last_reason) = (Instant::now(), String::new());
+    loop {
+        match ctl.block_on_quietly(replacement.step()) {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(Blocked::Fail(exit)) => return Err(exit),
+            Err(Blocked::Wait(reason)) => {
+                if ctl.is_timeout_given() && started.elapsed() >= ctl.timeout() {
+                    return Err(Exit::error(format!(
+                        "timed out ({reason}); run the same command again to resume"
+                    )));
+                }
+                if reason != last_reason {
+                    eprint_line(format!("Waiting: {reason}"));
+                    last_reason = reason;
+                }
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+        }
+    }
+}
+
+async fn list(client: &Client) -> Result<Vec<pb::Member>, Error> {
+    Ok(client.member_list(pb::MemberListRequest { linearizable: true }).await?.members)
+}
+
+fn is_at(member: &pb::Member, urls: &[String]) -> bool {
+    member.peer_ur_ls.iter().any(|url| urls.contains(url))
+}
+
+/// Returns the member with the name or ID `target`, or `None` if an earlier run has removed it.
+fn find_old<'a>(
+    members: &'a [pb::Member],
+    target: &str,
+    urls: &[String],
+) -> Result<Option<&'a pb::Member>, String> {
+    let id = gocompat::parse_uint(target, 16, 64).ok();
+    let mut found: Vec<_> =
+        members.iter().filter(|m| m.name == target || Some(m.id) == id).collect();
+    if found.len() > 1 {
+        found.retain(|m| !is_at(m, urls));
+    }
+    let occupant = members.iter().find(|m| is_at(m, urls));
+    // The API cannot tell an interrupted replacement from a mistyped argument. Clusters normally
+    // have an odd number of voters, so an even number is taken as a replacement in progress.
+    let is_even = members.iter().filter(|m| !m.is_learner).count().is_multiple_of(2);
+    match (&found[..], occupant) {
+        ([old], Some(other)) if !other.is_learner && other.name != old.name && !is_even => {
+            Err(format!(
+                "--peer-urls belong to voting member {:x}; if it is the replacement, finish with \
+             etcdctl member remove {:x}",
+                other.id, old.id
+            ))
+        }
+        ([old], _) => Ok(Some(old)),
+        ([], None) if !is_even => Err(format!(
+            "no member has the name or ID {target}; if it was already removed, start the new \
+             member with --join"
+        )),
+        ([], _) => Ok(None),
+        _ => Err(format!("several members are named {target}; use the member ID")),
+    }
+}
+
+impl Replacement<'_> {
+    /// Takes the next step. Returns whether the replacement is complete.
+    async fn step(&mut self) -> Result<bool, Blocked> {
+        let members = list(&self.timed()).await?;
+        let old = members.iter().find(|m| Some(m.id) == self.old);
+        let new = members.iter().find(|m| is_at(m, &self.urls));
+        match (old, new) {
+            (Some(old), Some(new)) if old.id == new.id => self.free_urls(old).await?,
+            (Some(old), _) if old.is_learner || !self.is_up(old).await => self.remove(old).await?,
+            (_, None) => self.add().await?,
+            (_, Some(new)) if new.is_learner => self.promote(new, &members).await?,
+            (_, Some(new)) if !self.is_up(new).await => {
+                return Err(Blocked::Wait(format!("member {:x} is not running", new.id)));
+            }
+            (Some(old), Some(new)) => {
+                self.switch_over(old, new).await?;
+                self.remove(old).await?;
+            }
+            (None, Some(new)) => {
+                let urls = self.urls.join(",");
+                print_line(format!("Member {:x} is a running voter at {urls}", new.id))?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn timed(&self) -> Client {
+        self.client.with_timeout(self.ctl.timeout().min(REQUEST_TIMEOUT))
+    }
+
+    /// Removes an old member that has the new member's peer URLs, once it is down.
+    async fn free_urls(&mut self, old: &pb::Member) -> Result<(), Blocked> {
+        let id = old.id;
+        if self.by_name && self.connect(old).await.is_some() {
+            self.old = None;
+            let text = "is running and is kept; to replace it at the same URLs, stop it first";
+            return Ok(print_line(format!("Member {id:x} {text}"))?);
+        }
+        if self.is_up(old).await {
+            return Err(Blocked::Wait(format!(
+                "member {id:x} is still running at these peer URLs; stop it, or choose other URLs"
+            )));
+        }
+        self.remove(old).await
+    }
+
+    async fn remove(&self, old: &pb::Member) -> Result<(), Blocked> {
+        self.timed().member_remove(pb::MemberRemoveRequest { id: old.id }).await?;
+        Ok(print_line(format!("Member {:x} removed", old.id))?)
+    }
+
+    async fn add(&self) -> Result<(), Blocked> {
+        let request = pb::MemberAddRequest { peer_ur_ls: self.urls.clone(), is_learner: true };
+        let added = self.timed().member_add(request).await?.member.unwrap_or_default();
+        Ok(print_line(format!("Member {:x} added as a learner", added.id))?)
+    }
+
+    async fn promote(&mut self, new: &pb::Member, members: &[pb::Member]) -> Result<(), Blocked> {
+        if new.client_ur_ls.is_empty() {
+            self.print_settings(new, members)?;
+        } else if self.is_up(new).await {
+            // The server checks only the learner's log, which can be current although it is down.
+            match self.timed().member_promote(pb::MemberPromoteRequest { id: new.id }).await {
+                Ok(_) => return Ok(print_line(format!("Member {:x} promoted", new.id))?),
+                Err(e) if e.is(&api::Error::LearnerNotReady) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        let lag = learner::describe_lag(self.ctl, new.id).await;
+        Err(Blocked::Wait(lag.unwrap_or_else(|| format!("learner {:x} has not caught up", new.id))))
+    }
+
+    fn print_settings(&mut self, new: &pb::Member, members: &[pb::Member]) -> Result<(), Exit> {
+        if std::mem::replace(&mut self.has_printed_settings, true) {
+            return Ok(());
+        }
+        let others = members.iter().filter(|m| m.id != new.id);
+        let peers: Vec<&str> = others.flat_map(|m| &m.peer_ur_ls).map(String::as_str).collect();
+        let peers = peers.join(",");
+        print_line(format!("Start it with an empty data directory and --join={peers}, or with:"))?;
+        let mut members = members.to_vec();
+        // `--initial-cluster` would merge two members of the same name.
+        for member in members.iter_mut().filter(|m| m.name == self.new_name) {
+            member.name = format!("{:x}", member.id);
+        }
+        let added = pb::MemberAddResponse { header: None, member: Some(new.clone()), members };
+        print(cluster::new_member_env(&added, &self.new_name, &self.urls.join(",")))
+    }
+
+    /// Moves this command's connection and the leadership from `old` to `new`, so that the removal
+    /// interrupts neither.
+    async fn switch_over(&mut self, old: &pb::Member, new: &pb::Member) -> Result<(), Error> {
+        if let Some((client, _)) = self.connect(new).await {
+            self.client = client;
+        }
+        if let Some((client, true)) = self.connect(old).await {
+            let request = pb::MoveLeaderRequest { target_id: new.id };
+            client.with_timeout(REQUEST_TIMEOUT).move_leader(request).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a client for `member` and whether it is the leader, if it responds at a client URL.
+    async fn connect(&self, member: &pb::Member) -> Option<(Client, bool)> {
+        for url in &member.client_ur_ls {
+            let client = self.ctl.client.with_endpoint(url);
+            if let Ok(status) =
+                client.with_timeout(PROBE_TIMEOUT).status(pb::StatusRequest {}).await
+                && status.header.is_some_and(|header| header.member_id == member.id)
+            {
+                return Some((client, status.leader == member.id));
+            }
+        }
+        None
+    }
+
+    /// Returns whether `member` is running. Its client URLs may be unreachable from this host, so
+    /// it also counts if an endpoint is that member or has a peer connection to it.
+    async fn is_up(&self, member: &pb::Member) -> bool {
+        if self.connect(member).await.is_some() {
+            return true;
+        }
+        let id = format!("{:x}", member.id);
+        for endpoint in self.client.endpoints() {
+            let tls = web::tls_for_endpoint(&self.ctl.context.config, endpoint);
+            let page = tokio::time::timeout(PROBE_TIMEOUT, web::fetch(endpoint, tls, "/metrics"));
+            let Ok(Ok(page)) = page.await else { continue };
+            let metrics = Metrics::parse(&page.body);
+            let peers = metrics.by_label("etcd_network_active_peers", "Remote");
+            let mut running = peers.chain(metrics.by_label("etcd_server_id", "server_id"));
+            if running.any(|(label, value)| label == id && value > 0.0) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_replacements_resume_and_mistyped_arguments_fail() {
+        // Each voter has its position as its ID and peer URL.
+        let find = |names: &[&str], target, url: &str| {
+            let member = |(id, name): (u64, &&str)| pb::Member {
+                id,
+                name: (*name).into(),
+                peer_ur_ls: vec![id.to_string()],
+                ..Default::default()
+            };
+            let members: Vec<_> = (1..).zip(names).map(member).collect();
+            find_old(&members, target, &[url.into()]).map(|old| old.map(|old| old.id))
+        };
+        assert_eq!(find(&["x", "y", "z"], "z", "3"), Ok(Some(3)));
+        assert_eq!(find(&["x", "y", "z"], "2", "4"), Ok(Some(2)));
+        assert_eq!(find(&["x", "y"], "z", "3"), Ok(None));
+        assert_eq!(find(&["x", "y", "z", "z"], "z", "4"), Ok(Some(3)));
+        assert_eq!(find(&["x", "y", "z", "w"], "z", "4"), Ok(Some(3)));
+        assert!(find(&["x", "y", "z"], "w", "4").unwrap_err().starts_with("no member"));
+        assert!(find(&["x", "y", "z"], "z", "1").unwrap_err().starts_with("--peer-urls belong"));
+        assert!(find(&["x", "z", "z"], "z", "4").unwrap_err().starts_with("several"));
+    }
+}
