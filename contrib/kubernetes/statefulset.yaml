@@ -95,7 +95,9 @@ spec:
             - --listen-peer-urls=https://0.0.0.0:2380
             - --initial-advertise-peer-urls=https://$(HOST):2380
             - --initial-cluster=etcd-0=https://etcd-0.$(DOMAIN):2380,etcd-1=https://etcd-1.$(DOMAIN):2380,etcd-2=https://etcd-2.$(DOMAIN):2380
-            - --initial-cluster-state=new
+            # A pod with an empty volume joins the running cluster. It bootstraps one only if all
+            # the pods listed above report that they have no data.
+            - --autopilot=true
             - --initial-cluster-token=etcd
             - --cert-file=/etc/etcd/server.crt
             - --key-file=/etc/etcd/server.key

@@ -223,15 +223,25 @@ impl RunbookEnv {
                 let server = self.spawn_server(n).join();
                 self.running[n] =
                     Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-                for (n, start) in self.starting.iter_mut().enumerate() {
-                    let server =
-                        start.take().map(|start| start.join().expect("the thread panicked"));
-                    self.running[n] = self.running[n].take().or(server);
-                }
+                self.wait_for_starts();
             }
             "start --no-block etcd" => self.starting[n] = Some(self.spawn_server(n)),
             other => panic!("systemctl {other}"),
         }
+    }
+
+    /// Waits until the servers that were started with `--no-block` are ready.
+    fn wait_for_starts(&mut self) {
+        for (n, start) in self.starting.iter_mut().enumerate() {
+            let server = start.take().map(|start| start.join().expect("the thread panicked"));
+            self.running[n] = self.running[n].take().or(server);
+        }
+    }
+
+    /// Kills the server on machine `n` and deletes its data directory.
+    fn lose_disk(&mut self, n: usize) {
+        self.server(n).kill();
+        self.shell_ok(n, "rm -r /var/lib/etcd/default");
     }
 
     fn spawn_server(&self, n: usize) -> JoinHandle<Server> {
@@ -257,7 +267,11 @@ impl RunbookEnv {
     }
 
     fn run_section(&mut self, heading: &str) {
-        for (n, line) in lines(heading) {
+        self.run_lines(lines(heading));
+    }
+
+    fn run_lines(&mut self, lines: Vec<(usize, String)>) {
+        for (n, line) in lines {
             match line.strip_prefix("systemctl ") {
                 Some(verb) => self.systemctl(n, verb),
                 None => drop(self.shell_ok(n, &line)),
@@ -364,8 +378,34 @@ fn cluster_is_rebuilt_after_permanent_quorum_loss() {
         env.server(1).kill();
         env.server(2).kill();
         env.run_section("Permanently lost quorum");
-        env.check(2, "", KEPT.0, Some(KEPT.1));
-        env.check(2, "", "/registry/later", Some("that"));
+        env.check(3, "", KEPT.0, Some(KEPT.1));
+        env.check(3, "", "/registry/later", Some("that"));
+    });
+}
+
+#[test]
+fn autopilot_replaces_a_member() {
+    oxetcd_e2e::long_test!();
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
+        env.lose_disk(2);
+        env.run_section("Replace a member with autopilot");
+        env.check(3, "", "/registry/later", Some("that"));
+    });
+}
+
+#[test]
+fn autopilot_regrows_a_recovered_cluster_without_join() {
+    oxetcd_e2e::long_test!();
+    on_machines(|| {
+        let mut env = RunbookEnv::new(3, false, "ETCD_AUTOPILOT=true\n");
+        env.check(3, "", "/registry/later", Some("that"));
+        env.server(1).kill();
+        env.server(2).kill();
+        let mut commands = lines("Permanently lost quorum");
+        commands.retain(|(_, line)| !line.contains("ETCD_JOIN"));
+        env.run_lines(commands);
+        env.check(3, "", "/registry/later", Some("that"));
     });
 }
 
@@ -374,8 +414,9 @@ fn a_member_is_replaced() {
     oxetcd_e2e::long_test!();
     on_machines(|| {
         let mut env = RunbookEnv::new(3, false, "");
-        env.server(2).kill();
+        env.lose_disk(2);
         env.run_section("Replace a member");
+        env.wait_for_starts();
         env.check(3, "", "/registry/later", Some("that"));
         assert_eq!(env.etcdctl("member list").matches("started").count(), 3);
     });
