@@ -62,7 +62,9 @@ pub fn is_automatic(config: &Config) -> bool {
 
 /// Tells the booted member how it joined, and warns if its stored peer URLs contradict the flags.
 pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
-    if changes.added || !config.join.is_empty() {
+    // A learner with the flags of a new cluster has joined by itself, possibly before a restart.
+    let is_rejoining = config.autopilot && config.initial_cluster_state == "new";
+    if changes.added || is_rejoining || !config.join.is_empty() {
         member.promote_when_caught_up();
     }
     if changes.removed {

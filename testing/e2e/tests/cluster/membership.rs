@@ -176,6 +176,16 @@ fn first_member_rejoins_although_its_flags_name_no_peer() {
 }
 
 #[tokio::test]
+async fn rejoining_member_that_restarts_as_a_learner_is_ready_only_as_a_voter() {
+    let dir = TempDir::for_cluster("restarted-learner");
+    let (voter, learner) = cluster::with_learner(&oxetcd_binary(), dir.path()).await;
+    let launch = learner.launch().clone();
+    learner.kill();
+    let _restarted = launch.with_flags(&["--autopilot", "--initial-cluster-state=new"]).start();
+    assert_eq!(voters(&voter, "").len(), 2);
+}
+
+#[tokio::test]
 async fn autopilot_removes_a_dead_learner_and_promotes_a_stable_one() {
     let dir = TempDir::for_cluster("autopilot");
     let flags = ["--autopilot", "--autopilot-remove-dead-after=10s", "--max-learners=2"];
