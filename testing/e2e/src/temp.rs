@@ -78,3 +78,11 @@ pub fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     }
     Ok(())
 }
+
+/// Replaces the contents of a stopped member's backend file `db`, as if another program had written
+/// them. The member's page checksums are removed, so they do not report the change.
+pub fn rewrite_backend(db: &Path, bytes: &[u8]) {
+    std::fs::write(db, bytes).expect("failed to write the backend");
+    // Go etcd members have no checksum file.
+    drop(std::fs::remove_file(db.with_file_name("../db.checksums")));
+}

@@ -53,7 +53,15 @@ impl MemberState {
     ) -> Result<MemberState, Exit> {
         let layout = Layout::new(dir, wal_dir);
         file::must_exist(&layout.db)?;
+        if layout.quarantine().exists() {
+            return Err(Exit::error(format!(
+                "{} marks this member's data as wrong; use another member's directory, or delete \
+                 that file to use the data anyway",
+                layout.quarantine().display()
+            )));
+        }
         let db = file::open(&layout.db, true, lock_timeout)?;
+        db.check().map_err(file::db_error_at(&layout.db))?;
         let disk = RealDisk::shared();
         let failed = |e| Exit::error(file::wal_error_text(e, MISSING_WAL_HINT));
         let snapshots = wal::valid_snapshots(&disk, &layout.wal).map_err(failed)?;

@@ -295,8 +295,8 @@ impl Inner {
 }
 
 impl Db {
-    /// Writes the checksums to a side file at `path`, which later commits keep up to date. A failure
-    /// is only logged. Must not be called during a commit.
+    /// Writes the checksums to a side file at `path`, which later commits keep up to date. A
+    /// failure is only logged. Must not be called during a commit.
     pub fn save_checksums(&self, path: &Path) {
         let Some(checksums) = &self.0.checksums else { return };
         let (meta, mut side) = (self.view().meta(), checksums.side());
@@ -306,17 +306,25 @@ impl Db {
 }
 
 impl View {
-    /// Verifies the pages in this byte range of the file against their checksums, bypassing the
-    /// database's own cache. The range may extend past [`View::size`].
+    /// Verifies the pages in use in this byte range of the file against their checksums, bypassing
+    /// the database's own cache. The range may extend past [`View::size`].
     ///
     /// # Errors
     /// Returns [`Error::Corrupt`] for the first damaged page, or an I/O error.
     pub fn scrub(&self, bytes: Range<u64>, yield_hook: YieldHook<'_>) -> Result<(), Error> {
-        let end = bytes.end.min(self.size());
-        for at in (bytes.start..end).step_by(IO_BYTES) {
-            let mut chunk = vec![0; IO_BYTES.min((end - at) as usize)];
-            self.read_raw(&mut chunk, at)?;
-            yield_hook(chunk.len());
+        let db = self.db();
+        let Some(checksums) = &db.checksums else { return Ok(()) };
+        let [first, end] =
+            [bytes.start, bytes.end.min(self.size())].map(|at| at.div_ceil(db.page_size as u64));
+        // Skip free pages, because an unreadable sector there is harmless.
+        let used = Vec::from_iter((first..end).filter(|id| checksums.table().get(*id) != UNKNOWN));
+        for run in used
+            .chunk_by(|a, b| a + 1 == *b)
+            .flat_map(|run| run.chunks(IO_BYTES.div_ceil(db.page_size)))
+        {
+            let mut pages = vec![0; run.len() * db.page_size];
+            db.read_verified(&mut pages, run[0] * db.page_size as u64)?;
+            yield_hook(pages.len());
         }
         Ok(())
     }

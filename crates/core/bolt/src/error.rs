@@ -42,6 +42,18 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the file's contents are invalid, or the device cannot read a part of them.
+    pub fn is_damage(&self) -> bool {
+        const EIO: i32 = 5;
+        match self {
+            Error::Corrupt { .. } | Error::NotADatabase { .. } => true,
+            Error::Io { op: "read a page" | "read a meta page", source } => {
+                source.raw_os_error() == Some(EIO)
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn corrupt(page: u64, offset: usize, reason: impl Into<String>) -> Error {
         Error::Corrupt { page, offset, reason: reason.into() }
     }

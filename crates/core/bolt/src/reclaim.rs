@@ -39,8 +39,8 @@ pub(crate) struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    /// Moves the pages of the subtree at `id` that hold the keys from `from` onward. Returns the new
-    /// ID of its root, and whether that is a leaf.
+    /// Moves the pages of the subtree at `id` that hold the keys from `from` onward. Returns the
+    /// new ID of its root, and whether that is a leaf.
     pub fn relocate(
         &mut self,
         pages: &mut Pages,

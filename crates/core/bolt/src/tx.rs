@@ -342,9 +342,9 @@ impl WriteTx {
         )
     }
 
-    /// Performs one step of online reclaim: lowers the high-water mark over trailing free pages, and
-    /// moves about `bytes` bytes of pages toward the start of the file. Returns the cursor for the
-    /// next step. The transaction must make no other changes.
+    /// Performs one step of online reclaim: lowers the high-water mark over trailing free pages,
+    /// and moves about `bytes` bytes of pages toward the start of the file. Returns the cursor for
+    /// the next step. The transaction must make no other changes.
     pub fn reclaim(
         &mut self,
         cursor: &ReclaimCursor,

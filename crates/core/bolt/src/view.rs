@@ -272,6 +272,10 @@ impl View {
         DbSnapshot::new(self.clone())
     }
 
+    pub(crate) fn db(&self) -> &Inner {
+        &self.0.db
+    }
+
     pub(crate) fn meta(&self) -> Meta {
         self.0.meta
     }

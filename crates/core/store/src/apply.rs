@@ -934,7 +934,7 @@ impl WriteTxn<'_> {
         };
         self.store.state.keys.put(&key, rev, &mut kv);
         if kv.version == 1 {
-            self.store.live_key_bytes += key.len() as u64;
+            self.store.live_keys.add(&key);
         }
         self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, LeaseId(lease));
@@ -985,7 +985,7 @@ impl WriteTxn<'_> {
         let old = self.old_value(key, prev_kv)?;
         let rev = self.next_rev();
         self.store.state.keys.tombstone(key, rev);
-        self.store.live_key_bytes -= key.len() as u64;
+        self.store.live_keys.remove(key);
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
         self.store
             .set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });

@@ -6,9 +6,9 @@
 //! left out, because etcd versions differ in which ones a compaction keeps. There is no digest
 //! while a compaction runs, because members delete records at different times.
 //!
-//! Members are rarely at the same index, so each keeps the digest of the latest index that is an
-//! odd multiple of 1, of 2, of 4, and so on. Two members that are `n` entries apart then usually
-//! share an index that is only a few times `n` old.
+//! Members are rarely at the same index, so each keeps digests at exponentially growing distances:
+//! for each k, that of the latest index with exactly k trailing zero bits. Members that are `n`
+//! entries apart then usually share one within the last few multiples of `n` entries.
 //!
 //! Members of different releases compare digests. Changing what a digest covers therefore needs a
 //! new version in the path from which peers fetch them.
@@ -42,7 +42,9 @@ pub(crate) struct SetHash(u64);
 impl SetHash {
     /// Adds a record that is not in the set, or removes one that is.
     pub fn toggle_record(&mut self, record: &RecordInfo) {
-        if !record.tombstone {
+        // `snapshot restore --bump-revision` writes an empty record, which only Go etcd's
+        // compactions keep.
+        if !record.tombstone && record.len > 0 {
             self.0 ^= mix(u64::from(record.len) << 32 | u64::from(record.crc));
         }
     }
@@ -73,7 +75,7 @@ impl Store {
         }
         let state = &mut self.state;
         let parts = [
-            state.keys.live_count() as u64,
+            self.live_keys.count,
             state.revision.0 as u64,
             state.compact_revision.0 as u64,
             state.auth.revision(),

@@ -49,9 +49,6 @@ impl From<api::Error> for Error {
 impl From<bolt::Error> for Error {
     fn from(e: bolt::Error) -> Self {
         let text = format!("backend: {e}");
-        match e {
-            bolt::Error::Corrupt { .. } | bolt::Error::NotADatabase { .. } => Error::Damaged(text),
-            _ => Error::Fatal(text),
-        }
+        if e.is_damage() { Error::Damaged(text) } else { Error::Fatal(text) }
     }
 }

@@ -214,11 +214,6 @@ impl KeyIndex {
         one.into_iter().chain(many)
     }
 
-    /// Returns the number of keys that exist at the latest revision.
-    pub fn live_count(&self) -> usize {
-        self.tree.weight()
-    }
-
     /// Counts the keys in `span` that exist at the latest revision, in O(log n).
     pub fn count(&self, span: Span<'_>) -> usize {
         if span.is_point() {

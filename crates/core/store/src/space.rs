@@ -7,12 +7,31 @@ use bolt::{Db, ReclaimCursor, YieldHook};
 
 /// Bytes that a tombstone takes in a leaf page in addition to its key.
 const TOMBSTONE_BYTES: u64 = 40;
-/// Upper limit on the part of the reserve that is kept for unflushed writes and for the pages that a
-/// compaction rewrites, in bytes. It holds about 20 values of the default maximum size.
+/// Upper limit on the part of the reserve that is kept for unflushed writes and for the pages that
+/// a compaction rewrites, in bytes. It holds about 20 values of the default maximum size.
 const WORKING_SPACE_MAX: u64 = 32 << 20;
 /// Factor by which a reclaim step may truncate more than it may move. Truncation is limited because
 /// it blocks the WAL's syncs.
 const TRUNCATE_FACTOR: u64 = 2;
+
+/// The number and total length of the keys that exist at the latest revision.
+#[derive(Debug, Default)]
+pub(crate) struct LiveKeys {
+    pub count: u64,
+    bytes: u64,
+}
+
+impl LiveKeys {
+    pub fn add(&mut self, key: &[u8]) {
+        self.count += 1;
+        self.bytes += key.len() as u64;
+    }
+
+    pub fn remove(&mut self, key: &[u8]) {
+        self.count -= 1;
+        self.bytes -= key.len() as u64;
+    }
+}
 
 impl Store {
     /// Returns how many bytes of the backend file must stay unused, so that deleting all keys and
@@ -21,8 +40,7 @@ impl Store {
         if failpoint::mutant!("reserveNotKept") {
             return 0;
         }
-        let tombstones =
-            self.live_key_bytes + self.state.keys.live_count() as u64 * TOMBSTONE_BYTES;
+        let tombstones = self.live_keys.bytes + self.live_keys.count * TOMBSTONE_BYTES;
         // Add half for partly filled pages and for branch pages.
         tombstones * 3 / 2 + (self.size_in_use() as u64 / 4).min(WORKING_SPACE_MAX)
     }

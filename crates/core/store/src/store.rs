@@ -101,8 +101,7 @@ pub struct Store {
     pub(crate) records: RecordTable,
     /// Hash of all records, flushed or not, and of all leases.
     pub(crate) contents: SetHash,
-    /// Total length of the keys that exist at the latest revision.
-    pub(crate) live_key_bytes: u64,
+    pub(crate) live_keys: crate::space::LiveKeys,
     pub(crate) checkpointer: SharedCheckpointer,
     pub(crate) options: Options,
     pub(crate) db: Db,
@@ -230,7 +229,7 @@ impl Store {
             attached: Tree::default(),
             records: RecordTable::default(),
             contents: SetHash::default(),
-            live_key_bytes: 0,
+            live_keys: Default::default(),
             checkpointer: SharedCheckpointer::default(),
             options,
             db,
@@ -397,8 +396,8 @@ impl Store {
         let Restore { derived, lease_keys, .. } = restore.map_or_else(|| Restore::scan(&b), Ok)?;
         let Derived { keys, records, attached, dropped, revision: last } = derived;
         (self.state.keys, self.records, self.attached) = (keys, records, attached);
-        let live = self.state.keys.iter_from(&[]).filter(|(_, history)| history.last.version > 0);
-        self.live_key_bytes = live.map(|(key, _)| key.len() as u64).sum();
+        let live = self.state.keys.iter_from(&[]).filter(|(_, history)| history.last.version != 0);
+        live.for_each(|(key, _)| self.live_keys.add(key));
         for (id, keys) in lease_keys {
             match self.state.lease(id) {
                 Some(_) => self.with_lease(id, |lease| lease.keys = keys),

@@ -249,7 +249,7 @@ settings! {
         compact_hash_check_time: Nanoseconds, "compact-hash-check-time", "1m0s", "compact-hash-check-time", "Duration of time between leader checks followers compaction hashes. Requires the CompactHashCheck feature gate.";
         compaction_batch_limit: Int, "compaction-batch-limit", "0", "compaction-batch-limit", "CompactionBatchLimit sets the maximum revisions deleted in each compaction batch. 0 means 1000.";
         compaction_sleep_interval: Duration, "compaction-sleep-interval", "0s", "compaction-sleep-interval", "Sets the sleep interval between each compaction batch. 0 means 10ms if --compaction-batch-limit is set, and no sleep otherwise.";
-        autopilot: Bool, "autopilot", "false", "autopilot", "Enable the automatic actions that change history or membership. Set it on all members. Only in oxetcd.";
+        autopilot: Bool, "autopilot", "false", "autopilot", "Compact early near the quota, repair a damaged database, rejoin after a lost disk, and promote every learner. Bootstrapping then needs all initial members. Set it on all members. Only in oxetcd.";
         autopilot_min_history: Duration, "autopilot-min-history", "5m0s", "autopilot-min-history", "History that autopilot keeps when it compacts early because the database nears its quota. Only in oxetcd.";
         autopilot_remove_dead_after: Duration, "autopilot-remove-dead-after", "0s", "autopilot-remove-dead-after", "Time after which autopilot removes a member that does not respond. 0 never removes one. Only in oxetcd.";
         autopilot_min_voters: Uint, "autopilot-min-voters", "3", "autopilot-min-voters", "Number of voting members (at least 3) that must remain when autopilot removes a dead one. Only in oxetcd.";

@@ -1,5 +1,6 @@
 //! Sends the member's requests to other members' peer ports: attempts to forward a client request
-//! to the leader, and queries of versions and state digests. The member decides on retries and limits.
+//! to the leader, and queries of versions and state digests. The member decides on retries and
+//! limits.
 
 use super::inbox::Inbox;
 use super::shared::Shared;

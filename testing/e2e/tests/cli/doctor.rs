@@ -259,7 +259,9 @@ fn only_the_diverged_member_is_blamed() {
         while let Some(at) = bytes.windows(11).position(|window| window == b"planted-key") {
             bytes[at] = b'P';
         }
-        std::fs::write(&db, bytes).expect("failed to write the file");
+        oxetcd_e2e::temp::rewrite_backend(&db, &bytes);
+        // With this flag, the member does not find the difference itself and stop.
+        *cluster.launch(1) = cluster.launch(1).clone().with_flags(&["--corrupt-check-time=1h"]);
         cluster.start(1);
         assert_findings(
             dir.path(),

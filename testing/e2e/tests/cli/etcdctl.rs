@@ -1012,7 +1012,7 @@ fn bash_completion_offers_matching_candidates() {
         ("get -w ''", "get -w ''", "fields json protobuf simple table"),
         ("get -w t", "get -w t", "table"),
         ("--endpoints=http://a:1 mem", "--endpoints = http : //a : 1 mem", "member"),
-        ("member ", "member ''", "add list promote remove update"),
+        ("member ", "member ''", "add list promote remove replace update"),
     ] {
         let script = format!(
             "PATH={dir}:$PATH; source <(etcdctl completion bash); COMP_LINE=\"etcdctl {line}\"

@@ -85,9 +85,7 @@ async fn corrupt_member(cluster: &mut Cluster, index: usize) -> (u64, Launch) {
     offsets.into_iter().for_each(|offset| {
         bytes[offset..offset + CORRUPTED_VALUE.len()].copy_from_slice(CORRUPTED_VALUE)
     });
-    std::fs::write(&path, bytes).expect("failed to write the file");
-    // Without this, the page checksums would find the change before the hash checks do.
-    std::fs::remove_file(launch.data_dir.join("member/db.checksums")).ok();
+    oxetcd_e2e::temp::rewrite_backend(&path, &bytes);
     (member_id, launch)
 }
 

@@ -3,7 +3,7 @@
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{CLUSTER_TIMEOUT, TestCluster};
 use oxetcd_e2e::paths::{oxetcd_binary, programs_dir};
-use oxetcd_e2e::process::{run, text};
+use oxetcd_e2e::process::{run, stdout_of, text};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use std::os::unix::fs::FileExt as _;
@@ -15,11 +15,11 @@ const REPAIRED: &str = "replaced the database with the leader's";
 /// Starts three members, and waits until each has [`VALUE`] in its backend file.
 async fn start(dir: &TempDir, flags: &[&str]) -> TestCluster {
     let cluster = TestCluster::bootstrap(&vec![oxetcd_binary(); 3], dir.path(), flags);
-    let _: pb::PutResponse = cluster
-        .retrying(0)
-        .unary(request::PUT, &request::put("account", VALUE))
-        .await
-        .expect("put failed");
+    // The padding gives the keys a page of their own, which later commits do not rewrite.
+    for put in [request::put("padding", &"x".repeat(2000)), request::put("account", VALUE)] {
+        let _: pb::PutResponse =
+            cluster.retrying(0).unary(request::PUT, &put).await.expect("put failed");
+    }
     for n in 0..3 {
         assert_serves_value(&cluster, n).await;
         let _: pb::DefragmentResponse = cluster
@@ -72,7 +72,8 @@ async fn scrub_finds_damage_and_autopilot_repairs_it() {
         text(&std::fs::read(cluster.member_file(n, "damaged/db")).unwrap()).contains("balance=900")
     );
 
-    // A member that has lost only its backend is repaired too, and the others write in the meantime.
+    // A member that has lost only its backend is repaired too, and the others write in the
+    // meantime.
     cluster.kill(n);
     std::fs::remove_file(cluster.member_file(n, "snap/db")).unwrap();
     cluster.assert_consistent().await;
@@ -94,7 +95,8 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
             .args(args)
             .arg(&data_dir)
             .current_dir(dir.path()));
-        assert!(!output.status.success() && text(&output.stderr).contains(reason), "{output:?}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert!(!output.status.success() && printed.contains(reason), "{output:?}");
     };
     assert_tool_fails(["defrag", "--data-dir"], "does not match its checksum");
     assert_tool_fails(["recover", "--data-dir=new"], "does not match its checksum");
@@ -119,4 +121,44 @@ async fn member_with_bad_data_stops_while_the_majority_writes() {
     }
     cluster.start_members(&[0, 1, 2]);
     assert_serves_value(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn go_compaction_after_a_restore_is_not_divergence() {
+    let Some(go) = oxetcd_e2e::paths::go_etcd("3.7") else { return };
+    let dir = TempDir::for_cluster("bumped");
+    let mut cluster = start(&dir, &[]).await;
+    let tool = |name| {
+        let mut command = Command::new(programs_dir().join(name));
+        command.current_dir(dir.path());
+        command
+    };
+    stdout_of(tool("etcdctl").args(["--endpoints", &cluster.url(0), "snapshot", "save", "backup"]));
+    let members = [0, 1, 2].map(|n| format!("m{n}={}", cluster.launch(n).peer_url())).join(",");
+    for n in 0..3 {
+        cluster.kill(n);
+        let launch = cluster.launch(n);
+        std::fs::remove_dir_all(&launch.data_dir).unwrap();
+        stdout_of(
+            tool("etcdutl")
+                .args(["snapshot", "restore", "backup", "--bump-revision=1000", "--mark-compacted"])
+                .args(["--name", &format!("m{n}"), "--initial-cluster", &members])
+                .args(["--initial-advertise-peer-urls", &launch.peer_url(), "--data-dir"])
+                .arg(&launch.data_dir),
+        );
+    }
+    cluster.launch(0).binary = go;
+    cluster.start_members(&[0, 1, 2]);
+    let compact =
+        pb::CompactionRequest { revision: cluster.put_with_retry(0, "k").await, physical: true };
+    let _: pb::CompactionResponse =
+        cluster.retrying(0).unary(request::COMPACT, &compact).await.expect("compaction failed");
+    cluster.stop(0);
+    cluster.launch(0).binary = oxetcd_binary();
+    cluster.start(0);
+    cluster
+        .wait_until("the state is confirmed", async || {
+            cluster.metric(0, "oxetcd_state_confirmed_index") > 0.0
+        })
+        .await;
 }

@@ -10,8 +10,8 @@ use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
 use std::process::Command;
 
-/// Writes new keys from number `first` onward until member 0 rejects them for lack of space. Returns
-/// the number of the first key that was rejected.
+/// Writes new keys from number `first` onward until member 0 rejects them for lack of space.
+/// Returns the number of the first key that was rejected.
 async fn fill(cluster: &TestCluster, first: usize, value_bytes: usize) -> usize {
     let (wire, value) = (Wire::lazy(&cluster.url(0), RPC_TIMEOUT), "v".repeat(value_bytes));
     let batch = ((256 << 10) / value_bytes).clamp(1, 128);
@@ -35,8 +35,8 @@ async fn fill(cluster: &TestCluster, first: usize, value_bytes: usize) -> usize 
     }
 }
 
-/// Deletes the keys that [`fill`] wrote and compacts. Then waits until member 0 has given space back
-/// to the file system and accepts puts.
+/// Deletes the keys that [`fill`] wrote and compacts. Then waits until member 0 has given space
+/// back to the file system and accepts puts.
 async fn free_space(cluster: &TestCluster) {
     let (wire, full) = (cluster.retrying(0), cluster.db_file_len(0));
     let deleted: pb::DeleteRangeResponse = wire

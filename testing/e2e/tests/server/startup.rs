@@ -88,7 +88,7 @@ fn replace(path: &Path, needle: &str, replacement: &str) {
     for at in found {
         bytes[at..at + needle.len()].copy_from_slice(replacement.as_bytes());
     }
-    fs::write(path, bytes).expect("failed to write the file");
+    oxetcd_e2e::temp::rewrite_backend(path, &bytes);
 }
 
 fn truncate(path: &Path, len: u64) {

@@ -51,7 +51,7 @@ fn corrupt_version(db: &Path) {
     for at in offsets {
         bytes[at + key.len() - 1] = 9;
     }
-    std::fs::write(db, bytes).expect("failed to write the file");
+    oxetcd_e2e::temp::rewrite_backend(db, &bytes);
 }
 
 #[tokio::test]

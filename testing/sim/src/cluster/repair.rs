@@ -81,8 +81,8 @@ impl World {
         Ok(())
     }
 
-    /// Takes the next step for a member that cannot start because of `reason`: requests the leader's
-    /// database, or installs it. Half of the installations are interrupted by a crash.
+    /// Takes the next step for a member that cannot start because of `reason`: requests the
+    /// leader's database, or installs it. Half of the installations are interrupted by a crash.
     pub(super) fn repair(&mut self, id: u64, reason: &str) -> Result<(), String> {
         let crash = self.random_crash_mode();
         self.queue.schedule(500_000, Event::Restart(id, crash));

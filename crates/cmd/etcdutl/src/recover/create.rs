@@ -28,15 +28,6 @@ pub fn create_member(best: &MemberState, plan: &RestorePlan) -> Result<(), Exit>
     let failed = |e: std::io::Error| {
         Exit::error(format!("{}: {}", path.display(), gocompat::format_os_error(&e)))
     };
-    let quarantine = best.dir.join("member/quarantine");
-    if quarantine.exists() {
-        return Err(Exit::error(format!(
-            "{} marks this member's data as wrong; recover from another data directory, or delete \
-             that file to use the data anyway",
-            quarantine.display()
-        )));
-    }
-    best.db.view().scrub(0..u64::MAX, &|_| ()).map_err(crate::file::db_error_at(&path))?;
     // The old member's database cannot change during the copy, because `best` still holds its file
     // lock.
     let mut source = File::open(&path).map_err(failed)?;

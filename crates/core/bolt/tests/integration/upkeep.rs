@@ -192,3 +192,13 @@ fn foreign_commit_with_identical_meta_fields_is_recognized() {
     file.write_at(&b, 0).unwrap();
     assert_eq!(open(&ours).unwrap().view().get(b"key", &key(1)).unwrap().unwrap()[0], 3);
 }
+
+#[test]
+fn scrub_reads_only_pages_in_use() {
+    let (disk, db) = sparse_db(1);
+    drop(db);
+    let db = open(&disk).unwrap();
+    let before = disk.bytes_read();
+    (0..db.size()).step_by(5000).for_each(|at| db.view().scrub(at..at + 5000, &|_| ()).unwrap());
+    assert_eq!(disk.bytes_read() - before, db.in_use_bytes() - 2 * 1024);
+}

@@ -102,8 +102,8 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Handles the request of a damaged `peer` for a copy of the database. A linearizable read comes
-    /// first, so that the copy contains everything that the peer has ever applied.
+    /// Handles the request of a damaged `peer` for a copy of the database. A linearizable read
+    /// comes first, so that the copy contains everything that the peer has ever applied.
     pub(super) fn serve_resync(&mut self, responder: T, peer: MemberId) {
         let is_peer = peer != self.member_id && self.raft.progress().any(|(id, _)| id == peer);
         let refusal = if self.leader_term.is_none() {

@@ -166,8 +166,8 @@ pub struct Tuning {
     /// How long usage must stay well below the quota before NOSPACE is cleared. It has no flag;
     /// simulations change it.
     pub nospace_clear_ms: u64,
-    /// Unused bytes in the backend file that are never worth reclaiming. It has no flag; simulations
-    /// lower it.
+    /// Unused bytes in the backend file that are never worth reclaiming. It has no flag;
+    /// simulations lower it.
     pub reclaim_min_bytes: u64,
     /// Pause between two scrubs of the backend (`--scrub-interval`); `None` disables them.
     pub scrub_interval_ms: Option<u64>,

@@ -13,7 +13,8 @@ use tracing::{info, warn};
 
 /// Percentages of the quota at which a warning is logged, in descending order.
 const WARNING_PERCENTS: [u64; 2] = [90, 80];
-/// Percentage points by which usage must fall below a warning level before that level is logged again.
+/// Percentage points by which usage must fall below a warning level before that level is logged
+/// again.
 const WARNING_HYSTERESIS: u64 = 5;
 /// Percentage of the quota below which NOSPACE is cleared, and which early compaction tries to stay
 /// under.

@@ -30,8 +30,8 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> Fatal + '_ {
     move |e| Fatal::Io(format!("cannot repair the database: {}: {e}", path.display()))
 }
 
-/// Keeps a member that `error` has stopped in the state `applied` from starting again on the same
-/// data, if it has diverged or can be repaired. Returns whether it should restart to be repaired,
+/// Quarantines a member if it has diverged, or if it is damaged and can be repaired. `error` has
+/// stopped it, and `applied` is its last state. Returns whether it should restart to be repaired,
 /// which needs `autopilot` and a quorum of other voters.
 ///
 /// A damaged member that cannot be repaired may start again, because it never serves a damaged
@@ -145,8 +145,8 @@ impl Resync {
             .begin(LogIndex(0))
     }
 
-    /// Moves the bad files to [`Layout::damaged`], and makes `database` the backend. `reason` is the
-    /// error that the repair is for. Returns the index of the last entry in the new backend.
+    /// Moves the bad files to [`Layout::damaged`], and makes `database` the backend. `reason` is
+    /// the error that the repair is for. Returns the index of the last entry in the new backend.
     ///
     /// # Errors
     /// The database is invalid or outdated, or the disk failed.

@@ -16,16 +16,16 @@ use tracing::info;
 const EXCESS_DIVISOR: u64 = 6;
 /// Excess, in bytes, that is always reclaimed on a nearly full disk: twice what preallocation adds.
 const EXCESS_MAX_WHEN_LOW: u64 = 32 << 20;
-/// Free space is kept if writes will fill it within this many `Tuning::space_window_ms`. That is ten
-/// minutes, or two of Kubernetes' compaction intervals.
+/// Free space is kept if writes will fill it within this many `Tuning::space_window_ms`. That is
+/// ten minutes, or two of Kubernetes' compaction intervals.
 const REUSE_WINDOWS: u64 = 60;
 /// Minimum size of a step in bytes, because each reclaim step also rewrites a few branch pages.
 const STEP_BYTES_MIN: usize = 32 << 10;
 /// Number of consecutive steps without progress that end a pass. Moved pages become free two
 /// commits later, and the file can be truncated one commit after that.
 const IDLE_STEPS_MAX: u32 = 4;
-/// Bounds on the pause between reclaim passes. It doubles with each pass, because a reader that pins
-/// pages or fragmented free space can make them futile. A compaction resets it.
+/// Bounds on the pause between reclaim passes. It doubles with each pass, because a reader that
+/// pins pages or fragmented free space can make them futile. A compaction resets it.
 const PAUSE_MS: Range<u64> = 1000..3_600_000;
 /// Pause between two scrub steps. It limits scrubbing to 8 MiB/s.
 const SCRUB_PAUSE_MS: u64 = 250;
