@@ -54,6 +54,9 @@ impl From<Error> for Blocked {
         ];
         match permanent.iter().any(|e| error.is(e)) {
             true => Blocked::Fail(rpc_error(error)),
+            false if error.is(&E::TooManyLearners) => Blocked::Wait(format!(
+                "{error}; if etcdctl member list shows a learner with a wrong peer URL, remove it"
+            )),
             false => Blocked::Wait(error.to_string()),
         }
     }
@@ -82,7 +85,11 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_quiet(call)?;
     let members = ctl.block_on(list(&ctl.timed())).map_err(rpc_error)?;
     let old = find_old(&members, &target, &urls).map_err(Exit::error)?;
-    if old.is_none() {
+    if old.is_none() && members.iter().any(|m| is_at(m, &urls) && !m.is_learner) {
+        print_line(format!(
+            "Nothing to replace: member {target} is already gone, or its name or ID is mistyped"
+        ))?;
+    } else if old.is_none() {
         print_line(format!("Member {target} is not in the cluster; resuming after its removal"))?;
     }
     let names = [call.parsed.text("name"), old.map_or("", |old| &old.name), &target];
@@ -225,6 +232,8 @@ impl Replacement<'_> {
             match self.timed().member_promote(pb::MemberPromoteRequest { id: new.id }).await {
                 Ok(_) => return Ok(print_line(format!("Member {:x} promoted", new.id))?),
                 Err(e) if e.is(&api::Error::LearnerNotReady) => {}
+                // With `--join` or `--autopilot`, the learner may just have been promoted.
+                Err(e) if e.is(&api::Error::MemberNotLearner) => return Ok(()),
                 Err(e) => return Err(e.into()),
             }
         }

@@ -110,7 +110,10 @@ impl IncomingSnapshot {
     }
 
     fn remove(&self) {
-        if let Err(e) = self.disk.remove_file(&self.temporary) {
+        // The server's disk frees the space of a large file only once its removal is durable.
+        if let Err(e) =
+            self.disk.remove_file(&self.temporary).and_then(|()| self.disk.sync_dir(&self.dir))
+        {
             tracing::warn!(
                 error = %e,
                 path = %self.temporary.display(),

@@ -194,6 +194,9 @@ table! {
     AUTOMATIC_ACTIONS: CounterVec = CounterVec::new(&["action"]),
         "oxetcd_automatic_actions_total",
         "The total number of actions that this member took without an operator.";
+    DISK_FULL: IntGauge = gauge(),
+        "oxetcd_disk_full",
+        "1 if the disk lacks the space for a write of the maximum size.";
     SCRUBS: Counter = Counter::new(),
         "oxetcd_scrubs_total",
         "The total number of completed verifications of all database pages.";

@@ -90,12 +90,12 @@ pub async fn digests(
 /// The client's timeout applies to each part.
 ///
 /// # Errors
-/// Fails if the peer refuses, the transfer is interrupted, or `write` fails.
+/// Fails if the peer refuses, the transfer is interrupted, or `write` returns `false`.
 pub async fn database(
     client: &PeerClient,
     url: &Url,
     local: Identity,
-    mut write: impl FnMut(&[u8]) -> std::io::Result<()>,
+    mut write: impl FnMut(&[u8]) -> bool,
 ) -> Result<(), PeerError> {
     let timed_out = |_| "request timed out".to_owned();
     let mut conn = HttpClient::new(client.dialer.clone(), None, None);
@@ -113,7 +113,9 @@ pub async fn database(
     while let Some(chunk) =
         timeout(client.timeout, next_chunk(&mut body)).await.map_err(timed_out)?
     {
-        write(&chunk.map_err(|e| format_error(&e))?).map_err(|e| e.to_string())?;
+        if !write(&chunk.map_err(|e| format_error(&e))?) {
+            return Err("the download was canceled".to_owned().into());
+        }
     }
     Ok(())
 }

@@ -58,9 +58,13 @@ impl Reclaimer {
         unlink: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         // Keep a large file open across the unlink, so that its space can be freed gradually. One
-        // that is small or cannot be opened is freed by the file system as usual.
-        let file =
-            File::options().write(true).open(path).ok().filter(|file| size(file) > TRUNCATE_BYTES);
+        // that is small, cannot be opened or is on a nearly full disk is freed by the file system
+        // as usual.
+        let file = File::options()
+            .write(true)
+            .open(path)
+            .ok()
+            .filter(|file| size(file) > TRUNCATE_BYTES && !is_low_on_space(file));
         unlink()?;
         if let (Some(file), Some(dir)) = (file, path.parent()) {
             self.unsynced.lock().push((dir.to_owned(), file));

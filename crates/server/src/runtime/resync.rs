@@ -5,8 +5,9 @@ use super::join::url_strings;
 use crate::config::Config;
 use member::incoming::SyncedSnapshot;
 use member::{BootConfig, Fatal, Resync};
-use rafthttp::{Connector, PeerClient, Url};
+use rafthttp::{Connector, PeerClient, PeerError, Url};
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
@@ -44,7 +45,7 @@ pub fn run(
     let pause = Duration::from_millis(config.election_timeout);
     let (deadline, mut logged) = (Instant::now() + WAIT_ELECTIONS * pause, String::new());
     let database = loop {
-        let errors = match runtime.block_on(try_peers(&resync, &client, &mut urls)) {
+        let errors = match runtime.block_on(try_peers(&resync, &client, &mut urls))? {
             Ok(database) => break database,
             Err(errors) => errors.join("; "),
         };
@@ -69,43 +70,55 @@ pub fn run(
 }
 
 /// Requests the database from each of `urls`, and adds those of members that have joined or moved
-/// while this one was down. Returns each peer's error if none provides it.
+/// while this one was down. The inner error lists each peer's failure, and the outer one is this
+/// member's own.
 async fn try_peers(
     resync: &Resync,
     client: &PeerClient,
     urls: &mut BTreeSet<String>,
-) -> Result<SyncedSnapshot, Vec<String>> {
-    let mut errors = Vec::new();
-    for text in urls.clone() {
-        let attempt = async {
-            let url = Url::parse(&text)?;
-            let (cluster_id, members) = rafthttp::members(client, &url).await?;
-            let local = resync.identity();
-            let peers = members
-                .into_iter()
-                .filter(|m| cluster_id == local.cluster_id && m.id != local.member_id);
-            urls.extend(peers.flat_map(|m| m.peer_urls));
-            download(resync, client, &url).await
+) -> Result<Result<SyncedSnapshot, Vec<String>>, Fatal> {
+    let (local, mut errors) = (resync.identity(), Vec::new());
+    for url in urls.clone().iter().flat_map(|url| Url::parse(url)) {
+        let attempt = match rafthttp::members(client, &url).await {
+            Ok((cluster_id, members)) => {
+                let peers = members
+                    .into_iter()
+                    .filter(|m| cluster_id == local.cluster_id && m.id != local.member_id);
+                urls.extend(peers.flat_map(|m| m.peer_urls));
+                download(resync, client, &url).await.map_err(|e| {
+                    Fatal::Io(format!(
+                        "cannot save the leader's database: {e}; a repair needs disk space for a \
+                         second copy. Free space and restart, or clear the data directory, \
+                         so that the member rejoins under a new ID"
+                    ))
+                })?
+            }
+            Err(e) => Err(e),
         };
-        match attempt.await {
-            Ok(database) => return Ok(database),
-            Err(e) => errors.push(format!("{text}: {e}")),
+        match attempt {
+            Ok(database) => return Ok(Ok(database)),
+            Err(e) => errors.push(format!("{url}: {e}")),
         }
     }
-    Err(errors)
+    Ok(Err(errors))
 }
 
 async fn download(
     resync: &Resync,
     client: &PeerClient,
     url: &Url,
-) -> Result<SyncedSnapshot, Box<dyn std::error::Error>> {
+) -> io::Result<Result<SyncedSnapshot, PeerError>> {
     let (mut file, client) = (resync.download()?, client.with_timeout(PART_TIMEOUT));
-    if let Err(e) =
-        rafthttp::database(&client, url, resync.identity(), |part| file.write(part)).await
-    {
-        file.abandon();
-        return Err(e.into());
+    let mut written = Ok(());
+    let write = |part: &[u8]| {
+        written = file.write(part);
+        written.is_ok()
+    };
+    match rafthttp::database(&client, url, resync.identity(), write).await {
+        Ok(()) => file.sync().map(Ok),
+        Err(e) => {
+            file.abandon();
+            written.map(|()| Err(e))
+        }
     }
-    Ok(file.sync()?)
 }

@@ -133,6 +133,7 @@ impl MetricsRecorder {
         metrics::FAILED_READ_INDEX.set(counters.reads_failed);
         metrics::PROPOSALS_FAILED.set(counters.proposals_failed);
         metrics::PROPOSALS_RETRIED.set(counters.proposals_retried);
+        metrics::DISK_FULL.set(stats.is_disk_full.into());
         metrics::SCRUBS.set(counters.scrubs);
         metrics::STATE_DISPUTED.set(matches!(stats.agreement, Agreement::Disputed(_)).into());
         if let Agreement::Confirmed(index) = stats.agreement {

@@ -4,7 +4,7 @@ use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::TestCluster;
 use oxetcd_e2e::mount::SmallDisk;
 use oxetcd_e2e::paths::{env_count, go_etcd, oxetcd_binary, programs_dir};
-use oxetcd_e2e::process::{Launch, stdout_of};
+use oxetcd_e2e::process::{Launch, run, stdout_of, text};
 use oxetcd_e2e::request;
 use oxetcd_e2e::temp::TempDir;
 use oxetcd_e2e::wire::{RPC_TIMEOUT, Wire};
@@ -110,6 +110,15 @@ async fn disk_that_the_database_has_filled_can_be_emptied() {
         }
         println!("{keys} values of {value_bytes} bytes filled {megabytes} MiB");
         disk.fill();
+        let mut doctor = Command::new(programs_dir().join("etcdctl"));
+        doctor.args(["--endpoints", &cluster.url(0), "check", "doctor"]);
+        // The file may have preallocated space left, so keep writing until that is used too.
+        cluster
+            .wait_until("the doctor reports the full disk", async || {
+                keys = fill(&cluster, keys, value_bytes).await;
+                text(&run(&mut doctor).stdout).contains("its disk is full")
+            })
+            .await;
         free_space(&cluster).await;
     }
 }

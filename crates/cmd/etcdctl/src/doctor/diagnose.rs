@@ -525,6 +525,11 @@ fn check_metrics(member: &Member, findings: &mut Vec<Finding>) {
             return;
         }
     };
+    if scrape.metrics.sum("oxetcd_disk_full") == Some(1.0) {
+        let problem = "its disk is full, so it rejects some or all puts";
+        let remedy = "free disk space, or delete unneeded keys and compact";
+        findings.push(member.finding(Critical, "disk-full", problem.to_owned(), remedy));
+    }
     if scrape.metrics.sum("oxetcd_state_disputed") == Some(1.0) {
         let problem = "its data differs from a peer's, and no majority shows which is correct";
         let remedy = "start any stopped members, or compare the data and replace the wrong member";

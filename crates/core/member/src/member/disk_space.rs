@@ -148,7 +148,7 @@ impl<T> Member<T> {
     }
 
     /// Returns whether all accepted writes and `bytes` more leave the backend's reserve unused.
-    fn backend_fits(&self, bytes: u64) -> bool {
+    pub(super) fn backend_fits(&self, bytes: u64) -> bool {
         let status = self.apply.status();
         // Data that is not in pages yet counts twice, because pages can be half empty.
         // `size_in_use` already includes unflushed data once.

@@ -44,6 +44,9 @@ impl<T> Member<T> {
         match responder {
             Some(responder) => self.reject_over_quota(responder),
             None if self.raft.leader() == MemberId::NONE => {}
+            // A member that is catching up applies writes faster than it can finish the compactions
+            // between them. That must not stop the writes of the whole cluster.
+            None if self.is_compacting() => {}
             None => {
                 self.log_quota_exceeded();
                 let alarm = self.nospace_alarm();

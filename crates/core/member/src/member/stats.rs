@@ -41,6 +41,8 @@ pub struct MemberStats<'a> {
     pub db_in_use: i64,
     /// The last conclusive result of comparing this member's state with its peers'.
     pub agreement: &'a super::Agreement,
+    /// Whether the disk lacks the space for a write of the maximum size.
+    pub is_disk_full: bool,
     /// Number of pending proposals.
     pub pending: usize,
     /// Memory used by changes that wait for the next backend flush, in bytes.
@@ -59,6 +61,8 @@ impl<T> Member<T> {
             db_size: self.apply.status().size,
             db_in_use: self.apply.status().size_in_use,
             agreement: &self.comparison.agreement,
+            is_disk_full: !self.space.has_space()
+                || !self.backend_fits(self.config.max_request_bytes.min(1 << 30) as u64),
             pending: self.proposals.len(),
             overlay_bytes: self.apply.status().overlay_bytes,
             frozen_bytes: self.apply.status().unflushed_bytes - self.apply.status().overlay_bytes,

@@ -534,6 +534,35 @@ fn quota_error_is_returned_during_leadership_transfer() {
 }
 
 #[test]
+fn follower_that_catches_up_across_compactions_raises_no_alarm() {
+    let mut cluster = Cluster::new(&[]);
+    cluster.quota_bytes = 500_000;
+    (1..=3).for_each(|id| cluster.add(id, &[1, 2, 3]));
+    let leader = cluster.leader();
+    let follower = leader % 3 + 1;
+    cluster.isolated.insert(follower);
+    for revision in 2..12 {
+        let put = pb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 100_000].into(),
+            ..Default::default()
+        };
+        cluster.call(leader, Request::Put(put)).unwrap();
+        cluster
+            .call(leader, Request::Compact(pb::CompactionRequest { revision, physical: false }))
+            .unwrap();
+        for _ in 0..3 {
+            cluster.advance(TICK_MS);
+            cluster.run_jobs();
+        }
+    }
+    cluster.isolated.clear();
+    cluster.advance(3 * TICK_MS);
+    assert!(cluster.node(follower).member.stats().db_in_use > cluster.quota_bytes);
+    assert_eq!(cluster.node(leader).member.applied().alarms(), []);
+}
+
+#[test]
 fn only_caught_up_single_member_skips_read_index() {
     let mut three = Cluster::new(&[1, 2, 3]);
     let leader = three.leader();
