@@ -91,7 +91,8 @@ const COMMANDS: &[Command] = &[
                is the most up to date and what data would be lost. If a member's WAL is outside \
                its data directory (etcd's --wal-dir), pass both as DATA-DIR=WAL-DIR.\n\nWith \
                --data-dir, also creates the first member of a new cluster in that directory. The \
-               other flags configure that member.",
+               other flags configure that member. With --in-place, replaces the contents of the \
+               given directory instead.",
         flags: recover::FLAGS,
         is_extension: true,
         run: Some(recover::run),

@@ -167,6 +167,20 @@ impl RestorePlan {
         plan_from_flags(call, source)
     }
 
+    /// Builds a plan for the only member of `cluster`, with the revision bump that etcd recommends.
+    pub fn sole_member(source: &Path, data_dir: PathBuf, cluster: Cluster) -> RestorePlan {
+        RestorePlan {
+            source: source.to_path_buf(),
+            wal_dir: data_dir.join("member/wal"),
+            data_dir,
+            name: cluster.members[0].name.clone(),
+            cluster,
+            skip_hash_check: true,
+            bump: 1_000_000_000,
+            map_bytes: 0,
+        }
+    }
+
     /// Checks that the restore will not overwrite existing data.
     ///
     /// # Errors

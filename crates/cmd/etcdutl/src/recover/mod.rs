@@ -15,6 +15,7 @@
 //! index is only recorded with later writes.
 
 mod create;
+mod in_place;
 mod report;
 
 use crate::member_state::MemberState;
@@ -38,6 +39,11 @@ pub static FLAGS: &[Flag] = &[
         "",
         "Path to the output WAL directory (use --data-dir if none given). For an input WAL \
          directory, use DATA-DIR=WAL-DIR",
+    ),
+    Flag::switch(
+        "in-place",
+        "Turn the given data directory into a new cluster of one member, with its revision bumped \
+         by one billion and marked compacted. The old files are kept in a subdirectory",
     ),
     RESTORE[2],
     RESTORE[3],
@@ -104,6 +110,10 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "recover requires the data directories of the surviving members as arguments",
         ));
     }
+    let is_in_place = call.parsed.is_true("in-place");
+    if is_in_place {
+        in_place::check_arguments(call)?;
+    }
     let assessment = assess(call)?;
     report::print(&assessment, format)?;
     let Some(best) = assessment.best() else {
@@ -116,6 +126,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             "Warning: {} holds {data}; v2 data is not copied to the new cluster",
             best.dir.display()
         ));
+    }
+    if is_in_place {
+        return in_place::run(best);
     }
     if call.parsed.text("data-dir").is_empty() {
         report::print_next_steps(&assessment);

@@ -228,7 +228,8 @@ pub fn print_next_steps(assessment: &Assessment) {
         "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir \
          NEW-DIR --name {name} --initial-cluster {name}=URL --initial-advertise-peer-urls URL \
          --bump-revision 1000000000 --mark-compacted\nThen start etcd with that --data-dir and \
-         --name, and use etcdctl member add to add the other members with empty data directories.",
+         --name, and start the other members with empty data directories and --join. To reuse this \
+         data directory instead, pass only --in-place.",
         candidate.to_arg()
     ));
 }
