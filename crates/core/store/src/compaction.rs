@@ -51,6 +51,8 @@ pub struct SweepLimit {
     /// Maximum total size of the records that one flush reads for a compaction, in bytes. It bounds
     /// both the pages held in memory and the surviving records that must be rewritten.
     pub bytes: usize,
+    /// Whether each surviving record counts fully toward `records`, as in Go etcd's batches.
+    pub counts_kept: bool,
 }
 
 /// A compaction in progress.
@@ -287,7 +289,7 @@ impl Sweep {
                 cost += SKIPS_PER_RECORD;
                 bytes += len + skipped.take().map_or(0, |before| PAGE_BYTES.max(before));
             } else {
-                cost += 1;
+                cost += if self.limit.counts_kept { SKIPS_PER_RECORD } else { 1 };
                 bytes += skipped.replace(len).map_or(len, |_| 0);
             }
             yield_hook(if stored.is_some() { len } else { 0 });

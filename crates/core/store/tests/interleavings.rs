@@ -143,9 +143,11 @@ fn scenario() {
             writing = false;
         }
         if !writing
-            && let Some(job) = world
-                .store
-                .freeze_and_sweep(Some(store::SweepLimit { records: 2, bytes: usize::MAX }))
+            && let Some(job) = world.store.freeze_and_sweep(Some(store::SweepLimit {
+                records: 2,
+                bytes: usize::MAX,
+                counts_kept: false,
+            }))
         {
             jobs.send(job).unwrap();
             writing = true;

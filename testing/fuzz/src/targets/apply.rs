@@ -253,9 +253,11 @@ fn entries(input: &[u8]) -> bool {
 fn flush_and_verify(store: &mut Store) -> bool {
     while store.compaction_phase().is_some() {
         store.compact_index(10);
-        let Some(mut flush) =
-            store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
-        else {
+        let Some(mut flush) = store.freeze_and_sweep(Some(store::SweepLimit {
+            records: 10,
+            bytes: 1 << 10,
+            counts_kept: false,
+        })) else {
             continue;
         };
         if checked_ok(flush.run(&|_| ())).is_none() {

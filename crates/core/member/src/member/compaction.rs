@@ -90,10 +90,15 @@ impl SweepLimiter {
         self.due_ms = self.due_ms.saturating_add(allowed.saturating_mul(self.sleep_ms));
         if self.failures > 0 && self.failures.is_multiple_of(2) {
             let factor = 1 << (self.failures / 2).min(BURST_DOUBLINGS_MAX);
-            return Some(SweepLimit { records: usize::MAX, bytes: bytes.saturating_mul(factor) });
+            return Some(SweepLimit {
+                records: usize::MAX,
+                bytes: bytes.saturating_mul(factor),
+                counts_kept: false,
+            });
         }
         let records = self.batch.saturating_mul(self.batches.min(allowed) as usize);
-        Some(SweepLimit { records, bytes: bytes.min(self.bytes) })
+        // An operator's rate limit applies to all records, as in Go etcd.
+        Some(SweepLimit { records, bytes: bytes.min(self.bytes), counts_kept: self.sleep_ms > 0 })
     }
 
     /// Records that a sweep has succeeded.

@@ -126,8 +126,8 @@ fn sweep_respects_byte_limit_but_scans_at_least_one_record() {
     (0..20).for_each(|_| drop(world.put("k", vec![7; 10_000]).unwrap()));
     world.schedule_compaction(21).unwrap();
     steps(&mut world, CompactionPhase::Index, 1000);
-    let swept =
-        [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
+    let swept = [0, 45_000, usize::MAX]
+        .map(|bytes| world.sweep(SweepLimit { records: 1000, bytes, counts_kept: false }));
     assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 13], None));
 }
 
@@ -144,7 +144,7 @@ fn sweep_is_retried_after_aborted_flush_or_restart() {
         let mut world = with_history();
         world.schedule_compaction(30).unwrap();
         steps(&mut world, CompactionPhase::Index, 1000);
-        let limit = SweepLimit { records: 7, bytes: usize::MAX };
+        let limit = SweepLimit { records: 7, bytes: usize::MAX, counts_kept: false };
         world.sweep(limit);
         let refused = world.store.freeze_and_sweep(Some(limit)).unwrap();
         world.store.abort_flush(refused);

@@ -64,8 +64,13 @@ fn reopen_reads_values(world: World) -> bool {
             return read > store.size_in_use() as u64 / 2;
         }
         store.compact_index(usize::MAX);
-        let mut job =
-            store.freeze_and_sweep(Some(SweepLimit { records: 1000, bytes: usize::MAX })).unwrap();
+        let mut job = store
+            .freeze_and_sweep(Some(SweepLimit {
+                records: 1000,
+                bytes: usize::MAX,
+                counts_kept: false,
+            }))
+            .unwrap();
         job.run(&|_| ()).unwrap();
         store.finish_flush(job).unwrap();
     }
@@ -121,7 +126,7 @@ fn work_until_crash(world: &mut World) -> Result<(), store::Error> {
             world.schedule_compaction(revision - 3).unwrap();
         }
         world.store.compact_index(700);
-        let limit = SweepLimit { records: 25, bytes: usize::MAX };
+        let limit = SweepLimit { records: 25, bytes: usize::MAX, counts_kept: false };
         let mut job = world.store.freeze_and_sweep(Some(limit)).unwrap();
         job.run(&|_| ())?;
         world.store.finish_flush(job)?;

@@ -94,7 +94,7 @@ impl World {
         match self.store.compaction_phase() {
             Some(CompactionPhase::Index) => self.store.compact_index(batch),
             Some(CompactionPhase::Records) => {
-                self.sweep(SweepLimit { records: batch, bytes: usize::MAX });
+                self.sweep(SweepLimit { records: batch, bytes: usize::MAX, counts_kept: false });
             }
             None => {}
         }
