@@ -102,6 +102,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "member/member/peers.rs::adds_no_data",
         "decodes the same entries as store/apply.rs and discards them",
     ),
+    ("member/member/resync.rs::peer_urls", "decodes the same conf changes as store/apply.rs"),
     ("tls/store.rs::open", "the string is internal, and tls/material.rs parses the files"),
     ("server/runtime/memory.rs::has_cap_ipc_lock", "parses kernel data about this process"),
     ("server/logging/journal.rs::open", "only forwards a path"),

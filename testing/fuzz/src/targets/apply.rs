@@ -51,6 +51,7 @@ pub const V2_ENTRIES: Target = Target {
     covers: &[
         "store/v2.rs::parse",
         "store/v2.rs::translate",
+        "store/v2.rs::v2_snapshot_peer_urls",
         "store/entry.rs::is_v2",
         "store/v2_data.rs::of",
         "store/v2_data.rs::from_snapshot",
@@ -352,6 +353,7 @@ fn v2_corpus() -> Vec<Vec<u8>> {
 fn v2_entries(input: &[u8]) -> bool {
     let snapshot = store::V2Data::from_snapshot(input);
     let is_snapshot = snapshot.is_ok();
+    store::v2_snapshot_peer_urls(input);
     let mut data = snapshot.unwrap_or_default();
     data.apply(&entry(1, input.to_vec()));
     assert!(

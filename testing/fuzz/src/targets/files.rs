@@ -79,6 +79,8 @@ pub const SNAP: Target = Target {
 pub const BACKEND: Target = Target {
     name: "backend",
     covers: &[
+        "bolt/checksum.rs::read_verified",
+        "bolt/reclaim.rs::relocate",
         "bolt/db.rs::open",
         "bolt/db.rs::open_with",
         "bolt/db.rs::read_extent",
@@ -293,7 +295,12 @@ fn fix_snap_checksum(input: &mut Vec<u8>) {
 }
 
 fn page_options() -> bolt::Options {
-    bolt::Options { page_size: Some(1024), cache_bytes: 64 << 10, ..bolt::Options::default() }
+    bolt::Options {
+        page_size: Some(1024),
+        cache_bytes: 64 << 10,
+        checksums: bolt::Checksums::File("/db/checksums".into()),
+        ..bolt::Options::default()
+    }
 }
 
 /// Returns a small database file with branch, leaf, overflow and free pages.
@@ -364,7 +371,11 @@ fn rewrite(db: &bolt::Db) -> Result<(), bolt::Error> {
         tx.put(b"key", key.to_vec().into(), Bytes::from_static(b"changed"), Fill::Append)?;
         tx.delete(b"meta", &key)?;
     }
-    tx.commit()
+    tx.commit()?;
+    let mut tx = db.begin()?;
+    tx.reclaim(&bolt::ReclaimCursor::default(), usize::MAX, &|_| ())?;
+    tx.commit()?;
+    db.view().scrub(0..u64::MAX, &|_| ())
 }
 
 /// Recomputes the checksums of both meta pages in a database file with 4096-byte pages.

@@ -56,6 +56,7 @@ pub const ENDPOINT_BODIES: Target = Target {
     covers: &[
         "rafthttp/endpoints.rs::parse_members",
         "rafthttp/endpoints.rs::parse_hash_kv",
+        "rafthttp/integrity.rs::parse_digests",
         "rafthttp/endpoints.rs::parse_hash_kv_request",
         "rafthttp/probe.rs::parse_response",
     ],
