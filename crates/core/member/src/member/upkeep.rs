@@ -49,6 +49,8 @@ struct Pass {
     cursor: ReclaimCursor,
     idle_steps: u32,
     initial_len: u64,
+    /// The smallest database size and file length since the pass last moved pages, in bytes.
+    smallest: (u64, u64),
 }
 
 impl Upkeep {
@@ -123,8 +125,12 @@ impl<T> Member<T> {
             reason,
             "reclaiming free space in the database file"
         );
-        self.upkeep.pass =
-            Some(Pass { cursor: ReclaimCursor::default(), idle_steps: 0, initial_len: len });
+        self.upkeep.pass = Some(Pass {
+            cursor: ReclaimCursor::default(),
+            idle_steps: 0,
+            initial_len: len,
+            smallest: (len, len),
+        });
     }
 
     /// Returns the upkeep for a job that starts now.
@@ -152,14 +158,19 @@ impl<T> Member<T> {
         let Some(((reclaim, progressed), pass)) = step.reclaim.zip(upkeep.pass.as_mut()) else {
             return;
         };
+        // Each step's own commit needs pages, so the size can rise and fall forever. Once all pages
+        // have moved, only a new minimum counts as progress, which guarantees that the pass ends.
+        let before = if pass.cursor.is_done() { pass.smallest } else { (u64::MAX, u64::MAX) };
         pass.cursor = self.apply.store_mut().finish_reclaim(reclaim);
-        pass.idle_steps = if progressed { 0 } else { pass.idle_steps + 1 };
+        let (size, len) = (self.apply.status().size as u64, self.applied.file_len());
+        pass.smallest = (size.min(before.0), len.min(before.1));
+        pass.idle_steps =
+            if progressed && pass.smallest != before { 0 } else { pass.idle_steps + 1 };
         let Some(pass) = upkeep.pass.take_if(|pass| pass.idle_steps >= IDLE_STEPS_MAX) else {
             return;
         };
         upkeep.next_pass_ms = self.now_ms + upkeep.pause_ms;
         upkeep.pause_ms = PAUSE_MS.end.min(2 * upkeep.pause_ms);
-        let len = self.applied.file_len();
         let reclaimed = pass.initial_len.saturating_sub(len);
         info!(
             file_size = size_text(len as i64),
