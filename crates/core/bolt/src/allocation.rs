@@ -8,6 +8,7 @@ use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
 use crate::{Db, Error};
+use std::collections::BTreeSet;
 use std::hash::Hasher as _;
 
 /// Bytes of a value that count toward a fingerprint, so that large values do not slow commits down.
@@ -17,7 +18,7 @@ const VALUE_PREFIX: usize = 4 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommitId {
     pub txid: u64,
-    /// Hash of the meta page, the root page, and each bucket's pages from its root to its last
+    /// Hash of the meta page, the root bucket, and each bucket's pages from its root to its last
     /// leaf. It tells apart files that have the same `txid`, unless they also have the same shape
     /// and the same last pairs.
     pub fingerprint: u64,
@@ -79,11 +80,20 @@ impl Inner {
     pub fn commit_id(&self, meta: &Meta) -> Result<CommitId, Error> {
         let mut hasher = fnv::FnvHasher::default();
         hasher.write(&meta.encode(0));
-        let root = self.page(meta.root, meta.hwm)?;
-        hasher.write(root.bytes());
-        for i in (0..root.count()).filter(|i| root.is_leaf() && root.flags(*i) & BUCKET_FLAG != 0) {
-            if let (Root::Page(id), _) = parse_bucket(root.id, &root.value(i))? {
-                self.hash_last_path(id, meta.hwm, &mut hasher)?;
+        // The root bucket has several pages if its inline buckets do not fit into one. `seen` ends
+        // the walk in a damaged file whose pages form a cycle.
+        let (mut pending, mut seen) = (vec![meta.root], BTreeSet::new());
+        while let Some(id) = pending.pop() {
+            let page = self.page(id, meta.hwm)?;
+            hasher.write(page.bytes());
+            for i in 0..page.count() {
+                if !page.is_leaf() {
+                    pending.extend(seen.insert(page.child(i)).then(|| page.child(i)));
+                } else if page.flags(i) & BUCKET_FLAG != 0
+                    && let (Root::Page(root), _) = parse_bucket(id, &page.value(i))?
+                {
+                    self.hash_last_path(root, meta.hwm, &mut hasher)?;
+                }
             }
         }
         Ok(CommitId { txid: meta.txid, fingerprint: hasher.finish() })
