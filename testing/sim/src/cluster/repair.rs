@@ -121,6 +121,8 @@ impl World {
             Err(e) => return Err(format!("{id:x} was not repaired: {e}")),
         }
         node.disk.crash_now();
+        // The process has ended, so late responses to its requests must not reach the next one.
+        node.incarnation += 1;
         self.log_event(|| format!("{id:x}: ran a repair with the database at entry {index}"));
         Ok(())
     }
