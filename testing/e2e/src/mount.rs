@@ -13,6 +13,8 @@ const CHUNK_SIZE: usize = 64 << 10;
 #[derive(Debug)]
 pub struct SmallDisk {
     path: PathBuf,
+    /// The size of a tmpfs in bytes, or `None` for other file systems.
+    tmpfs_bytes: Option<u64>,
 }
 
 fn run(command: &mut Command) -> Result<(), String> {
@@ -26,7 +28,10 @@ impl SmallDisk {
     pub fn mount(path: &Path, bytes: u64) -> Option<SmallDisk> {
         let mounted =
             SmallDisk::try_mount(path, &["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
-        mounted.inspect_err(|why| crate::skipped!("cannot mount a tmpfs: {why}")).ok()
+        let mut disk =
+            mounted.inspect_err(|why| crate::skipped!("cannot mount a tmpfs: {why}")).ok()?;
+        disk.tmpfs_bytes = Some(bytes);
+        Some(disk)
     }
 
     /// Like [`SmallDisk::mount`], but mounts an ext4 image, which is created next to `path`.
@@ -45,15 +50,28 @@ impl SmallDisk {
         }
         fs::create_dir_all(path).map_err(|e| e.to_string())?;
         run(Command::new("mount").args(args).arg(path))?;
-        Ok(SmallDisk { path: path.to_owned() })
+        Ok(SmallDisk { path: path.to_owned(), tmpfs_bytes: None })
     }
 
     fn ballast(&self) -> PathBuf {
         self.path.join("ballast")
     }
 
+    fn resize(&self, bytes: u64) -> Result<(), String> {
+        run(Command::new("mount").arg(format!("-oremount,size={bytes}")).arg(&self.path))
+    }
+
     /// Uses up all free space by writing a ballast file.
+    ///
+    /// A tmpfs is first shrunk, so that the space vanishes at once. A member that sees it dwindle
+    /// tries to preallocate a WAL segment. If that races with the ballast and fails, it frees up to
+    /// 64 MB after this method has returned.
     pub fn fill(&self) {
+        if self.tmpfs_bytes.is_some() {
+            let stat = rustix::fs::statvfs(&self.path).expect("failed to stat the tmpfs");
+            // This fails only if the usage has just grown. The ballast then takes all the rest.
+            drop(self.resize((stat.f_blocks - stat.f_bfree) * stat.f_frsize + (4 << 20)));
+        }
         let mut ballast = File::create(self.ballast()).expect("failed to create the ballast file");
         let chunk = vec![7; CHUNK_SIZE];
         loop {
@@ -68,6 +86,9 @@ impl SmallDisk {
     /// Frees the disk space used by `fill`.
     pub fn clear(&self) {
         fs::remove_file(self.ballast()).expect("failed to remove the ballast file");
+        if let Some(bytes) = self.tmpfs_bytes {
+            self.resize(bytes).expect("failed to restore the size of the tmpfs");
+        }
     }
 }
 
