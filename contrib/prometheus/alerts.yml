@@ -228,3 +228,21 @@ groups:
         annotations:
           summary: '{{ $labels.instance }}: failed to reload the {{ $labels.side }} TLS files; the previous ones are still in use.'
           runbook: docs/operations/alerts.md#etcdcertificatesstale
+      - alert: EtcdBackupBehind
+        expr: |
+          oxetcd_backup_age_seconds > 300 and etcd_server_is_leader == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: the last {{ $value }} seconds of changes cannot be restored.'
+          runbook: docs/operations/alerts.md#etcdbackupbehind
+      - alert: EtcdBackupFailing
+        expr: |
+          increase(oxetcd_backup_failures_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }}: requests to the backup store keep failing.'
+          runbook: docs/operations/alerts.md#etcdbackupfailing

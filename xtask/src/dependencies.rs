@@ -7,8 +7,17 @@ use std::process::Command;
 
 /// SPDX IDs of the licenses that dependencies may have. All are permissive, and shipping `NOTICE`
 /// and the source archive satisfies their terms.
-const LICENSES: [&str; 8] =
-    ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
+const LICENSES: [&str; 9] = [
+    "0BSD",
+    "Apache-2.0",
+    "BSD-2-Clause",
+    "BSD-3-Clause",
+    "CDLA-Permissive-2.0",
+    "ISC",
+    "MIT",
+    "Unicode-3.0",
+    "Zlib",
+];
 /// Banned crates, each with the reason.
 const BANNED: [(&str, &str); 4] = [
     ("openssl", "use rustls instead"),

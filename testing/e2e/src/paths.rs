@@ -109,6 +109,16 @@ pub fn env_count(variable: &str, default: u64) -> u64 {
     }
 }
 
+/// Returns the path of a program that `.ci/services` installs, such as `minio`. Without
+/// `OXETCD_SERVICES`, reports the test as skipped and returns `None`.
+pub fn service(name: &str) -> Option<PathBuf> {
+    let dir = std::env::var_os("OXETCD_SERVICES").filter(|dir| !dir.is_empty());
+    if dir.is_none() {
+        crate::skipped!("needs {name}; set OXETCD_SERVICES=$(.ci/services)");
+    }
+    Some(PathBuf::from(dir?).join(name))
+}
+
 /// Resolves `path` relative to the repository root.
 pub fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)

@@ -2,6 +2,7 @@
 //! Select tests by module path, for example `cargo test --workspace --test e2e cli::etcdctl`.
 
 mod api;
+mod backup;
 mod cli;
 mod cluster;
 mod docs;

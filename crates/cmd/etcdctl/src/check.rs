@@ -4,10 +4,10 @@ use crate::concurrency::Signals;
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::metrics::Metrics;
-use crate::progress::Progress;
 use crate::web;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::progress::Progress;
 use cli::{Call, Exit, Flag, Kind, eprint_line, print_line};
 use client::{Client, Error, prefix_end};
 use parking_lot::Mutex;
@@ -200,15 +200,12 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
     let issued = Arc::new(AtomicU64::new(0));
     let start = tokio::time::Instant::now();
     let mut done = spawn_writers(client, prefix, load, &issued, start);
-    let (mut outcome, mut progress) = (Outcome::default(), Progress::new());
+    let (mut outcome, progress) = (Outcome::default(), Progress::items("writing", load.requests));
     let interrupted = {
         let mut collecting = std::pin::pin!(async {
             while let Some((took, result)) = done.recv().await {
                 record(&mut outcome, took, result);
-                let done = outcome.latencies.len() as u64;
-                progress.update(|| {
-                    format!("{done} / {} {:3}%", load.requests, done * 100 / load.requests.max(1))
-                });
+                progress.advance(1);
             }
         });
         let interrupted = tokio::select! {

@@ -5,9 +5,9 @@ use crate::globals::Ctl;
 use crate::kv::rpc_error;
 use crate::log;
 use crate::output::{Format, Health, Output};
-use crate::progress::Progress;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use cli::progress::Progress;
 use cli::{Call, Exit, Flag, Kind, eprint_line, print, print_line};
 use client::{Cause, Client, Error};
 
@@ -179,14 +179,15 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
 /// Runs `defrag`.
 pub fn defrag(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let (mut failures, mut progress) = (false, Progress::new());
+    let mut failures = false;
     let all = endpoints(call, &ctl)?;
     for (n, endpoint) in all.iter().enumerate() {
         let client = ctl.client.with_endpoint(endpoint).with_timeout(ctl.timeout());
         let start = Instant::now();
-        progress.update_now(|| format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
+        let progress =
+            Progress::spinner(format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
         let outcome = ctl.block_on(client.defragment(pb::DefragmentRequest {}));
-        progress.clear();
+        drop(progress);
         let took = gocompat::format_duration(start.elapsed());
         match outcome {
             Ok(_) => {

@@ -192,6 +192,7 @@ const COMMANDS: &[Command] = &[
     USER,
     ROLE,
     CHECK,
+    Command { group: CLUSTER, ..crate::backup::COMMAND },
     Command {
         usage: "top [options]",
         short: "Shows a live overview of the cluster members",

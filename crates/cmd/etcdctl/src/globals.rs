@@ -349,7 +349,7 @@ fn env_var_name(flag: &str) -> String {
 
 /// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables
 /// shadowed by a flag.
-fn apply_environment(call: &mut Call) {
+pub fn apply_environment(call: &mut Call) {
     let mut inherited: Vec<&'static Flag> = Vec::new();
     if let Some((_, parents)) = call.path.split_last() {
         inherited.extend(parents.iter().flat_map(|command| command.persistent));

@@ -3,7 +3,7 @@
 //! * `commands` is the command table. Each command's `run` function is in the module for its topic.
 //! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both
 //!   use `web` and `metrics` to read HTTP endpoints.
-//! * `progress` draws the progress line of long-running commands on a terminal.
+//! * `backup` has the commands for continuous backups.
 //! * `hints` explains a failure per endpoint and suggests a fix.
 //! * `globals` builds the client from flags and environment variables. `output` prints responses in
 //!   five formats.
@@ -17,6 +17,7 @@
 )]
 
 mod auth;
+mod backup;
 mod check;
 mod cluster;
 mod commands;
@@ -32,7 +33,7 @@ mod log;
 mod metrics;
 mod mirror;
 mod output;
-mod progress;
+
 mod replace;
 mod snapshot;
 mod top;

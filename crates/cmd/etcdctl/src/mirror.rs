@@ -6,10 +6,10 @@
 
 use crate::globals::Ctl;
 use crate::kv::rpc_error;
-use crate::progress::{Progress, REDRAW_INTERVAL};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::{Event, event::EventType};
 use bytes::Bytes;
+use cli::progress::{Progress, REDRAW_INTERVAL};
 use cli::{Call, Exit, Flag, Kind, Parsed, print_line, prompt};
 use client::{Client, Error, Watch};
 use pb::request_op::Request;
@@ -117,15 +117,14 @@ fn destination_user(parsed: &Parsed) -> Result<Option<(String, String)>, Exit> {
 /// Prints the number of copied changes every `REPORT_INTERVAL`, and shows a live count on a
 /// terminal.
 async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
-    let (mut progress, mut next) = (Progress::new(), Instant::now() + REPORT_INTERVAL);
+    let (progress, mut next) = (Progress::spinner("copying"), Instant::now() + REPORT_INTERVAL);
     loop {
         tokio::time::sleep(REDRAW_INTERVAL).await;
         if Instant::now() >= next {
-            progress.clear();
-            print_line(copied.get())?;
+            progress.suspend(|| print_line(copied.get()))?;
             next += REPORT_INTERVAL;
         }
-        progress.update(|| format!("{} changes copied", copied.get()));
+        progress.set_message(format!("{} changes copied", copied.get()));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::globals::Ctl;
 use crate::log;
-use crate::progress::{Progress, format_progress};
+use cli::progress::Progress;
 use cli::{Call, Exit, eprint_line, print};
 use client::SaveError;
 use client::snapshot::{self, SavedSnapshot};
@@ -93,11 +93,14 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             "fetching snapshot",
             &[("endpoint", log_string(endpoint))],
         );
-        let mut progress = Progress::new();
-        let on_progress =
-            |saved, left| progress.update(|| format!("saved {}", format_progress(saved, left)));
+        let mut progress = None;
+        let on_progress = |saved: u64, left| {
+            progress
+                .get_or_insert_with(|| Progress::bytes("saved", saved.saturating_add(left)))
+                .set(saved)
+        };
         let outcome = snapshot::receive(stream, &mut file, on_progress).await;
-        progress.clear();
+        drop(progress);
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
             log::info(
                 "client",

@@ -42,7 +42,9 @@ pub fn verify(mut file: &File) -> io::Result<Checksum> {
     file.rewind()?;
     let (mut hasher, mut buffer, mut contents) =
         (Sha256::new(), vec![0; BUFFER_BYTES], file.take(size - BYTES));
+    let progress = cli::progress::Progress::bytes("verifying the checksum", size);
     while let n @ 1.. = contents.read(&mut buffer)? {
+        progress.advance(n);
         hasher.update(&buffer[..n]);
     }
     let mut stored = [0; BYTES as usize];

@@ -8,21 +8,7 @@ use sha1::{Digest as _, Sha1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs as _;
 
-/// An initial member of a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    pub id: MemberId,
-    pub name: String,
-    /// Peer URLs, in sorted order.
-    pub peer_urls: Vec<String>,
-}
-
-impl Member {
-    /// Returns the member's JSON encoding, as stored in conf changes and the `members` bucket.
-    pub fn json(&self) -> String {
-        store::member_json(self.id, &self.peer_urls, &self.name)
-    }
-}
+pub use member::InitialMember as Member;
 
 /// The ID and initial members of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -58,8 +58,9 @@ fn defragment(path: &Path, lock_timeout: Duration) -> Result<(), Exit> {
             gocompat::format_os_error(&e)
         )));
     }
+    let progress = cli::progress::Progress::bytes("defragmenting", used);
     let outcome = db
-        .compact_to(RealDisk::shared(), &temporary)
+        .compact_to(RealDisk::shared(), &temporary, &move |bytes| progress.advance(bytes))
         .map_err(|e| {
             Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display()))
         })

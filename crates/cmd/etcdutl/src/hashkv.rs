@@ -56,7 +56,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 /// # Errors
 /// Fails if the revision is compacted or in the future, or the file cannot be read.
 pub fn hash_by_rev(view: &View, revision: i64) -> Result<KvHash, Exit> {
-    let compacted = compact_revision(view)?;
+    let compacted =
+        store::offline::compact_revision(view).map_err(file::db_error_at(view.path()))?.0;
     let mut newest = 1.max(compacted);
     // The latest revision of each key that is live at `revision`.
     let mut kept: HashMap<Bytes, (i64, i64)> = HashMap::new();
@@ -99,18 +100,4 @@ fn is_hashed(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i6
     kept.is_empty()
         || record.main > compacted
         || kept.get(&record.key) == Some(&(record.main, record.sub))
-}
-
-/// Returns the revision of the latest scheduled or finished compaction, or -1 if there is none.
-fn compact_revision(view: &View) -> Result<i64, Exit> {
-    let mut newest = -1;
-    for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {
-        let stored =
-            view.get(b"meta", name).map_err(file::db_error_at(view.path()))?.unwrap_or_default();
-        if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes)
-        {
-            newest = newest.max(main);
-        }
-    }
-    Ok(newest)
 }

@@ -1,10 +1,10 @@
 //! `etcdutl`, the offline administration tool.
 //!
-//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check`
+//! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check`
 //!   implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-*` developer tools.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
-//!   commands, which are the only part of `etcdctl` that uses the storage engine.
+//!   commands.
 //!
 //! Invariants:
 //! * Any input file may be corrupted. Corruption produces an error that names the cause, never a
@@ -29,16 +29,19 @@ mod file;
 mod hashkv;
 mod log;
 mod member_state;
-mod membership;
+
 mod migrate;
 mod pages;
 mod recover;
 mod restore;
+mod split;
 mod status;
+mod steps;
 mod verify;
 
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};
 pub use status::run as snapshot_status;
+pub use steps::Steps;
 
 /// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
@@ -116,6 +119,7 @@ const COMMANDS: &[Command] = &[
                 run: Some(snapshot_restore),
                 ..Command::EMPTY
             },
+            split::COMMAND,
             Command {
                 usage: "status <filename>",
                 short: "Gets backend snapshot status of a given file",

@@ -1,36 +1,23 @@
 //! The `snapshot restore` command, which turns a database snapshot into the data directory of a new
 //! cluster's member.
 //!
-//! ```text
-//! DATA/member/snap/db          the snapshot with the new members; index = member count, term 1
-//! DATA/member/snap/…1-….snap   the membership, for releases before 3.8
-//! WAL/…0-…0.wal                a committed conf change per member, then a snapshot record
-//! ```
-//!
 //! The checksum is verified before any file is created, so a rejected snapshot leaves nothing
 //! behind. A restore without a revision bump prints a warning, because revisions may go backward.
 
 use crate::checksum::{self, Checksum};
 use crate::cluster::{self, Cluster};
-use crate::{file, log, membership, status};
-use api::pb::etcdserverpb::Metadata;
-use api::raft::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata,
-};
-use api::{LogIndex, MemberId, Term};
-use bolt::Fill;
-use bytes::Bytes;
+use crate::{file, log, status};
+use api::Revision;
+use cli::progress::Progress;
 use cli::{Call, Exit, Flag, Kind, eprint_line};
 use disk::RealDisk;
 use gocompat::log_string;
-use prost::Message as _;
+use member::{InitialCluster, Layout};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use wal::snap::Snapshotter;
-use wal::{Wal, WalOptions, WalSnapshot};
 
 const COPY_BYTES: usize = 1 << 20;
 
@@ -221,7 +208,7 @@ impl RestorePlan {
     /// Fails if the database is invalid or on an I/O error.
     pub fn bootstrap(&self) -> Result<(), Exit> {
         let newest = rewrite_database(self, &self.db_path())?;
-        write_wal(self, &self.snap_dir())?;
+        write_wal(self)?;
         crate::verify::directory(&self.data_dir, Some(&self.wal_dir))?;
         if self.bump == 0 {
             warn_of_old_revisions(newest);
@@ -245,10 +232,11 @@ impl RestorePlan {
     }
 }
 
-/// Fails if the data directory is not empty or the WAL directory exists.
+/// Fails if the WAL directory exists, or the data directory holds more than the `lost+found` of a
+/// new file system.
 fn ensure_target_empty(plan: &RestorePlan) -> Result<(), Exit> {
     let taken = match std::fs::read_dir(&plan.data_dir) {
-        Ok(mut entries) => entries.next().is_some(),
+        Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|e| e.file_name() == "lost+found")),
         Err(e) => e.kind() != std::io::ErrorKind::NotFound,
     };
     if taken {
@@ -309,7 +297,11 @@ fn for_each_chunk(
 
 fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(target)?;
-    for_each_chunk(source, size, |chunk| file.write_all(chunk))?;
+    let progress = Progress::bytes("copying the database", size);
+    for_each_chunk(source, size, |chunk| {
+        progress.advance(chunk.len());
+        file.write_all(chunk)
+    })?;
     file.sync_all()
 }
 
@@ -325,8 +317,7 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
         "Trimming membership information from the backend...",
         &[],
     );
-    // Drop the alarms too, because they describe members of the old cluster. A member that is still
-    // over its quota raises NOSPACE again.
+
     if db.view().last(b"alarm").map_err(file::db_error_at(path))?.is_some() {
         log::info(
             "snapshot/v3_snapshot.go",
@@ -334,23 +325,13 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
             &[],
         );
     }
-    for bucket in ["members", "members_removed", "alarm"] {
-        tx.delete_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
-        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
-    }
-    for bucket in ["key", "meta"] {
-        tx.create_bucket(bucket.as_bytes()).map_err(file::db_error_at(path))?;
-    }
-    let mut put = |bucket: &str, key: Bytes, value: Bytes| {
-        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::db_error_at(path))
-    };
+    member::restore::replace_members(&mut tx, &plan.cluster.members)
+        .map_err(file::db_error_at(path))?;
     if plan.bump > 0 {
-        let bumped = bump_revision(newest, plan.bump)?;
-        put("key", revision_bytes(bumped), Bytes::new())?;
-        put("meta", Bytes::from_static(b"scheduledCompactRev"), revision_bytes(bumped))?;
+        let bumped = Revision(bump_revision(newest, plan.bump)?);
+        store::offline::bump_revision(&mut tx, bumped).map_err(file::db_error_at(path))?;
     }
     for member in &plan.cluster.members {
-        put("members", format!("{:x}", member.id).into(), member.json().into())?;
         let urls: Vec<String> = member.peer_urls.iter().map(|url| log_string(url)).collect();
         log::info(
             "membership/cluster.go:408",
@@ -364,13 +345,6 @@ fn rewrite_database(plan: &RestorePlan, path: &Path) -> Result<i64, Exit> {
             ],
         );
     }
-    let count = plan.cluster.members.len() as u64;
-    put(
-        "meta",
-        Bytes::from_static(b"consistent_index"),
-        Bytes::copy_from_slice(&count.to_be_bytes()),
-    )?;
-    put("meta", Bytes::from_static(b"term"), Bytes::copy_from_slice(&1u64.to_be_bytes()))?;
     tx.commit().map_err(file::db_error_at(path))?;
     Ok(newest)
 }
@@ -401,68 +375,12 @@ fn bump_revision(newest: i64, bump: u64) -> Result<i64, Exit> {
     Ok(bumped)
 }
 
-fn revision_bytes(main: i64) -> Bytes {
-    let mut bytes = main.to_be_bytes().to_vec();
-    bytes.push(b'_');
-    bytes.extend_from_slice(&0i64.to_be_bytes());
-    bytes.into()
-}
-
 /// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
-fn write_wal(plan: &RestorePlan, snap_dir: &Path) -> Result<(), Exit> {
-    let failed = |e: wal::WalError| Exit::error(e);
-    let members = &plan.cluster.members;
-    let own = members
-        .iter()
-        .find(|m| m.name == plan.name)
-        .ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
-    let metadata = Metadata { node_id: Some(own.id.0), cluster_id: Some(plan.cluster.id.0) };
-    let disk = RealDisk::shared();
-    let mut log = Wal::create(
-        disk.clone(),
-        &plan.wal_dir,
-        metadata.encode_to_vec().into(),
-        WalOptions::default(),
-    )
-    .map_err(failed)?;
-    let entries: Vec<Entry> =
-        (1..).zip(members).map(|(index, member)| add_member_entry(index, member)).collect();
-    let (commit, term) = (members.len() as u64, 1);
-    let vote = members.first().map_or(MemberId::NONE, |member| member.id);
-    log.append(&HardState { term: Term(term), vote, commit: LogIndex(commit) }, &entries)
-        .map_err(failed)?;
-    let conf_state =
-        ConfState { voters: members.iter().map(|m| m.id).collect(), ..ConfState::default() };
-    let snapshot = Snapshot {
-        data: membership::v2_json(members).into(),
-        metadata: SnapshotMetadata {
-            conf_state: conf_state.clone(),
-            index: LogIndex(commit),
-            term: Term(term),
-        },
-    };
-    Snapshotter::new(disk, snap_dir).save(&snapshot).map_err(failed)?;
-    log.save_snapshot(&WalSnapshot {
-        index: LogIndex(commit),
-        term: Term(term),
-        conf_state: Some(conf_state),
-    })
-    .map_err(failed)?;
-    log.sync().map_err(failed)?;
-    log.close().map_err(failed)
-}
-
-fn add_member_entry(index: u64, member: &cluster::Member) -> Entry {
-    let change = ConfChange {
-        id: 0,
-        kind: ConfChangeKind::AddNode,
-        node_id: member.id,
-        context: member.json().into(),
-    };
-    Entry {
-        term: Term(1),
-        index: LogIndex(index),
-        kind: EntryKind::ConfChange,
-        data: change.encode().into(),
-    }
+fn write_wal(plan: &RestorePlan) -> Result<(), Exit> {
+    let members = plan.cluster.members.clone();
+    let own = members.iter().find(|m| m.name == plan.name);
+    let id = own.ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?.id;
+    let cluster = InitialCluster { cluster_id: plan.cluster.id, id, members };
+    let layout = Layout::new(&plan.data_dir, Some(&plan.wal_dir));
+    member::restore::write_wal(RealDisk::shared(), &layout, &cluster).map_err(Exit::error)
 }

@@ -675,6 +675,16 @@ impl Db {
     /// Copies all buckets to `target` in key order with densely packed pages. This implements
     /// defrag. The target is durable on return.
     pub fn copy_to(&self, target: &Db, yield_hook: YieldHook<'_>) -> Result<(), Error> {
+        self.copy_filtered(target, &|_, _, _| true, yield_hook)
+    }
+
+    /// Like [`Db::copy_to`], but copies only the pairs for which `keep(bucket, key, value)` is true.
+    pub fn copy_filtered(
+        &self,
+        target: &Db,
+        keep: &dyn Fn(&[u8], &Bytes, &Bytes) -> bool,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
         let view = self.view();
         for name in view.buckets()? {
             let mut tx = target.begin()?;
@@ -688,9 +698,12 @@ impl Db {
                         "copying nested buckets is not supported; etcd does not create them",
                     ));
                 }
+                yield_hook(key.len() + value.len());
+                if !keep(&name, &key, &value) {
+                    continue;
+                }
                 keys += 1;
                 bytes += key.len() + value.len();
-                yield_hook(key.len() + value.len());
                 tx.put(&name, key, value, Fill::Append)?;
                 if keys == COPY_KEYS || bytes >= COPY_BYTES {
                     tx.commit_throttled(yield_hook)?;
@@ -707,7 +720,12 @@ impl Db {
 
     /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The
     /// file is durable and closed on return.
-    pub fn compact_to(&self, disk: SharedDisk, path: &Path) -> Result<(), Error> {
+    pub fn compact_to(
+        &self,
+        disk: SharedDisk,
+        path: &Path,
+        yield_hook: YieldHook<'_>,
+    ) -> Result<(), Error> {
         if disk.exists(path).map_err(Error::io("stat the target file"))? {
             return Err(Error::Misuse("the target file exists"));
         }
@@ -717,7 +735,7 @@ impl Db {
             path,
             Options { read_only: false, checksums: crate::Checksums::Off, ..options },
         )?;
-        self.copy_to(&target, &|_| ())
+        self.copy_to(&target, yield_hook)
     }
 }
 

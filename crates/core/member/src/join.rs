@@ -1,4 +1,5 @@
-//! Decides how a machine without a WAL becomes a member (`--join` and `--autopilot`).
+//! Decides how a machine without a WAL becomes a member (`--join`, `--autopilot` and
+//! `--restore-url`).
 //!
 //! The runtime queries the peers, passes their responses to [`Joiner::next_step`], carries out the
 //! step, and repeats. Each step follows from the responses alone, and raft's state machine rejects
@@ -52,6 +53,8 @@ pub struct Joiner {
     pub peer_urls: Vec<String>,
     /// The cluster to bootstrap if none exists, or `None` to only join one.
     pub initial: Option<InitialCluster>,
+    /// Whether a new cluster is restored from a backup.
+    pub restores: bool,
     /// Whether a started member with this machine's peer URL may be removed.
     pub may_replace: bool,
     pub max_learners: usize,
@@ -62,6 +65,9 @@ pub struct Joiner {
 pub enum Step<'a> {
     /// Create the WAL of this new cluster.
     Bootstrap(&'a InitialCluster),
+    /// Restore the backup as the first of these members. The others then get it as a database
+    /// snapshot, so all agree on the restore point.
+    Restore(&'a InitialCluster),
     /// Create an empty WAL with this member ID. The leader replicates the log.
     Start(MemberId, &'a ClusterView),
     /// Send [`Joiner::proposal`] for this change to a member that has a quorum.
@@ -75,6 +81,7 @@ pub enum Step<'a> {
 pub enum Obstacle {
     Unreachable { url: String, error: String },
     NoCluster,
+    Restoring { name: String },
     NoQuorum,
     SeveralClusters,
     TooManyLearners,
@@ -92,6 +99,9 @@ impl std::fmt::Display for Obstacle {
                  member, and check that this is its peer URL"
             ),
             Obstacle::NoCluster => f.write_str("no peer belongs to a cluster yet; bootstrap one"),
+            Obstacle::Restoring { name } => {
+                write!(f, "member {name} is restoring the backup; see its log for progress")
+            }
             Obstacle::NoQuorum => f.write_str(
                 "the cluster has no quorum; start its members, or use etcdutl recover if they are \
                  permanently lost",
@@ -175,9 +185,15 @@ impl Joiner {
             let own = self.find_in(view).filter(|own| !has_started(own))?;
             Some((view.cluster_id, MemberId(own.id)))
         };
-        let first = views(peers).next();
+        // A member that still waits for its first log entries lists no members. After a restore from
+        // a backup, all but one start that way, and they need each other's votes.
+        let first = views(peers).find(|view| !view.members.is_empty());
         let ids = first.and_then(unstarted_id);
-        if views(peers).any(|view| ids.is_none() || unstarted_id(view) != ids) {
+        let agrees = |view: &ClusterView| {
+            ids.is_some_and(|(cluster_id, _)| view.cluster_id == cluster_id)
+                && (view.members.is_empty() || unstarted_id(view) == ids)
+        };
+        if !views(peers).all(agrees) {
             return Step::Wait(Obstacle::NoQuorum);
         }
         if let Some(obstacle) = self.find_unreachable(peers)
@@ -187,7 +203,11 @@ impl Joiner {
         }
         match (first.zip(ids), &self.initial) {
             (Some((view, (_, id))), _) => self.start(id, view),
-            (None, Some(initial)) => Step::Bootstrap(initial),
+            (None, Some(initial)) => match initial.members.first().filter(|_| self.restores) {
+                None => Step::Bootstrap(initial),
+                Some(first) if first.id == initial.id => Step::Restore(initial),
+                Some(first) => Step::Wait(Obstacle::Restoring { name: first.name.clone() }),
+            },
             (None, None) => Step::Wait(Obstacle::NoCluster),
         }
     }
@@ -265,6 +285,7 @@ mod tests {
             name: Some("1".into()),
             peer_urls: vec!["1".into()],
             initial: Some(initial),
+            restores: false,
             may_replace: true,
             max_learners: 1,
         }

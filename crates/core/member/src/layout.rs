@@ -6,6 +6,7 @@
 //! DATA/member/index.checkpoint  speeds up the start of a large member; safe to delete
 //! DATA/member/db.checksums      checksums of the backend's pages; recomputed if missing
 //! DATA/member/quarantine        exists while the backend must not be used, and gives the reason
+//! DATA/member/backup.timeline   the name of this cluster's timeline under --backup-url
 //! DATA/member/damaged/          the files that the last repair replaced; safe to delete
 //! DATA/member/snap/db           backend
 //! DATA/member/snap/*.snap       raft snapshots
@@ -49,6 +50,11 @@ impl Layout {
     /// Returns the path of the marker file that keeps a member from starting on bad data.
     pub fn quarantine(&self) -> PathBuf {
         self.member.join("quarantine")
+    }
+
+    /// Returns the path of the file that names the timeline of continuous backup.
+    pub fn backup_timeline(&self) -> PathBuf {
+        self.member.join("backup.timeline")
     }
 
     /// Returns the directory in which a repair keeps the files that it has replaced.

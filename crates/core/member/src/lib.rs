@@ -16,6 +16,7 @@
 
 pub mod access;
 mod autocompact;
+pub mod backup;
 pub mod call;
 pub mod coalesce;
 pub mod corruption;
@@ -28,6 +29,7 @@ mod layout;
 mod member;
 pub mod read;
 mod request;
+pub mod restore;
 mod tokens;
 pub mod v2;
 mod wal_writer;

@@ -105,6 +105,10 @@ pub struct Applied {
     pub(crate) hashes: Arc<Vec<KvHash>>,
     pub(crate) digests: crate::digest::RecentDigests,
     pub(crate) identity: Identity,
+    /// ID of the latest request applied since the store was opened, or 0.
+    pub(crate) last_request: u64,
+    /// The point of the last durable flush.
+    pub(crate) flushed: crate::capture::Point,
 }
 
 impl Applied {

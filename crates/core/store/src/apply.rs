@@ -286,6 +286,7 @@ impl Store {
             tracing::warn!(request, %error, "failed to apply request");
         }
         self.counts.record_apply(kind, reply.as_ref().map(drop));
+        self.state.last_request = id;
         self.advance(entry, old);
         Ok(Some(ApplyResult { deleted: 0, request_id: Some(id), reply, effects }))
     }
@@ -315,8 +316,9 @@ impl Store {
         let mut effects = Vec::new();
         let reply = Ok(self.finish_deletion(deletion, &mut effects));
         self.counts.record_apply(kind, reply.as_ref().map(drop));
-        self.state.index = index;
+        (self.state.index, self.state.last_request) = (index, request_id);
         self.record_digest();
+        self.end_delta();
         Ok(Some(ApplyResult { deleted: before, request_id: Some(request_id), reply, effects }))
     }
 
@@ -325,6 +327,7 @@ impl Store {
             self.state.index = entry.index;
             self.state.term = entry.term;
             self.record_digest();
+            self.end_delta();
         }
     }
 

@@ -8,6 +8,7 @@
 
 use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
+use crate::capture::{Capture, Point, Write};
 use crate::checkpoint::{self, Changes, CheckpointOptions, Checkpointer};
 use crate::compaction::{Compaction, Sweep, SweepLimit, SweepResult};
 use crate::counts::Counts;
@@ -58,6 +59,8 @@ pub struct Options {
     pub checkpoint: Option<CheckpointOptions>,
     /// Path of the side file with the page checksums, or `None` to not verify pages.
     pub checksums: Option<PathBuf>,
+    /// Whether to keep the writes of each entry for [`Store::take_deltas`].
+    pub capture_writes: bool,
 }
 
 /// The writer of the index checkpoint. The lock is never contended, because the store uses the
@@ -109,6 +112,7 @@ pub struct Store {
     path: PathBuf,
     pub(crate) changes: Vec<Change>,
     pub(crate) capture_prev: bool,
+    pub(crate) capture: Option<Capture>,
     /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
     pub(crate) partial: Option<crate::apply::PartialApply>,
@@ -123,8 +127,7 @@ pub struct Store {
     frozen_bytes: usize,
     /// The consistent index in the backend, or the one that the running flush will write.
     frozen_index: LogIndex,
-    /// The revision as of the last durable flush.
-    flushed_revision: Revision,
+
     /// Size of the backend file, excluding the running flush.
     file: FileSize,
 }
@@ -222,6 +225,8 @@ impl Store {
             hashes: Arc::default(),
             digests: Default::default(),
             identity: Identity::default(),
+            last_request: 0,
+            flushed: Point::default(),
         };
         let file = FileSize::of(&db);
         let mut store = Store {
@@ -230,6 +235,7 @@ impl Store {
             records: RecordTable::default(),
             contents: SetHash::default(),
             live_keys: Default::default(),
+            capture: options.capture_writes.then(Capture::default),
             checkpointer: SharedCheckpointer::default(),
             options,
             db,
@@ -245,13 +251,13 @@ impl Store {
             dirty_bytes: 0,
             frozen_bytes: 0,
             frozen_index: LogIndex(0),
-            flushed_revision: Revision(0),
+
             file,
         };
         store.restore_metadata()?;
         store.restore_keys(restore)?;
         store.restore_digest();
-        store.flushed_revision = store.state.revision;
+        store.state.flushed = store.state.point();
         Ok(store)
     }
 
@@ -502,12 +508,19 @@ impl Store {
 
     pub(crate) fn set(&mut self, bucket: &'static str, key: &[u8], value: Option<Bytes>) {
         self.dirty_bytes += key.len() + value.as_ref().map_or(0, Bytes::len) + 64;
-        self.state.backend.active.set(bucket, Bytes::copy_from_slice(key), value);
+        let key = Bytes::copy_from_slice(key);
+        if let Some(capture) = &mut self.capture {
+            capture.writes.extend(Write::new(bucket, key.clone(), value.clone()));
+        }
+        self.state.backend.active.set(bucket, key, value);
     }
 
     pub(crate) fn set_record(&mut self, rev: Rev, record: Record) {
         self.dirty_bytes += 17 + record.value.len() + 64;
         self.contents.toggle_record(&RecordInfo::of(rev, record.tombstone, &record.value));
+        if let Some(capture) = &mut self.capture {
+            capture.writes.push(Write::record(rev, record.tombstone, record.value.clone()));
+        }
         self.state.backend.active.set_record(rev, record);
     }
 
@@ -643,7 +656,7 @@ impl Store {
             checkpointer: self.checkpointer.clone(),
             base,
             index_before,
-            revision,
+            point: self.state.point(),
             reserve: self.reserve_bytes(),
             sweep,
             swept: None,
@@ -654,7 +667,7 @@ impl Store {
     /// rewrites revisions that are already in the backend.
     fn assert_flushable(&self) {
         let Applied { index, revision, compact_revision, .. } = self.state;
-        let (frozen, flushed) = (self.frozen_index, self.flushed_revision);
+        let (frozen, flushed) = (self.frozen_index, self.state.flushed.revision);
         assert!(index >= frozen, "the consistent index regresses from {frozen} to {index}");
         assert!(revision >= flushed, "the revision regresses from {flushed} to {revision}");
         assert!(compact_revision <= revision, "future revision {compact_revision} is compacted");
@@ -693,7 +706,7 @@ impl Store {
         }
         self.state.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
-        self.flushed_revision = flush.revision;
+        self.state.flushed = flush.point;
         self.records = flush.records;
         self.refresh_view();
         Ok(())
@@ -775,8 +788,8 @@ pub struct Flush {
     /// The consistent index written by the previous flush. `Store::abort_flush` resets
     /// `frozen_index` to it.
     index_before: LogIndex,
-    /// The store's revision when this flush was created, which is durable once the flush completes.
-    revision: Revision,
+    /// The store's point when this flush was created, which is durable once the flush completes.
+    point: Point,
     /// Bytes to preallocate beyond the pages in use. See [`Store::reserve_bytes`].
     reserve: u64,
     sweep: Option<Sweep>,

@@ -26,7 +26,7 @@ pub use instrument::{Counter, CounterVec, Histogram};
 pub use peers::PeerMetrics;
 #[doc(hidden)]
 pub use process::parses_proc_file;
-pub use stats::{KeyFileStats, MemberStats, Progress, RaftStats};
+pub use stats::{BackupStats, KeyFileStats, MemberStats, Progress, RaftStats};
 pub use table::*;
 
 use bytes::Bytes;

@@ -31,6 +31,30 @@ pub struct MemberStats {
     /// IDs of all cluster members.
     pub members: Vec<u64>,
     pub files: Vec<KeyFileStats>,
+    /// `None` without `--backup-url`.
+    pub backup: Option<BackupStats>,
+}
+
+/// The state of continuous backup, as far as one member knows.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupStats {
+    /// Age of the oldest change that cannot be restored.
+    pub age: std::time::Duration,
+    /// The newest restorable revision, or 0 if none is known.
+    pub revision: i64,
+    pub uploaded_bytes: u64,
+    pub failures: u64,
+}
+
+fn backup(families: &mut Families, stats: &BackupStats) {
+    let help = "Age of the oldest change that this member does not know to be restorable.";
+    families.gauge("oxetcd_backup_age_seconds", help, stats.age.as_secs_f64());
+    let help = "The newest revision that this member knows to be restorable, or 0.";
+    families.gauge("oxetcd_backup_restorable_revision", help, stats.revision as f64);
+    let help = "The total number of bytes that this member has uploaded.";
+    families.counter("oxetcd_backup_uploaded_bytes_total", help, stats.uploaded_bytes as f64);
+    let help = "The total number of failed uploads, listings and deletions.";
+    families.counter("oxetcd_backup_failures_total", help, stats.failures as f64);
 }
 
 /// The expiry and reload status of a set of certificate or key files.
@@ -81,6 +105,7 @@ fn flag(on: bool) -> f64 {
 
 pub(crate) fn gather(families: &mut Families, stats: &MemberStats) {
     identity(families, stats);
+    stats.backup.iter().for_each(|stats| backup(families, stats));
     let raft = &stats.raft;
     for (name, help, value) in [
         (

@@ -181,13 +181,19 @@ pub async fn members(
     client: &PeerClient,
     url: &Url,
 ) -> Result<(ClusterId, Vec<MemberInfo>), PeerError> {
-    members_if_joined(client, url).await?.ok_or_else(|| NO_DATA.to_owned().into())
+    match members_if_joined(client, url).await? {
+        None => Err(NO_DATA.to_owned().into()),
+        Some((_, members)) if members.is_empty() => {
+            Err("failed to get raft cluster member(s) from the given URLs".to_owned().into())
+        }
+        Some(cluster) => Ok(cluster),
+    }
 }
 
 /// Like [`members`], but returns `None` if the peer is a [`JoiningServer`](crate::JoiningServer).
 ///
 /// # Errors
-/// As [`members`].
+/// Fails if the request fails or the response is invalid. An empty list is valid.
 pub async fn members_if_joined(
     client: &PeerClient,
     url: &Url,
@@ -202,13 +208,9 @@ pub async fn members_if_joined(
         .ok_or_else(|| response.unexpected("invalid member list in response"))?;
     let cluster =
         response.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
-    match (cluster, members.is_empty()) {
-        (Some(cluster), false) => Ok(Some((ClusterId(cluster), members))),
-        (None, _) => Err(response.unexpected("missing or invalid cluster ID in response")),
-        (_, true) => {
-            Err("failed to get raft cluster member(s) from the given URLs".to_owned().into())
-        }
-    }
+    let cluster =
+        cluster.ok_or_else(|| response.unexpected("missing or invalid cluster ID in response"))?;
+    Ok(Some((ClusterId(cluster), members)))
 }
 
 /// Sends one raft message with `POST /raft`, for a process that has no transport yet.

@@ -45,9 +45,14 @@ impl Default for JoiningServer {
 
 impl JoiningServer {
     /// Returns the peer URLs of the members of `cluster` that have sent raft requests to this port.
-    pub fn callers(&self, cluster: ClusterId) -> Vec<String> {
+    /// `None` selects all clusters.
+    pub fn callers(&self, cluster: Option<ClusterId>) -> Vec<String> {
         let callers = self.callers.lock();
-        callers.iter().filter(|(id, _)| *id == cluster).map(|(_, url)| url.clone()).collect()
+        callers
+            .iter()
+            .filter(|(id, _)| cluster.is_none_or(|own| *id == own))
+            .map(|(_, url)| url.clone())
+            .collect()
     }
 
     /// Responds to one request on a new connection.

@@ -65,6 +65,7 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
     }
     check_automatic_membership(config)?;
+    check_backup(config).map_err(|e| e.to_string())?;
     add_warnings(config, logs);
     Ok(())
 }
@@ -206,6 +207,42 @@ fn check_automatic_membership(config: &Config) -> Result<(), String> {
         }
         _ => Ok(()),
     }
+}
+
+impl Config {
+    /// Returns the settings of continuous backup.
+    ///
+    /// # Errors
+    /// A flag is invalid.
+    pub fn backup_settings(&self) -> Result<backup::upload::Settings, backup::Error> {
+        let settings = backup::upload::Settings {
+            interval: self.backup_interval,
+            snapshot_interval: self.backup_snapshot_interval,
+            retention: self.backup_retention,
+            buffer_bytes: self.backup_buffer_bytes,
+            recipients: backup::format::Recipients::parse(&self.backup_recipients)?,
+        };
+        settings.validated("--backup-")
+    }
+}
+
+fn check_backup(config: &Config) -> Result<(), backup::Error> {
+    if !config.backup_url.is_empty() {
+        backup::parse_url(&config.backup_url)?;
+        config.backup_settings()?;
+    }
+    let conflict = |text: &str| Err(backup::Error::Config(text.into()));
+    if config.restore_url.is_empty() {
+        return match config.restore_to == "latest" && config.restore_timeline.is_empty() {
+            true => Ok(()),
+            false => conflict("--restore-to and --restore-timeline require --restore-url"),
+        };
+    }
+    if !config.discovery_endpoints.is_empty() {
+        return conflict("--restore-url cannot be combined with --discovery-endpoints");
+    }
+    backup::parse_url(&config.restore_url)?;
+    backup::names::parse_target(&config.restore_to).map(drop)
 }
 
 fn check_ports(config: &Config) -> Result<(), String> {

@@ -14,7 +14,8 @@ pub struct ZapLayer;
 impl<S: Subscriber> Layer<S> for ZapLayer {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
         // Drop the internal events of networking libraries, which are not useful to operators.
-        let ours = !["h2", "hyper", "tonic", "tower", "mio"]
+        // Those of `object_store` can also contain credentials.
+        let ours = !["h2", "hyper", "tonic", "tower", "mio", "object_store", "reqwest"]
             .iter()
             .any(|p| metadata.target().starts_with(p));
         metadata.is_event() && ours && super::enabled(level(*metadata.level()))

@@ -40,6 +40,8 @@ pub struct Core {
     pub hub: super::hub::Feed,
     pub flush_jobs: crossbeam_channel::Sender<Box<member::FlushJob>>,
     pub apply_jobs: queue::Sender<Box<member::ApplyJob>>,
+    /// The uploader of `--backup-url`.
+    pub backup: Option<backup::upload::Service>,
     pub clock: Clock,
     pub recorder: MetricsRecorder,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
@@ -75,7 +77,7 @@ impl Core {
     fn close(self) -> Result<(), Fatal> {
         self.peers.stop();
         // Drop the inbox, so that further requests fail immediately.
-        let Core { member, wal, shared, readers, inbox, verify, .. } = self;
+        let Core { member, wal, shared, readers, inbox, verify, backup, .. } = self;
         drop(inbox);
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
@@ -88,6 +90,9 @@ impl Core {
             info!("verification of state and data files successful at shutdown");
         }
         drop(readers);
+        if let Some(backup) = backup {
+            backup.stop();
+        }
         shared.status.set_leader(MemberId::NONE);
         Ok(())
     }
@@ -266,12 +271,22 @@ impl Core {
                         version,
                     ))));
                 }
+                Output::Snapshot { responder: Responder::Backup(out) } => {
+                    let applied = self.member.applied();
+                    let snapshot = self.shared.db_snapshots.open(|| applied.db_snapshot());
+                    drop(out.send(Ok((snapshot, applied.db_snapshot_point()))));
+                }
                 Output::Snapshot { responder } => {
                     responder.respond(Err(api::Error::Other("not a snapshot stream".into())))
                 }
                 Output::Published { applied, changes } => {
                     self.shared.applied.publish(applied.clone());
                     published.push((applied, changes));
+                }
+                Output::Captured { term, deltas } => {
+                    if let Some(backup) = &self.backup {
+                        backup.record(term, deltas);
+                    }
                 }
                 Output::Flush(job) => {
                     if self.flush_jobs.send(job).is_err() {

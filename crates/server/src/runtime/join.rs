@@ -6,7 +6,8 @@
 //!                          └─ existing ─► fetch members, check version ─► assigned member ID
 //! ```
 //!
-//! With `--join` or `--autopilot`, the state of the peers decides instead; see `automatic`.
+//! With `--join`, `--autopilot` or `--restore-url`, the state of the peers decides instead; see
+//! `automatic`.
 
 mod automatic;
 mod discovery;
@@ -57,13 +58,15 @@ pub struct OwnChanges {
 
 /// Returns whether a member without a WAL adds itself to its cluster.
 pub fn is_automatic(config: &Config) -> bool {
-    !config.join.is_empty() || config.autopilot && !uses_discovery(config)
+    !config.restore_url.is_empty()
+        || !config.join.is_empty()
+        || config.autopilot && !uses_discovery(config)
 }
 
 /// Tells the booted member how it joined, and warns if its stored peer URLs contradict the flags.
 pub fn finish<T>(config: &Config, changes: OwnChanges, member: &mut Member<T>) {
     // A learner with the flags of a new cluster has joined by itself, possibly before a restart.
-    let is_rejoining = config.autopilot && config.initial_cluster_state == "new";
+    let is_rejoining = is_automatic(config) && config.initial_cluster_state == "new";
     if changes.added || is_rejoining || !config.join.is_empty() {
         member.promote_when_caught_up();
     }

@@ -10,6 +10,7 @@
 
 mod apply_thread;
 mod auth;
+mod backup;
 mod clock;
 pub mod core;
 mod corruption;

@@ -30,6 +30,10 @@ pub enum Responder {
     },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
     Snapshot(oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, String), api::Error>>),
+    /// A snapshot for continuous backup. Receives the database snapshot and its point in history.
+    Backup(
+        oneshot::Sender<Result<(db_snapshot::OutgoingSnapshot, store::capture::Point), api::Error>>,
+    ),
     /// An internal or peer request. The callback runs on the thread that produces the result.
     Callback(Callback),
 }
@@ -77,7 +81,10 @@ impl Responder {
     pub fn started(&self) -> Option<Instant> {
         match self {
             Responder::Unary { started, .. } => Some(*started),
-            Responder::RangeStream { .. } | Responder::Snapshot(_) | Responder::Callback(_) => None,
+            Responder::RangeStream { .. }
+            | Responder::Snapshot(_)
+            | Responder::Backup(_)
+            | Responder::Callback(_) => None,
         }
     }
 
@@ -104,7 +111,11 @@ impl Responder {
             (Responder::Callback(then), result) => (then.0)(result),
             (Responder::RangeStream { out, .. }, Err(e)) => drop(out.send(Err(e))),
             (Responder::Snapshot(out), Err(e)) => drop(out.send(Err(e))),
-            (Responder::RangeStream { .. } | Responder::Snapshot(_), Ok(_)) => {}
+            (Responder::Backup(out), Err(e)) => drop(out.send(Err(e))),
+            (
+                Responder::RangeStream { .. } | Responder::Snapshot(_) | Responder::Backup(_),
+                Ok(_),
+            ) => {}
         }
     }
 }
@@ -116,6 +127,7 @@ impl member::Responder for Responder {
             Responder::Unary { out, .. } => out.is_closed(),
             Responder::RangeStream { out, .. } => out.is_closed(),
             Responder::Snapshot(out) => out.is_closed(),
+            Responder::Backup(out) => out.is_closed(),
             Responder::Callback(_) => false,
         }
     }
@@ -123,7 +135,9 @@ impl member::Responder for Responder {
     fn flow(&self) -> Flow {
         match self {
             Responder::Unary { flow, .. } | Responder::RangeStream { flow, .. } => *flow,
-            Responder::Snapshot(_) | Responder::Callback(_) => Flow::default(),
+            Responder::Snapshot(_) | Responder::Backup(_) | Responder::Callback(_) => {
+                Flow::default()
+            }
         }
     }
 

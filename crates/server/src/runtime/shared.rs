@@ -30,6 +30,8 @@ pub struct Shared {
     pub credentials: security::Credentials,
     /// The member's latest raft and backend status, for metrics.
     pub stats: Mutex<stats::MemberStatus>,
+    /// The state of continuous backup, if it is enabled.
+    pub backup: Mutex<Option<metrics::BackupStats>>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
 }

@@ -118,6 +118,8 @@ fn serve(
         net::reject_peers_during(config, &credentials, &peer_listeners, joining.as_ref(), resolve)?;
     let (initial, remotes, changes) = match resolved {
         Ok(start) => (Ok(start.initial), start.remotes, start.changes),
+        // Fail before the boot creates any directory.
+        Err(reason) if !config.restore_url.is_empty() => return Err(Fatal::Config(reason)),
         Err(reason) => (Err(reason), Vec::new(), join::OwnChanges::default()),
     };
     let collector = Collector::from_config(config)?;
@@ -163,6 +165,7 @@ fn serve(
         db_snapshots: db_snapshot::DbSnapshots::new(snap_dir.clone()),
         credentials: credentials.clone(),
         stats: Mutex::default(),
+        backup: Mutex::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
             timeout,
@@ -235,6 +238,8 @@ fn serve(
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
+        backup: super::backup::start(config, identity, &shared, &inbox)
+            .map_err(|e| Fatal::Config(e.to_string()))?,
         member,
         wal,
         peers,
@@ -321,6 +326,7 @@ fn boot_config(
             lease_checkpoint_persist: config.enabled(Gate::LeaseCheckpointPersist),
             hash_stored_records: config.enabled(Gate::CompactHashCheck),
             checksums: Some(layout.checksums()),
+            capture_writes: !config.backup_url.is_empty(),
             checkpoint: Some(store::CheckpointOptions {
                 path: layout.checkpoint(),
                 min_db_bytes: CHECKPOINT_MIN_DB_BYTES,

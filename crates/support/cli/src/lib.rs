@@ -23,6 +23,7 @@ mod flags;
 mod help;
 pub mod manual;
 mod out;
+pub mod progress;
 pub mod prompt;
 mod redact;
 pub mod table;

@@ -12,6 +12,11 @@ pub fn command_line() -> Vec<String> {
 pub fn redact_flag_value(flag: &str, value: &str) -> String {
     match value.split_once(':') {
         _ if flag.contains("password") => REDACTED.to_owned(),
+        // Validation rejects these, but only after they have been logged.
+        _ if value.contains("AGE-SECRET-KEY") => REDACTED.to_owned(),
+        _ if ["backup-url", "restore-url"].contains(&flag) && value.contains(['@', '?']) => {
+            REDACTED.to_owned()
+        }
         // `--discovery-user` may be given as `name:password`. Keep the name and redact the
         // password.
         Some((name, _)) if flag == "discovery-user" => format!("{name}:{REDACTED}"),

@@ -907,10 +907,11 @@ fn snapshot_save_shows_progress_on_terminal() {
         server.client_address(),
         snapshot.display()
     );
-    let output = run(Command::new("script").args(["-qefc", &line, "/dev/null"]));
+    let output =
+        run(Command::new("script").env("TERM", "xterm").args(["-qefc", &line, "/dev/null"]));
     let shown = text(&output.stdout);
     assert!(output.status.success() && snapshot.exists(), "{shown}");
-    let mut states = shown.split("\r\x1b[K").filter(|state| state.starts_with("saved "));
+    let mut states = shown.split('\r').map(str::trim_end).filter(|state| state.contains("saved "));
     assert!(states.any(|state| state.contains(" of ") && state.ends_with('%')), "{shown:?}");
 }
 

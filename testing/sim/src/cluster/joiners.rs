@@ -104,6 +104,7 @@ impl World {
             name: None,
             peer_urls,
             initial,
+            restores: false,
             may_replace: true,
             max_learners: MAX_LEARNERS,
         });
@@ -116,7 +117,7 @@ impl World {
         }
         let states = self.query_peers(&joiner);
         match joiner.next_step(&states) {
-            Step::Bootstrap(initial) => {
+            Step::Bootstrap(initial) | Step::Restore(initial) => {
                 return Err(format!("{:x} lost its disk and bootstrapped again", initial.id));
             }
             Step::Start(id, _) if self.joiners.lost.contains(&id.0) => {

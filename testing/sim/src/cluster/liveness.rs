@@ -58,6 +58,7 @@ impl World {
         ids.into_iter().for_each(|id| self.crash(id, Crash::Lose));
         self.run_liveness_phase()?;
         self.wait_for_lease_expiry()?;
+        self.check_backups()?;
         self.check_corrupted_db()?;
         self.collect_stats();
         Ok(self.report)

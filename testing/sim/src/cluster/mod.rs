@@ -23,6 +23,7 @@
 //! | `liveness` | the liveness phase and final checks |
 //! | `repro` | shrinking a failing seed to a small reproducer |
 
+mod backups;
 mod checks;
 mod clients;
 mod db_snapshots;

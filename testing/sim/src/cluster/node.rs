@@ -346,6 +346,7 @@ pub fn store_options(plan: &Plan) -> store::Options {
         page_size: Some(plan.page_size),
         quota_bytes: plan.quota,
         min_lease_ttl: MIN_LEASE_TTL,
+        capture_writes: plan.backups,
         max_learners: MAX_LEARNERS,
         ..store::Options::default()
     }

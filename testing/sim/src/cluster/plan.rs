@@ -146,6 +146,8 @@ pub struct Plan {
     pub slow_apply_us: u64,
     /// Whether autopilot repairs damaged members and compacts early.
     pub self_healing: bool,
+    /// Whether the members back up continuously.
+    pub backups: bool,
 }
 
 impl Plan {
@@ -210,6 +212,7 @@ impl Plan {
             stall: (usize::MAX, u64::MAX),
             slow_apply_us: 0,
             self_healing: false,
+            backups: false,
         };
         // A corrupted member gets replaced, which could lose the quorum if other membership changes
         // ran concurrently.

@@ -1,5 +1,6 @@
 //! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
 
+use super::backups::Backups;
 use super::checks::leases::LeaseChecker;
 use super::checks::raft::RaftChecker;
 use super::checks::read_index::Confirmations;
@@ -115,6 +116,7 @@ pub struct World {
     /// The highest applied index that any member has published, and the member list at that index.
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) joiners: Joiners,
+    pub(super) backups: Backups,
     pub(super) history: History,
     pub(super) raft_checker: RaftChecker,
     pub(super) confirmations: Confirmations,
@@ -141,6 +143,9 @@ impl World {
         let mut rng = Rng::new(seed ^ SALT);
         let mut plan = Plan::random(&mut rng);
         configure(&mut plan);
+        // Without page checksums to detect it, a member with damaged data would upload that data.
+        plan.backups =
+            seed % 3 == 1 && !plan.self_healing && !plan.faults.contains(&super::Fault::Rot);
         let net = Net::new(&plan);
         let clocks = LeaseChecker::new(plan.drift_ppm);
         let mut world = World {
@@ -153,6 +158,7 @@ impl World {
             exiting: BTreeSet::new(),
             members: (0, Vec::new()),
             joiners: Joiners::default(),
+            backups: Backups::new(seed),
             history: History::default(),
             raft_checker: RaftChecker::default(),
             confirmations: Confirmations::default(),
@@ -217,6 +223,7 @@ impl World {
                 ));
             }
             self.handle_event(event)?;
+            self.run_backups()?;
         }
         Ok(())
     }
@@ -702,6 +709,10 @@ impl World {
                 Ok(())
             }
             Output::Flush(job) => self.begin_flush(id, job),
+            Output::Captured { term, deltas } => {
+                self.record_deltas(id, term, deltas);
+                Ok(())
+            }
             Output::SendSnapshot { message, applied } => self.send_db_snapshot(&message, &applied),
             Output::FetchVersions => {
                 self.fetch_peer_versions(id);

@@ -156,6 +156,7 @@ impl World {
             Output::Serving | Output::MembersChanged | Output::Tokens(_) => Ok(()),
             Output::Removed
             | Output::Forward(_)
+            | Output::Captured { .. }
             | Output::Apply(_)
             | Output::FetchVersions
             | Output::FetchDigests

@@ -42,6 +42,11 @@ const BACKEND_COMMIT_S: f64 = 0.025;
 /// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
 
+/// Backup age in seconds that is reported as a warning. A follower's view is up to 30 s old.
+const BACKUP_WARNING_S: f64 = 60.0;
+/// Backup age in seconds that is reported as critical.
+const BACKUP_CRITICAL_S: f64 = 3600.0;
+
 /// Runs all checks and returns the findings, ordered by severity and then by member.
 pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     // Report a split brain alone. The remaining checks assume a single cluster, so they would
@@ -67,6 +72,7 @@ pub fn diagnose(diagnostics: &Diagnostics) -> Vec<Finding> {
     check_revisions(diagnostics, &mut findings);
     check_cluster_size(diagnostics, &mut findings);
     check_compaction(diagnostics, &mut findings);
+    check_backup(diagnostics, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -185,6 +191,33 @@ fn check_revisions(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
         let remedy = "the members may have been restored from different snapshots. Save a \
                       snapshot of each member, choose one, and restore all members from it";
         findings.push(cluster_finding(Critical, "revision", problem, remedy));
+    }
+}
+
+/// Reports a continuous backup that lags, or that some members do not take part in.
+fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
+    let metric = |member: &Member, name| member.scrape.as_ref().ok()?.metrics.sum(name);
+    let age = |member: &Member| metric(member, "oxetcd_backup_age_seconds");
+    let revision = |member: &Member| metric(member, "oxetcd_backup_restorable_revision");
+    let members = || diagnostics.members.iter();
+    let Some(newest) = members().filter_map(revision).reduce(f64::max) else { return };
+    // A member that is cut off, or has just started, knows of an older restore point than the rest.
+    let informed = members().filter(|member| revision(member) == Some(newest));
+    let lag = informed.filter_map(age).fold(0.0, f64::max);
+    if lag > BACKUP_WARNING_S || newest == 0.0 {
+        let problem = match newest > 0.0 {
+            true => format!("the backup is {lag:.0} s behind: it ends at revision {newest}"),
+            false => format!("no restore point is known {lag:.0} s after the backup started"),
+        };
+        let severity = if lag > BACKUP_CRITICAL_S { Critical } else { Warning };
+        let remedy = "look for \"backup failed\" in the leader's log; without it, a snapshot is \
+                      still being uploaded";
+        findings.push(cluster_finding(severity, "backup", problem, remedy));
+    }
+    for member in members().filter(|member| member.scrape.is_ok() && age(member).is_none()) {
+        let problem = "it has no --backup-url, so the backup is incomplete while it leads";
+        let remedy = "give all members the same backup flags";
+        findings.push(member.finding(Warning, "backup", problem.to_owned(), remedy));
     }
 }
 

@@ -44,7 +44,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
             return Err(Exit::error("bucket already exists"));
         }
         db.copy_to(&existing, &|_| ()).map_err(file::db_error)?;
-    } else if let Err(e) = db.compact_to(RealDisk::shared(), target) {
+    } else if let Err(e) = db.compact_to(RealDisk::shared(), target, &|_| ()) {
         // Remove the incomplete copy.
         let _ = std::fs::remove_file(target);
         return Err(file::db_error(e));

@@ -98,7 +98,7 @@ fn copy_is_complete_under_either_meta_page() {
     for slot in 0..2 {
         let path = format!("/copy{slot}");
         let path = Path::new(&path);
-        db.compact_to(disk.shared(), path).unwrap();
+        db.compact_to(disk.shared(), path, &|_| ()).unwrap();
         assert!(disk.corrupt(path, slot * PAGE + 70, 0x10));
         let copy = Db::open(disk.shared(), path, Options::default()).unwrap();
         copy.check().unwrap();

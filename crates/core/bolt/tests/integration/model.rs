@@ -377,7 +377,7 @@ fn copy_and_snapshot_match_source() {
     for _ in 0..40 {
         map = random_txn(&db, &map, &mut rng).0;
     }
-    db.compact_to(disk.clone(), Path::new("/copy")).unwrap();
+    db.compact_to(disk.clone(), Path::new("/copy"), &|_| ()).unwrap();
     let copy = Db::open(disk.clone(), Path::new("/copy"), options(4096)).unwrap();
     copy.check().unwrap();
     assert!(content(&copy.view()) == map && copy.size() <= db.size());

@@ -285,6 +285,10 @@ impl<T> Member<T> {
             "the published revision must not decrease"
         );
         self.applied = applied.clone();
+        let deltas = self.apply.store_mut().take_deltas();
+        if !deltas.is_empty() {
+            self.out.push(Output::Captured { term: applied.term(), deltas });
+        }
         self.out.push(Output::Published { applied, changes });
     }
 

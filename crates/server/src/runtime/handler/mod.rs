@@ -363,6 +363,7 @@ impl grpc::MemberApi for Handler {
         };
         let alarms = applied.alarms().into_iter();
         MemberStats {
+            backup: *self.shared.backup.lock(),
             cluster_version: applied.cluster_version().map(str::to_owned),
             auth_revision: applied.auth().revision(),
             is_learner: self.shared.status.is_learner(),

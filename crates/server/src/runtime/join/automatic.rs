@@ -47,7 +47,10 @@ pub fn join(
     let (mut removed, mut is_compatible, mut log) = (false, false, StatusLog::default());
     loop {
         let mut urls = configured.clone();
-        urls.extend(joiner.initial.iter().flat_map(|initial| server.callers(initial.cluster_id)));
+        if let Some(initial) = &joiner.initial {
+            // The ID of a restored cluster does not follow from the flags.
+            urls.extend(server.callers((!joiner.restores).then_some(initial.cluster_id)));
+        }
         let states = remote.block_on(query_all(&client, urls));
         let step = joiner.next_step(&states);
         if let (Step::Start(_, view) | Step::Propose(_, view), false) = (&step, is_compatible) {
@@ -60,6 +63,11 @@ pub fn join(
         match step {
             Step::Bootstrap(initial) => {
                 return Ok(Bootstrap { initial: initial.clone(), ..Bootstrap::default() });
+            }
+            Step::Restore(initial) => {
+                let initial = crate::runtime::backup::restore(config, initial)
+                    .map_err(|e| format!("failed to restore the backup: {e}"))?;
+                return Ok(Bootstrap { initial, ..Bootstrap::default() });
             }
             Step::Start(id, view) => {
                 return Ok(Bootstrap {
@@ -120,6 +128,7 @@ fn new_joiner(config: &Config, urls_map: &UrlsMap) -> Result<Joiner, String> {
         name: (config.name != DEFAULT_NAME).then(|| config.name.clone()),
         peer_urls,
         initial,
+        restores: !config.restore_url.is_empty(),
         // A backend without a WAL suggests a wrong `--wal-dir`, not a lost disk.
         may_replace: config.autopilot && !Layout::new(&config.data_path(), None).db.exists(),
         max_learners: usize::try_from(config.max_learners).unwrap_or(0),

@@ -1,7 +1,7 @@
 //! Encodes the cluster membership as a v2 store, which `.snap` files contain for releases before
 //! 3.8.
 
-use crate::cluster::Member;
+use crate::InitialMember as Member;
 use gocompat::json_string;
 
 /// Capacity of the v2 store's event history.

@@ -1,0 +1,108 @@
+//! Connects to an object store, and keeps credentials out of its error messages.
+
+use crate::Error;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::{ObjectStore, RetryConfig};
+use std::env::{var, var_os};
+use std::sync::Arc;
+use url::Url;
+
+/// Number of times that a failed request is repeated. The uploader has its own retries, and must
+/// report an outage promptly.
+const MAX_RETRIES: usize = 4;
+
+/// Parses and validates a backup URL.
+///
+/// # Errors
+/// The URL is invalid. The message does not quote it, because it may contain a credential.
+pub fn parse_url(text: &str) -> Result<Url, Error> {
+    let is_valid = |url: &Url| match url.scheme() {
+        "file" => text.starts_with("file:///"),
+        "s3" | "gs" | "az" => url.has_host() && url.port().is_none(),
+        _ => false,
+    };
+    let reason = match Url::parse(text).ok().filter(is_valid) {
+        None => "use file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
+        Some(url) if url.authority().contains('@') || text.contains(['?', '#']) => {
+            "set credentials and options in the provider's environment variables, not in the URL"
+        }
+        Some(url) if object_store::path::Path::from_url_path(url.path()).is_err() => {
+            "its path has an empty or invalid segment"
+        }
+        Some(url) => return Ok(url),
+    };
+    Err(Error::Config(format!("invalid backup URL: {reason}")))
+}
+
+/// Creates the client for a URL from [`parse_url`]. Sends no request.
+pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
+    // This fails only if a TLS provider is installed already.
+    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
+    let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
+    let bucket = url.host_str().unwrap_or_default();
+    // Plain HTTP is used only if the operator has configured an `http://` endpoint.
+    Ok(match url.scheme() {
+        "s3" => {
+            let builder = with_aws_profile(AmazonS3Builder::from_env()).with_allow_http(true);
+            Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
+        }
+        "gs" => {
+            let builder = GoogleCloudStorageBuilder::from_env();
+            Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
+        }
+        "az" => {
+            let builder = MicrosoftAzureBuilder::from_env().with_allow_http(true);
+            Arc::new(builder.with_container_name(bucket).with_retry(retry).build()?)
+        }
+        _ => Arc::new(LocalFileSystem::new().with_fsync(true)),
+    })
+}
+
+/// Adds the static keys from AWS's shared credentials file, which `object_store` does not read. As
+/// in AWS's SDKs, credentials in the environment take precedence.
+fn with_aws_profile(mut builder: AmazonS3Builder) -> AmazonS3Builder {
+    if ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"].iter().any(|v| var_os(v).is_some()) {
+        return builder;
+    }
+    let default = || Some(std::env::home_dir()?.join(".aws/credentials").into());
+    let path = var_os("AWS_SHARED_CREDENTIALS_FILE").or_else(default).unwrap_or_default();
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let section = format!("[{}]", var("AWS_PROFILE").as_deref().unwrap_or("default"));
+    let lines = text.lines().map(str::trim).skip_while(|line| *line != section).skip(1);
+    for line in lines.take_while(|line| !line.starts_with('[')) {
+        if let Some((key, value)) = line.split_once('=')
+            && let Ok(key) = key.trim().parse::<AmazonS3ConfigKey>()
+            && builder.get_config_value(&key).is_none()
+        {
+            builder = builder.with_config(key, value.trim());
+        }
+    }
+    builder
+}
+
+/// Describes an error and its root cause without credentials.
+///
+/// Query strings hold Azure's SAS tokens and AWS's web identity tokens. Response bodies can echo
+/// the signed request, so only their error code is kept.
+pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = error.to_string();
+    let cause = std::iter::successors(Some(error), |e| e.source()).last().map(ToString::to_string);
+    if let Some(cause) = cause.filter(|cause| !text.contains(cause)) {
+        text = format!("{text}: {cause}");
+    }
+    if let Some((message, body)) = text.split_once(['<', '{']) {
+        let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));
+        text = format!("{message}{}", code.unwrap_or_default().0);
+    }
+    let without_secrets = |word: &str| {
+        let word = word.split('?').next().unwrap_or_default();
+        match word.split_once("://").zip(word.rsplit_once('@')) {
+            Some(((scheme, _), (_, host))) => format!("{scheme}://{host}"),
+            None => word.to_owned(),
+        }
+    };
+    text.split_whitespace().map(without_secrets).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,279 @@
+//! The `backup restore-prefix` command, which writes old values back into a running cluster.
+
+use super::{IDENTITY, TEMP_DIR, TIMELINE, TO};
+use crate::globals::Ctl;
+use crate::kv::rpc_error;
+use api::LeaseId;
+use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::KeyValue;
+use backup::restore::Observer as _;
+use base64::Engine as _;
+use bytes::Bytes;
+use cli::progress::Progress;
+use cli::{Call, Command, Exit, Flag, Out, print_line};
+use etcdutl::Steps;
+use pb::request_op::Request;
+use prost::Message as _;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use store::Applied;
+
+/// Keys per transaction: half of the default `--max-txn-ops`.
+const TXN_KEYS: usize = 64;
+/// Bytes above which a transaction is split: a third of the default `--max-request-bytes`.
+const TXN_BYTES: usize = 512 << 10;
+
+pub const COMMAND: Command = Command {
+    usage: "restore-prefix <url> <prefix> [prefix...] --to {revision or time} [options]",
+    short: "Restores the keys under prefixes into a running cluster",
+    long: "Restores the keys under prefixes into a running cluster. Keys are created, updated and \
+           deleted to match the backup, and get new revisions.\n\nThis is not atomic: it writes up \
+           to 64 keys per transaction, and clients see each one. A key that changes meanwhile is \
+           left alone and reported as a conflict. It is safe to run the command again.\n\nA key \
+           keeps its lease if that still exists. Otherwise the key is skipped, unless \
+           --regrant-leases is given.",
+    flags: &[
+        Flag { default: "", ..TO }.required(),
+        TIMELINE,
+        IDENTITY,
+        TEMP_DIR,
+        Flag::switch("dry-run", "Print the differences without changing anything"),
+        Flag::switch("only-missing", "Only create missing keys; do not update or delete any"),
+        Flag::switch("regrant-leases", "Grant expired leases again, with their full TTL"),
+    ],
+    range_args: (2, None),
+    run: Some(run),
+    ..Command::EMPTY
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Create,
+    Update,
+    Delete,
+    /// The key's lease no longer exists.
+    Skip,
+    /// The key changed after it was compared.
+    Conflict,
+}
+
+/// The name of each [`Action`], in order.
+const ACTIONS: [&str; 5] = ["create", "update", "delete", "skip", "conflict"];
+
+/// A key that differs between the backup and the cluster.
+struct Difference {
+    key: Bytes,
+    action: Action,
+    /// The key's revision in the cluster, or 0 if it is missing there.
+    mod_revision: i64,
+}
+
+/// Returns a request for the keys under `prefix`.
+pub fn range(prefix: &[u8]) -> pb::RangeRequest {
+    let key = Bytes::copy_from_slice(if prefix.is_empty() { b"\0" } else { prefix });
+    let range_end = if prefix.is_empty() { key.clone() } else { client::prefix_end(&key) };
+    pb::RangeRequest { key, range_end, ..Default::default() }
+}
+
+fn run(call: &mut Call) -> Result<(), Exit> {
+    let ctl = Ctl::open_quiet(call)?;
+    let (is_json, flags) = (super::is_json(call)?, &call.parsed);
+    let mut prefixes = call.args()[1..].to_vec();
+    prefixes.sort();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+    let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
+    let header = ctl.block_on(ctl.timed().range(probe)).map_err(rpc_error)?.header;
+    let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
+
+    let steps = Steps::cancelable()?;
+    let dir = backup::output::temp_dir(&super::temp_parent(call)).map_err(Exit::error)?;
+    let (_, restored) = super::fetch(call, dir.path(), &steps).map_err(Exit::error)?;
+    if !restored.timeline.is_related_to(cluster_id) && flags.text("timeline").is_empty() {
+        return Err(Exit::error(format!(
+            "the backup is not from this cluster ({cluster_id:x}); check --endpoints, or confirm \
+             with --timeline={}",
+            backup::names::timeline(restored.timeline)
+        )));
+    }
+    let (state, _) = restored.open(&steps).map_err(Exit::error)?.publish();
+    let restore = Restore { ctl: &ctl, backup: &state, steps: &steps };
+    steps.begin("comparing keys", 0);
+    let mut differences = Vec::new();
+    for prefix in prefixes {
+        differences.extend(ctl.block_on(restore.compare(prefix.into()))?);
+    }
+    differences.retain(|d| d.action == Action::Create || !flags.is_true("only-missing"));
+    let expired = restore.find_expired_leases(&mut differences, flags.is_true("regrant-leases"))?;
+    steps.clear();
+    let is_dry_run = flags.is_true("dry-run");
+    if !is_dry_run {
+        restore.write_all(&mut differences, expired).map_err(|exit| {
+            let cause = exit.error.unwrap_or_default();
+            Exit::error(format!(
+                "{cause}; some keys may have been restored, so run the command again"
+            ))
+        })?;
+    }
+    report(super::describe(&restored), &differences, is_dry_run, is_json)
+}
+
+fn report(
+    (source, mut json): (String, Value),
+    differences: &[Difference],
+    is_dry_run: bool,
+    is_json: bool,
+) -> Result<(), Exit> {
+    let count = |action: usize| differences.iter().filter(|d| d.action as usize == action).count();
+    if is_json {
+        let change = |d: &Difference| {
+            let key = base64::engine::general_purpose::STANDARD.encode(&d.key);
+            json!({"action": ACTIONS[d.action as usize], "key": key})
+        };
+        (json["dry_run"], json["changes"]) =
+            (is_dry_run.into(), differences.iter().map(change).collect());
+        print_line(json)?;
+    } else {
+        let mut out = Out::new();
+        for Difference { key, action, .. } in differences {
+            let reason = if *action == Action::Skip { " (its lease has expired)" } else { "" };
+            out.line(format!("{} {}{reason}", ACTIONS[*action as usize], key.escape_ascii()))?;
+        }
+        let counts = ACTIONS.iter().enumerate().map(|(n, name)| format!("{name}: {}", count(n)));
+        let verb = if is_dry_run { "Dry run against" } else { "Restored from" };
+        out.line(format!("{verb} {source}\n{}", counts.collect::<Vec<_>>().join(", ")))?;
+        out.flush()?;
+    }
+    match count(Action::Conflict as usize) {
+        0 => Ok(()),
+        n => Err(Exit::error(format!(
+            "{n} keys changed during the restore and were left alone; stop their writers and run \
+             the command again"
+        ))),
+    }
+}
+
+struct Restore<'a> {
+    ctl: &'a Ctl,
+    backup: &'a Applied,
+    steps: &'a Steps,
+}
+
+impl Restore<'_> {
+    /// Returns the key's value in the backup. Fails after a signal, which ends every loop.
+    fn stored(&self, key: &Bytes) -> Result<Option<KeyValue>, Exit> {
+        if self.steps.is_canceled() {
+            return Err(Exit::error(backup::Error::Canceled));
+        }
+        let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        Ok(self.backup.range(&request).map_err(Exit::error)?.kvs.pop())
+    }
+
+    /// Returns the differences under `prefix` in key order. Only keys are kept in memory.
+    async fn compare(&self, prefix: Bytes) -> Result<Vec<Difference>, Exit> {
+        let stored = self.backup.range(&pb::RangeRequest { keys_only: true, ..range(&prefix) });
+        let stored = stored.map_err(Exit::error)?.kvs.into_iter();
+        let mut found: BTreeMap<_, _> = stored.map(|kv| (kv.key, (Action::Create, 0))).collect();
+        let mut pages = self.ctl.client.mirror(prefix);
+        while let Some(page) = self.ctl.with_timeout(pages.next_page()).await.map_err(rpc_error)? {
+            for live in page.kvs {
+                // Copy the key, because it shares its buffer with the values of the whole page.
+                let key = Bytes::copy_from_slice(&live.key);
+                match self.stored(&key)? {
+                    Some(old) if (&old.value, old.lease) == (&live.value, live.lease) => {
+                        found.remove(&key)
+                    }
+                    Some(_) => found.insert(key, (Action::Update, live.mod_revision)),
+                    None => found.insert(key, (Action::Delete, live.mod_revision)),
+                };
+            }
+        }
+        let found = found.into_iter();
+        Ok(found
+            .map(|(key, (action, mod_revision))| Difference { key, action, mod_revision })
+            .collect())
+    }
+
+    /// Returns the grants for the expired leases if `regrant` is set, and otherwise marks their
+    /// keys as skipped.
+    fn find_expired_leases(
+        &self,
+        differences: &mut [Difference],
+        regrant: bool,
+    ) -> Result<Vec<pb::LeaseGrantRequest>, Exit> {
+        let mut is_expired = BTreeMap::from([(0, false)]);
+        for difference in differences {
+            let id = self.stored(&difference.key)?.map_or(0, |kv| kv.lease);
+            if let std::collections::btree_map::Entry::Vacant(entry) = is_expired.entry(id) {
+                let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+                let lease = self.ctl.block_on(self.ctl.timed().lease_time_to_live(request));
+                entry.insert(lease.map_err(rpc_error)?.granted_ttl == 0);
+            }
+            if is_expired[&id] && !regrant {
+                difference.action = Action::Skip;
+            }
+        }
+        let ttl = |id| self.backup.lease(LeaseId(id)).map_or(1, store::Lease::ttl);
+        let expired = is_expired.into_iter().filter(|(_, is_expired)| *is_expired && regrant);
+        Ok(expired.map(|(id, _)| pb::LeaseGrantRequest { id, ttl: ttl(id) }).collect())
+    }
+
+    fn write_all(
+        &self,
+        differences: &mut [Difference],
+        grants: Vec<pb::LeaseGrantRequest>,
+    ) -> Result<(), Exit> {
+        for grant in grants {
+            self.ctl.block_on(self.ctl.timed().lease_grant(grant)).map_err(rpc_error)?;
+        }
+        let mut pending: Vec<_> =
+            differences.iter_mut().filter(|d| d.action != Action::Skip).collect();
+        let progress = Progress::items("restoring keys", pending.len() as u64);
+        for batch in pending.chunks_mut(TXN_KEYS) {
+            self.write(batch)?;
+            progress.advance(batch.len());
+        }
+        Ok(())
+    }
+
+    /// Writes `batch` in one transaction. Splits it if it is too large, or to isolate a key that
+    /// has changed or whose lease has just expired.
+    fn write(&self, batch: &mut [&mut Difference]) -> Result<(), Exit> {
+        let mut txn = pb::TxnRequest::default();
+        for Difference { key, mod_revision, .. } in batch.iter().map(|d| &**d) {
+            txn.compare.push(pb::Compare {
+                key: key.clone(),
+                target: pb::compare::CompareTarget::Mod.into(),
+                target_union: Some(pb::compare::TargetUnion::ModRevision(*mod_revision)),
+                ..Default::default()
+            });
+            let request = match self.stored(key)? {
+                Some(KeyValue { key, value, lease, .. }) => {
+                    Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
+                }
+                None => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key: key.clone(),
+                    ..Default::default()
+                }),
+            };
+            txn.success.push(pb::RequestOp { request: Some(request) });
+        }
+        if batch.len() == 1 || txn.encoded_len() <= TXN_BYTES {
+            let is_too_large = |e: &client::Error| {
+                e.is(&api::Error::TooManyOps) || e.is(&api::Error::RequestTooLarge)
+            };
+            let obstacle = match self.ctl.block_on(self.ctl.timed().txn(txn)) {
+                Ok(response) if response.succeeded => return Ok(()),
+                Ok(_) => Some(Action::Conflict),
+                Err(e) if e.is(&api::Error::LeaseNotFound) => Some(Action::Skip),
+                Err(e) if is_too_large(&e) && batch.len() > 1 => None,
+                Err(e) => return Err(rpc_error(e)),
+            };
+            if let ([only], Some(action)) = (&mut *batch, obstacle) {
+                only.action = action;
+                return Ok(());
+            }
+        }
+        let (first, second) = batch.split_at_mut(batch.len() / 2);
+        self.write(first).and_then(|()| self.write(second))
+    }
+}

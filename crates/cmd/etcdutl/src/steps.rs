@@ -1,0 +1,55 @@
+//! Shows the steps of a restore on the terminal.
+
+use backup::restore::Observer;
+use cli::Exit;
+use cli::progress::Progress;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// An [`Observer`] with one progress bar at a time.
+#[derive(Debug, Default)]
+pub struct Steps {
+    current: RefCell<Option<Progress>>,
+    is_interrupted: Arc<AtomicBool>,
+}
+
+impl Steps {
+    /// Makes SIGINT and SIGTERM cancel the restore, so that it removes its temporary files. A
+    /// second signal ends the process at once.
+    ///
+    /// # Errors
+    /// The signal handlers cannot be installed.
+    pub fn cancelable() -> Result<Steps, Exit> {
+        let steps = Steps::default();
+        for signal in [SIGINT, SIGTERM] {
+            flag::register_conditional_default(signal, steps.is_interrupted.clone())
+                .and_then(|_| flag::register(signal, steps.is_interrupted.clone()))
+                .map_err(|e| Exit::error(format!("cannot handle signals: {e}")))?;
+        }
+        Ok(steps)
+    }
+
+    /// Erases the current progress bar.
+    pub fn clear(&self) {
+        self.current.take();
+    }
+}
+
+impl Observer for Steps {
+    fn begin(&self, step: &'static str, total: u64) {
+        self.clear();
+        let bar = if total == 0 { Progress::spinner(step) } else { Progress::bytes(step, total) };
+        self.current.replace(Some(bar));
+    }
+
+    fn advance(&self, bytes: usize) {
+        self.current.borrow().iter().for_each(|bar| bar.advance(bytes));
+    }
+
+    fn is_canceled(&self) -> bool {
+        self.is_interrupted.load(Ordering::Relaxed)
+    }
+}

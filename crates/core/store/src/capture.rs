@@ -1,0 +1,143 @@
+//! Captures the backend writes of each applied entry, for continuous backup.
+//!
+//! A database snapshot plus the writes of the following entries is the state after those entries.
+//! Replaying writes needs none of the apply logic, so the result does not depend on the release or
+//! the configuration that restores it.
+
+use crate::index::Rev;
+use crate::{Applied, Store, schema};
+use api::Revision;
+use api::pb::leasepb;
+use api::pb::mvccpb::{self, KeyValue};
+use bytes::Bytes;
+use prost::Message as _;
+
+/// A point in the history of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    /// The raft index, or the revision for a backup that is made through the client API.
+    pub position: u64,
+    pub revision: Revision,
+    /// Distinguishes this history from others that reach the same position, or 0 if unknown. A
+    /// member uses the ID of the latest applied request, which includes a timestamp.
+    pub fingerprint: u64,
+}
+
+impl Point {
+    /// Returns whether both points can be the same point of the same history.
+    pub fn matches(&self, other: &Point) -> bool {
+        let (a, b) = (self.fingerprint, other.fingerprint);
+        (self.position, self.revision) == (other.position, other.revision)
+            && (a == b || a == 0 || b == 0)
+    }
+}
+
+/// A put or a deletion in a backend bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    pub bucket: &'static str,
+    pub key: Bytes,
+    /// The new value, or `None` for a deletion.
+    pub value: Option<Bytes>,
+}
+
+impl Write {
+    /// Returns the write, or `None` if backups leave it out. They leave out what describes the
+    /// members, because a restore creates new ones.
+    pub fn new(bucket: &str, key: Bytes, value: Option<Bytes>) -> Option<Write> {
+        use schema::{AUTH, AUTH_ROLES, AUTH_USERS, KEY, LEASE, META};
+        let buckets = [KEY, LEASE, AUTH, AUTH_ROLES, AUTH_USERS, META];
+        let bucket = buckets.into_iter().find(|name| *name == bucket)?;
+        let is_included = match bucket {
+            KEY => value.is_some() && schema::parse_revision(&key).is_some(),
+            META => key == schema::SCHEDULED_COMPACTION,
+            LEASE if failpoint::mutant!("backupOmitsRevocations") => value.is_some(),
+            _ => true,
+        };
+        is_included.then_some(Write { bucket, key, value })
+    }
+
+    pub(crate) fn record(rev: Rev, tombstone: bool, value: Bytes) -> Write {
+        let key = schema::revision_key(rev, tombstone).into();
+        Write { bucket: schema::KEY, key, value: Some(value) }
+    }
+
+    /// Returns the write that caused a watch event. `sub` counts the earlier events of its revision.
+    pub fn of_event(event: mvccpb::Event, sub: i64) -> Write {
+        let tombstone = event.r#type() == mvccpb::event::EventType::Delete;
+        let kv = event.kv.unwrap_or_default();
+        let rev = Rev { main: Revision(kv.mod_revision), sub };
+        let kv = if tombstone { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
+        Write::record(rev, tombstone, kv.encode_to_vec().into())
+    }
+
+    /// Returns the write that grants lease `id` for `ttl` seconds.
+    pub fn lease(id: i64, ttl: i64) -> Write {
+        let value = leasepb::Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec().into();
+        Write { bucket: schema::LEASE, key: id.to_be_bytes().to_vec().into(), value: Some(value) }
+    }
+
+    /// Returns the revision that a write to the `key` bucket belongs to.
+    pub fn revision(&self) -> Option<Revision> {
+        let (rev, _) = schema::parse_revision(&self.key).filter(|_| self.bucket == schema::KEY)?;
+        Some(rev.main)
+    }
+
+    /// Performs the write in a backend transaction.
+    ///
+    /// # Errors
+    /// The bucket does not exist, or the database cannot be read.
+    pub fn apply(self, tx: &mut bolt::WriteTx) -> Result<(), bolt::Error> {
+        let fill = if self.bucket == schema::KEY { bolt::Fill::Append } else { bolt::Fill::Half };
+        match self.value {
+            Some(value) => tx.put(self.bucket.as_bytes(), self.key, value, fill),
+            None => tx.delete(self.bucket.as_bytes(), &self.key).map(drop),
+        }
+    }
+}
+
+/// The writes that lead from the previous position to `point`. There may be none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delta {
+    pub point: Point,
+    pub writes: Vec<Write>,
+}
+
+/// The deltas of the applied entries, and the writes of the entry that is being applied.
+#[derive(Debug, Default)]
+pub(crate) struct Capture {
+    deltas: Vec<Delta>,
+    pub writes: Vec<Write>,
+}
+
+impl Store {
+    /// Ends the delta of the entry that has just been applied.
+    pub(crate) fn end_delta(&mut self) {
+        if let Some(capture) = &mut self.capture {
+            // Draining sizes the delta exactly, and keeps the buffer for the next entry.
+            let mut writes = Vec::with_capacity(capture.writes.len());
+            writes.append(&mut capture.writes);
+            capture.writes.shrink_to(1024);
+            capture.deltas.push(Delta { point: self.state.point(), writes });
+        }
+    }
+
+    /// Returns one delta for each entry applied since the previous call, if
+    /// [`crate::Options::capture_writes`] is set.
+    pub fn take_deltas(&mut self) -> Vec<Delta> {
+        self.capture.as_mut().map(|capture| std::mem::take(&mut capture.deltas)).unwrap_or_default()
+    }
+}
+
+impl Applied {
+    /// Returns the point of [`Applied::db_snapshot`].
+    pub fn db_snapshot_point(&self) -> Point {
+        self.flushed
+    }
+
+    /// Returns the point of this state. Its fingerprint is unknown until the first request after a
+    /// start has been applied.
+    pub fn point(&self) -> Point {
+        Point { position: self.index.0, revision: self.revision, fingerprint: self.last_request }
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads and rewrites database files that no member has open, for restores and splits.
+
+use crate::applied::decode_kv;
+use crate::capture::Write;
+use crate::index::Rev;
+use crate::{Error, schema};
+use api::Revision;
+use api::pb::mvccpb::KeyValue;
+use bolt::{Db, Fill, View, WriteTx, YieldHook};
+use bytes::Bytes;
+use prost::Message as _;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::Unbounded;
+
+/// The key whose deletion records the revision of a split database.
+const SPLIT_MARKER: &str = "oxetcd-split";
+
+/// Returns the revision of the latest scheduled or finished compaction, or -1 if there is none.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn compact_revision(view: &View) -> Result<Revision, bolt::Error> {
+    let mut newest = Revision(-1);
+    for name in [schema::SCHEDULED_COMPACTION, schema::FINISHED_COMPACTION] {
+        let stored = view.get(schema::META.as_bytes(), name)?.unwrap_or_default();
+        newest = schema::parse_revision(&stored).map_or(newest, |(rev, _)| newest.max(rev.main));
+    }
+    Ok(newest)
+}
+
+/// Returns the newest record of the `key` bucket.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn last_record(view: &View) -> Result<Option<Write>, bolt::Error> {
+    let last = view.last(schema::KEY.as_bytes())?;
+    Ok(last.and_then(|(key, value)| Write::new(schema::KEY, key, Some(value))))
+}
+
+/// Returns the revision that a member would report for this database.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn revision(view: &View) -> Result<Revision, bolt::Error> {
+    let written = last_record(view)?.and_then(|record| record.revision());
+    Ok(written.unwrap_or(Revision(1)).max(compact_revision(view)?))
+}
+
+/// Raises the revision to `to` and marks it compacted, as `etcdutl snapshot restore
+/// --bump-revision --mark-compacted` does.
+///
+/// # Errors
+/// The database cannot be read, or lacks the `key` or `meta` bucket.
+pub fn bump_revision(tx: &mut WriteTx, to: Revision) -> Result<(), bolt::Error> {
+    let key = Bytes::from(schema::revision_key(Rev { main: to, sub: 0 }, false));
+    tx.put(schema::KEY.as_bytes(), key.clone(), Bytes::new(), Fill::Half)?;
+    tx.put(schema::META.as_bytes(), schema::SCHEDULED_COMPACTION.into(), key, Fill::Half)
+}
+
+/// The revision and lease of the latest version of each key that exists.
+type LiveKeys = BTreeMap<Box<[u8]>, (Rev, i64)>;
+
+/// Returns the live keys for which `selects` returns `true`.
+fn live_keys(
+    view: &View,
+    selects: impl Fn(&[u8]) -> bool,
+    progress: YieldHook<'_>,
+) -> Result<LiveKeys, Error> {
+    let mut live = LiveKeys::new();
+    for pair in view.range(schema::KEY.as_bytes(), Unbounded, Unbounded)? {
+        let (key, value) = pair?;
+        progress(key.len() + value.len());
+        let (rev, tombstone) = schema::parse_revision(&key)
+            .ok_or_else(|| Error::Fatal(format!("invalid revision {key:?} in the key bucket")))?;
+        let kv = decode_kv(&value)?;
+        if tombstone {
+            live.remove(&kv.key[..]);
+        } else if !kv.key.is_empty() && selects(&kv.key) {
+            live.insert(kv.key[..].into(), (rev, kv.lease));
+        }
+    }
+    Ok(live)
+}
+
+/// Copies `from` into the empty database `to`, without deleted keys and old versions. The caller
+/// must then call [`bump_revision`]. `progress` gets about twice the size of `from` in total.
+///
+/// # Errors
+/// `from` is corrupted, or a read or write failed.
+pub fn copy_latest(from: &Db, to: &Db, progress: YieldHook<'_>) -> Result<(), Error> {
+    let live = live_keys(&from.view(), |_| true, progress)?;
+    let live: BTreeSet<Rev> = live.into_values().map(|(rev, _)| rev).collect();
+    let keep = |bucket: &[u8], key: &Bytes, _: &Bytes| {
+        bucket != schema::KEY.as_bytes()
+            || schema::parse_revision(key).is_some_and(|(rev, _)| live.contains(&rev))
+    };
+    Ok(from.copy_filtered(to, &keep, progress)?)
+}
+
+/// Copies the keys under `prefixes` from `from` into the empty database `to`, with their history
+/// and leases. The revision, users and roles are kept too. Returns the number of keys and leases.
+/// `progress` gets about twice the size of `from` in total.
+///
+/// # Errors
+/// `from` is corrupted, or a read or write failed.
+pub fn copy_prefixes(
+    from: &Db,
+    to: &Db,
+    prefixes: &[Vec<u8>],
+    progress: YieldHook<'_>,
+) -> Result<(usize, usize), Error> {
+    let selects = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+    let live = live_keys(&from.view(), selects, progress)?;
+    let leases = live.values().map(|(_, lease)| *lease).filter(|lease| *lease != 0);
+    let leases: BTreeSet<_> = leases.map(i64::to_be_bytes).collect();
+    let keep = |bucket: &[u8], key: &Bytes, value: &Bytes| match std::str::from_utf8(bucket) {
+        Ok(schema::KEY) => decode_kv(value).is_ok_and(|kv| selects(&kv.key)),
+        Ok(schema::LEASE) => leases.contains(&key[..]),
+        _ => true,
+    };
+    from.copy_filtered(to, &keep, progress)?;
+    // A database stores its revision only implicitly, as that of its newest record. Go etcd's
+    // restore ignores the compact revision.
+    let main = revision(&from.view())?;
+    if last_record(&to.view())?.and_then(|record| record.revision()) < Some(main) {
+        let mut key = SPLIT_MARKER.as_bytes().to_vec();
+        while live.contains_key(&key[..]) {
+            key.push(b'_');
+        }
+        let marker = KeyValue { key: key.into(), ..KeyValue::default() };
+        let mut tx = to.begin()?;
+        Write::record(Rev { main, sub: 0 }, true, marker.encode_to_vec().into()).apply(&mut tx)?;
+        tx.commit()?;
+    }
+    Ok((live.len(), leases.len()))
+}

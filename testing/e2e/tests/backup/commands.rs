@@ -1,0 +1,236 @@
+//! The commands of the backup guide, retention, and `snapshot split`.
+
+use super::{Fixture, GUIDE, all_keys, now};
+use crate::tools::{our_etcdctl, our_etcdutl, run_tool, split_args, wait_until};
+use oxetcd_e2e::paths::{Reference, oxetcd_binary};
+use oxetcd_e2e::process::{Server, run, text};
+use oxetcd_e2e::request;
+use oxetcd_e2e::wire::Wire;
+use std::path::Path;
+use std::process::Command;
+
+async fn grant(server: &Server, ids: &[i64]) {
+    let wire = Wire::connect(&server.client_url()).await;
+    for id in ids {
+        wire.unary::<_, ()>(request::GRANT, &request::grant(*id, 900)).await.unwrap();
+    }
+}
+
+/// Restores a snapshot file with our tools, and with Go's if they are installed.
+fn restore_everywhere(fixture: &Fixture, snapshot: &str) -> Vec<Server> {
+    let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
+    let restore = |(n, etcd): (usize, std::path::PathBuf)| {
+        etcdutl(
+            fixture,
+            &etcd.with_file_name("etcdutl"),
+            &format!("restore {snapshot} --data-dir r{n}"),
+        );
+        fixture.plain(&format!("r{n}")).with_binary(&etcd).start()
+    };
+    std::fs::create_dir_all(fixture.dir.join("r0/lost+found")).unwrap();
+    [oxetcd_binary()].into_iter().chain(go).enumerate().map(restore).collect()
+}
+
+fn etcdutl(fixture: &Fixture, program: &Path, line: &str) -> String {
+    let output =
+        run_tool(program, fixture.dir.path(), &[], &split_args(&format!("snapshot {line}")), b"");
+    assert_eq!(output.code, Some(0), "{line}: {output:?}");
+    output.out
+}
+
+#[tokio::test]
+async fn backup_restores_to_a_revision_a_time_and_a_snapshot_file() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").start();
+    fixture.sync(&server);
+    fixture.on(&server, "put a 1");
+    fixture.on(&server, "put b 1");
+    let time = now();
+    let early = all_keys(&server, 0).await;
+    for line in ["put a 2", "del b", "compact 4 --physical", "put c 1"] {
+        fixture.on(&server, line);
+    }
+    let revision = fixture.sync(&server);
+    let live = fixture.json(&format!("--endpoints={} endpoint hashkv", server.client_url()));
+    let checked = fixture.run_documented(GUIDE, "Check the backup", &[]);
+    let summary =
+        format!("keys: 2, leases: 0, hash: {}, compact revision: 4", live[0]["HashKV"]["hash"]);
+    assert!(
+        checked.contains("restorable from revision 1 ") && checked.contains(&summary),
+        "{checked}"
+    );
+    assert_eq!(all_keys(&fixture.inspect(&format!("--to {time}")), 0).await, early);
+
+    fixture.run_documented(GUIDE, "Restore to a file", &[("REVISION", "3")]);
+    assert_eq!(all_keys(&fixture.plain("inspect.etcd").start(), 0).await, early);
+    for restored in restore_everywhere(&fixture, "restored.db") {
+        assert_eq!(all_keys(&restored, 0).await, all_keys(&server, 0).await);
+        let line = format!("--endpoints={} get a --rev={}", restored.client_url(), revision + 1000);
+        fixture.assert_fails(&line, &["has been compacted"]);
+    }
+    fixture.assert_fails("backup restore $URL --output restored.db", &["exists"]);
+    fixture.assert_fails("backup restore $URL --data-dir data", &["refusing to restore over"]);
+}
+
+#[test]
+fn retention_deletes_only_what_kept_points_do_not_need() {
+    let fixture = Fixture::local();
+    let flags = ["--backup-snapshot-interval=1s", "--backup-retention=1s"];
+    let server = fixture.member("data").with_flags(&flags).start();
+    fixture.sync(&server);
+    wait_until("retention to run", || {
+        fixture.on(&server, "put k v");
+        fixture.windows().first().filter(|window| window.0 > 2).copied()
+    });
+    let last = fixture.sync(&server);
+    server.stop();
+    let [(first, _)] = fixture.windows()[..] else { panic!("the backup has a gap") };
+    for revision in [first, (first + last) / 2, last] {
+        assert_eq!(
+            fixture.json(&format!("backup verify $URL --to {revision}"))["revision"],
+            revision
+        );
+    }
+    fixture.assert_fails("backup verify $URL --to 2", &["begins only at"]);
+}
+
+#[tokio::test]
+async fn restore_prefix_undoes_changes() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").with_flags(&["--max-txn-ops=2"]).start();
+    grant(&server, &[1, 2]).await;
+    for key in
+        ["p/changed", "p/deleted", "p/expired --lease=2", "p/leased --lease=1", "p/same", "q"]
+    {
+        fixture.on(&server, &format!("put {key} old"));
+    }
+    let restore = format!("backup restore-prefix $URL p/ p/c --to {}", fixture.sync(&server));
+    for line in [
+        "put p/changed new",
+        "del p/deleted",
+        "del p/leased",
+        "put p/new new",
+        "put q new",
+        "lease revoke 2",
+    ] {
+        fixture.on(&server, line);
+    }
+    let revision = fixture.revision(&server);
+    let plan = "update p/changed\ncreate p/deleted\nskip p/expired (its lease has expired)\n\
+                create p/leased\ndelete p/new\n";
+    assert!(fixture.on(&server, &format!("{restore} --dry-run")).starts_with(plan));
+    let missing = fixture.on(&server, &format!("{restore} --dry-run --only-missing"));
+    assert!(
+        missing.ends_with("create: 2, update: 0, delete: 0, skip: 1, conflict: 0\n"),
+        "{missing}"
+    );
+    assert_eq!(fixture.revision(&server), revision);
+
+    assert!(fixture.on(&server, &restore).starts_with(plan));
+    let again =
+        fixture.json(&format!("--endpoints={} {restore} --regrant-leases", server.client_url()));
+    assert_eq!(again["changes"], serde_json::json!([{"action": "create", "key": "cC9leHBpcmVk"}]));
+    let keys = all_keys(&server, 0).await.into_iter();
+    let keys: Vec<_> =
+        keys.map(|kv| format!("{} {} {}", text(&kv.key), text(&kv.value), kv.lease)).collect();
+    assert_eq!(
+        keys,
+        [
+            "p/changed old 0",
+            "p/deleted old 0",
+            "p/expired old 2",
+            "p/leased old 1",
+            "p/same old 0",
+            "q new 0"
+        ]
+    );
+    assert!(fixture.on(&server, "lease timetolive 2").contains("TTL(900s)"));
+
+    let other = fixture.plain("other").start();
+    fixture.assert_fails(
+        &format!("--endpoints={} {restore}", other.client_url()),
+        &["not from this cluster"],
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_prefix_leaves_a_concurrently_changed_key_alone() {
+    let fixture = Fixture::local();
+    let server = fixture.member("data").start();
+    fixture.on(&server, "put p/quiet old");
+    let line = format!(
+        "--endpoints={} backup restore-prefix $URL p/ --to {}",
+        server.client_url(),
+        fixture.sync(&server)
+    );
+    let wire = Wire::connect(&server.client_url()).await;
+    tokio::spawn(async move {
+        while wire.unary::<_, ()>(request::PUT, &request::put("p/busy", "")).await.is_ok() {}
+    });
+    let output = wait_until("a conflict", || {
+        fixture.on(&server, "del p/quiet");
+        Some(fixture.try_etcdctl(&line)).filter(|output| output.code != Some(0))
+    });
+    assert!(output.out.starts_with("conflict p/busy\ncreate p/quiet\n"), "{output:?}");
+    assert_eq!(fixture.on(&server, "get p/quiet"), "p/quiet\nold\n");
+}
+
+#[tokio::test]
+async fn split_keeps_revisions_history_leases_and_users() {
+    let fixture = Fixture::local();
+    let server = fixture.plain("data").start();
+    grant(&server, &[1, 2]).await;
+    for line in [
+        "put a/1 x",
+        "put a/1 y",
+        "compact 3",
+        "put b/1 x --lease=2",
+        "put a/2 x --lease=1",
+        "put c/1 x",
+        "del a/1",
+        "put b/2 x",
+        "user add alice --no-password",
+        "snapshot save main.db",
+    ] {
+        fixture.on(&server, line);
+    }
+    let report = etcdutl(&fixture, &our_etcdutl(), "split main.db a/ c/ --output part.db -w json");
+    assert_eq!(report, "{\"revision\":8,\"keys\":2,\"leases\":1}\n");
+    for part in restore_everywhere(&fixture, "part.db") {
+        for revision in 3..=8 {
+            let mut expected = all_keys(&server, revision).await;
+            expected.retain(|kv| !kv.key.starts_with(b"b/"));
+            assert_eq!(all_keys(&part, revision).await, expected);
+        }
+        assert_eq!(fixture.on(&part, "lease list"), "found 1 leases\n0000000000000001\n");
+        assert_eq!(fixture.on(&part, "user list"), "alice\n");
+        fixture.on(&part, "lease revoke 1");
+        fixture.on(&part, "compact 9 --physical");
+        assert_eq!((fixture.revision(&part), all_keys(&part, 0).await.len()), (9, 1));
+    }
+}
+
+#[test]
+fn long_commands_show_progress_on_a_terminal() {
+    if Command::new("script").arg("--version").output().is_err() {
+        return oxetcd_e2e::skipped!(
+            "`script` is not installed; it is needed to create a pseudo-terminal"
+        );
+    }
+    let fixture = Fixture::local();
+    fixture.sync(&fixture.member("data").start());
+    for (program, line, step) in [
+        (our_etcdctl(), "backup restore $URL --output s.db", "downloading the snapshot"),
+        (our_etcdutl(), "snapshot restore s.db --data-dir new", "copying the database"),
+        (our_etcdutl(), "defrag --data-dir new", "defragmenting"),
+    ] {
+        let mut script = Command::new("script");
+        script.args(["-qefc", &format!("{} {line}", program.display()), "/dev/null"]);
+        script.envs([("TERM", "xterm"), ("URL", &fixture.url)]).current_dir(fixture.dir.path());
+        let shown = text(&run(&mut script).stdout);
+        assert!(
+            shown.split('\r').any(|line| line.contains(step) && line.contains('%')),
+            "{shown:?}"
+        );
+    }
+}

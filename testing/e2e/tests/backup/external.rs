@@ -1,0 +1,72 @@
+//! `etcdctl backup upload`.
+
+use super::{Fixture, all_keys};
+use crate::tools::{RunningTool, our_etcdctl, wait_until};
+use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
+use std::path::Path;
+
+async fn back_up_and_restore(etcd: &Path) {
+    let fixture = Fixture::local();
+    let mut launch = fixture.plain("data").with_binary(etcd);
+    let server = launch.start();
+    let line = format!(
+        "backup upload {} --interval=50ms --temp-dir={}",
+        fixture.url,
+        fixture.dir.path().display()
+    );
+    let upload = || RunningTool::start(&our_etcdctl(), &launch.client_url(), &line);
+    fixture.on(&server, "put before 1");
+    let uploader = upload();
+    fixture.sync(&server);
+    let granted = fixture.on(&server, "lease grant 900");
+    let lease = granted.split(' ').nth(1).unwrap();
+    for line in ["put a/1 1", "put a/2 2", &format!("put b 1 --lease={lease}"), "del a/ --prefix"] {
+        fixture.on(&server, line);
+    }
+    let early = fixture.sync(&server);
+    let live = fixture.json(&format!("--endpoints={} endpoint hashkv", server.client_url()));
+    let verified = fixture.json("backup verify $URL");
+    assert!(
+        verified["hash"] == live[0]["HashKV"]["hash"] && verified["objects"] != 1,
+        "{verified}"
+    );
+    let ttl = fixture.on(&fixture.inspect(""), &format!("lease timetolive {lease} --keys"));
+    assert!(ttl.contains("TTL(900s)") && ttl.contains("[b]"), "{ttl}");
+
+    server.kill();
+    let server = launch.try_start().unwrap();
+    fixture.on(&server, "put c 1");
+    fixture.sync(&server);
+    fixture.on(&server, "user add alice --no-password");
+    wait_until("a new snapshot", || fixture.timelines()[0]["snapshots"].get(1).cloned());
+    assert_eq!(fixture.on(&fixture.inspect(""), "user list"), "alice\n");
+    assert_eq!(uploader.interrupt(), Some(0));
+
+    fixture.on(&server, "put missed 1");
+    fixture.on(&server, "put missed 2");
+    let uploader = upload();
+    wait_until("a backup without gaps", || (fixture.windows() == [(2, early + 3)]).then_some(()));
+    for revision in [early - 1, early + 2] {
+        let restored = fixture.inspect(&format!("--to {revision}"));
+        assert_eq!(all_keys(&restored, 0).await, all_keys(&server, revision).await);
+    }
+    drop(uploader);
+
+    fixture.on(&server, "put compacted 1");
+    fixture.on(&server, &format!("compact {}", early + 4));
+    let _uploader = upload();
+    fixture.sync(&server);
+    assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(&server, 0).await);
+}
+
+#[tokio::test]
+async fn uploader_backs_up_oxetcd() {
+    back_up_and_restore(&oxetcd_binary()).await;
+}
+
+#[tokio::test]
+async fn uploader_backs_up_go_etcd() {
+    for etcd in ["3.7", "3.5"].into_iter().filter_map(go_etcd) {
+        back_up_and_restore(&etcd).await;
+    }
+}
