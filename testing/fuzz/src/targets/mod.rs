@@ -2,6 +2,7 @@
 //! in-memory connections.
 
 mod apply;
+mod backups;
 mod bench_responses;
 mod chains;
 mod files;
@@ -56,6 +57,10 @@ pub static TARGETS: &[Target] = &[
     files::SNAP,
     files::BACKEND,
     files::CHECKPOINT,
+    backups::NAMES,
+    backups::SETTINGS,
+    backups::OBJECTS,
+    backups::CHANGES,
     apply::ENTRIES,
     apply::CONF_CHANGES,
     apply::V2_ENTRIES,

@@ -937,6 +937,22 @@ mod tests {
     }
 
     #[test]
+    fn backup_age_comes_from_the_best_informed_members() {
+        let findings = |views: [(u64, u64); 3]| {
+            let mut diagnostics = cluster(3);
+            for (member, (revision, age)) in diagnostics.members.iter_mut().zip(views) {
+                member.scrape.as_mut().unwrap().metrics = crate::metrics::Metrics::parse(&format!(
+                    "oxetcd_backup_restorable_revision {revision}\noxetcd_backup_age_seconds {age}\n"
+                ));
+            }
+            finding_keys(&diagnostics)
+        };
+        assert_eq!(findings([(9, 1), (5, 29), (0, 5000)]), []);
+        assert_eq!(findings([(9, 61), (9, 0), (0, 2)]), one(Warning, "backup", ""));
+        assert_eq!(findings([(9, 4000); 3]), one(Critical, "backup", ""));
+    }
+
+    #[test]
     fn cluster_wide_problems_are_reported() {
         assert_eq!(finding_keys(&cluster(1)), one(Note, "size", ""));
         assert_eq!(finding_keys(&cluster(4)), one(Warning, "size", ""));

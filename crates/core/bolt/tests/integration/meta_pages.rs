@@ -124,3 +124,27 @@ fn corrupted_meta_page_falls_back_to_intact_previous_tree() {
         );
     }
 }
+
+/// Two files can have equal meta pages, because a defrag resets the transaction ID. Cluster seed
+/// 4513 found that they then had equal fingerprints if the root bucket had a branch page.
+#[test]
+fn commit_id_covers_every_bucket() {
+    let commit_id = |changed: Option<u8>| {
+        let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+        let db = open(&disk).unwrap();
+        let mut tx = db.begin().unwrap();
+        for bucket in 0..200 {
+            // Every tenth bucket is too large to be inline.
+            let len = if bucket % 10 == 0 { PAGE as usize } else { 50 };
+            let value = vec![u8::from(changed == Some(bucket)); len];
+            tx.create_bucket(&[bucket]).unwrap();
+            tx.put(&[bucket], "key".into(), value.into(), Fill::Half).unwrap();
+        }
+        tx.commit().unwrap();
+        db.allocation().unwrap().commit
+    };
+    assert_eq!(commit_id(None), commit_id(None));
+    for bucket in [0, 1, 100, 199] {
+        assert_ne!(commit_id(Some(bucket)), commit_id(None), "bucket {bucket}");
+    }
+}

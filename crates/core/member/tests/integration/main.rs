@@ -1,5 +1,6 @@
 //! Integration tests of a member on a simulated disk.
 
+mod backup;
 mod boot;
 mod cluster;
 mod physical_compactions;
