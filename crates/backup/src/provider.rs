@@ -19,12 +19,9 @@ const MAX_RETRIES: usize = 4;
 /// # Errors
 /// The URL is invalid. The message does not quote it, because it may contain a credential.
 pub fn parse_url(text: &str) -> Result<Url, Error> {
-    let is_valid = |url: &Url| match url.scheme() {
-        "file" => text.starts_with("file:///"),
-        "s3" | "gs" | "az" => url.has_host() && url.port().is_none(),
-        _ => false,
-    };
-    let reason = match Url::parse(text).ok().filter(is_valid) {
+    let is_supported = ["file:///", "s3://", "gs://", "az://"].iter().any(|s| text.starts_with(s));
+    let is_valid = |url: &Url| url.scheme() == "file" || url.has_host() && url.port().is_none();
+    let reason = match is_supported.then(|| Url::parse(text).ok()).flatten().filter(is_valid) {
         None => "use file:///DIR, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH",
         Some(url) if url.authority().contains('@') || text.contains(['?', '#']) => {
             "set credentials and options in the provider's environment variables, not in the URL"

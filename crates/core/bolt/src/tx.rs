@@ -678,7 +678,8 @@ impl Db {
         self.copy_filtered(target, &|_, _, _| true, yield_hook)
     }
 
-    /// Like [`Db::copy_to`], but copies only the pairs for which `keep(bucket, key, value)` is true.
+    /// Like [`Db::copy_to`], but copies only the pairs for which `keep(bucket, key, value)` is
+    /// true.
     pub fn copy_filtered(
         &self,
         target: &Db,

@@ -185,8 +185,8 @@ impl Joiner {
             let own = self.find_in(view).filter(|own| !has_started(own))?;
             Some((view.cluster_id, MemberId(own.id)))
         };
-        // A member that still waits for its first log entries lists no members. After a restore from
-        // a backup, all but one start that way, and they need each other's votes.
+        // A member that still waits for its first log entries lists no members. After a restore
+        // from a backup, all but one start that way, and they need each other's votes.
         let first = views(peers).find(|view| !view.members.is_empty());
         let ids = first.and_then(unstarted_id);
         let agrees = |view: &ClusterView| {
@@ -296,6 +296,7 @@ mod tests {
         let peers = (1..).map(|id: u64| id.to_string()).zip(states).collect();
         let step = match joiner.next_step(&peers) {
             Step::Bootstrap(_) => "Bootstrap".into(),
+            Step::Restore(_) => "Restore".into(),
             Step::Start(id, _) => format!("Start {id}"),
             Step::Propose(change, _) => format!("{:?} {}", change.kind, change.node_id),
             Step::Wait(obstacle) => format!("{obstacle:?}"),
@@ -312,6 +313,35 @@ mod tests {
         check(&joiner(), [Empty, running(false, false), down()], "Unreachable");
         check(&joiner(), [Empty, running(false, false), running(false, true)], "NoQuorum");
         check(&Joiner { initial: None, ..joiner() }, [Empty, Empty, Empty], "NoCluster");
+    }
+
+    #[test]
+    fn only_the_first_member_restores_and_only_if_all_are_empty() {
+        let with_first = |id| {
+            let mut joiner = Joiner { restores: true, ..joiner() };
+            let initial = joiner.initial.as_mut().unwrap();
+            initial.cluster_id = ClusterId(6);
+            initial.members.push(crate::InitialMember {
+                id: MemberId(id),
+                name: "m".into(),
+                peer_urls: vec![],
+            });
+            joiner
+        };
+        let waiting = |id| {
+            PeerState::Running(ClusterView {
+                cluster_id: ClusterId(id),
+                members: vec![],
+                has_quorum: false,
+            })
+        };
+        check(&with_first(1), [Empty, Empty, Empty], "Restore");
+        check(&with_first(1), [Empty, Empty, down()], "Unreachable");
+        check(&with_first(1), [Empty, Empty, running(false, true)], "NoQuorum");
+        check(&with_first(1), [Empty, Empty, waiting(7)], "NoQuorum");
+        check(&with_first(2), [Empty, Empty, Empty], "Restoring");
+        check(&with_first(2), [Empty, running(false, false), waiting(7)], "Start 1");
+        check(&with_first(2), [Empty, running(false, false), waiting(8)], "NoQuorum");
     }
 
     #[test]

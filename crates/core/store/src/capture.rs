@@ -62,7 +62,8 @@ impl Write {
         Write { bucket: schema::KEY, key, value: Some(value) }
     }
 
-    /// Returns the write that caused a watch event. `sub` counts the earlier events of its revision.
+    /// Returns the write that caused a watch event. `sub` counts the earlier events of its
+    /// revision.
     pub fn of_event(event: mvccpb::Event, sub: i64) -> Write {
         let tombstone = event.r#type() == mvccpb::event::EventType::Delete;
         let kv = event.kv.unwrap_or_default();

@@ -70,8 +70,7 @@ fn live_keys(
     for pair in view.range(schema::KEY.as_bytes(), Unbounded, Unbounded)? {
         let (key, value) = pair?;
         progress(key.len() + value.len());
-        let (rev, tombstone) = schema::parse_revision(&key)
-            .ok_or_else(|| Error::Fatal(format!("invalid revision {key:?} in the key bucket")))?;
+        let (rev, tombstone) = crate::backend::revision_of(&key)?;
         let kv = decode_kv(&value)?;
         if tombstone {
             live.remove(&kv.key[..]);

@@ -84,8 +84,8 @@ async fn destroyed_cluster_is_restored_with_one_flag() {
 
     let line = format!("--endpoints={} get x --rev={last_revision}", cluster.url(1));
     fixture.assert_fails(&line, &["has been compacted"]);
-    fixture.wait_for(cluster.put_with_retry(1, "after").await);
     cluster.assert_consistent().await;
+    fixture.sync(cluster.server(0));
     assert_eq!(fixture.timelines().len(), 2);
     assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(cluster.server(0), 0).await);
     assert_eq!(all_keys(&fixture.inspect(&format!("--to {newest}")), 0).await, keys);
@@ -165,8 +165,8 @@ async fn clusters_with_the_same_id_get_separate_timelines() {
     for (timeline, value) in
         fixture.timelines().iter().zip(["restarted", "rolled-back", "bootstrapped"])
     {
-        let server =
-            fixture.inspect(&format!("--timeline {}", timeline["timeline"].as_str().unwrap()));
+        let flag = format!("--restore-timeline={}", timeline["timeline"].as_str().unwrap());
+        let server = fixture.plain(value).with_flags(&[&fixture.restore_flag(), &flag]).start();
         assert_eq!(all_keys(&server, 0).await[0].value, value);
     }
 }

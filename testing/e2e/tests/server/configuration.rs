@@ -144,7 +144,18 @@ fn help_lists_same_flags_as_go() {
         "autopilot-min-voters",
         "autopilot-remove-dead-after",
         "background-cpu-percent",
+        "backup-buffer-bytes",
+        "backup-interval",
+        "backup-recipients",
+        "backup-retention",
+        "backup-snapshot-interval",
+        "backup-url",
         "join",
+        "restore-allow-empty",
+        "restore-identity-file",
+        "restore-timeline",
+        "restore-to",
+        "restore-url",
         "scrub-interval",
     ];
     assert_eq!(missing, additions, "flags that only oxetcd has");

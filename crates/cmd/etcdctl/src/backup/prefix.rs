@@ -29,7 +29,7 @@ pub const COMMAND: Command = Command {
     long: "Restores the keys under prefixes into a running cluster. Keys are created, updated and \
            deleted to match the backup, and get new revisions.\n\nThis is not atomic: it writes up \
            to 64 keys per transaction, and clients see each one. A key that changes meanwhile is \
-           left alone and reported as a conflict. It is safe to run the command again.\n\nA key \
+           left alone and reported as a conflict. Run the command again if it fails.\n\nA key \
            keeps its lease if that still exists. Otherwise the key is skipped, unless \
            --regrant-leases is given.",
     flags: &[

@@ -113,8 +113,8 @@ impl Catalog {
 
     /// Returns the change files that continue from `position` without a gap, in replay order.
     fn chain(&self, mut position: u64) -> impl Iterator<Item = Object> {
-        // One pass suffices. A file that starts too late becomes usable only through a file that
-        // ends later, which makes it redundant.
+        // Files are sorted by their end, so one pass suffices: a later file that bridges the gap
+        // before a skipped file also covers the skipped file.
         self.objects.iter().copied().filter(move |object| {
             let continues =
                 object.start.is_some_and(|start| (start..object.end.position).contains(&position));
@@ -177,7 +177,8 @@ impl Catalog {
     }
 
     /// Returns the objects that no restore to `cutoff_ms` or later needs. They never include the
-    /// newest snapshot. Snapshots come first, so that an interrupted deletion leaves no gap.
+    /// newest snapshot. Snapshots come first, so that an interrupted deletion never leaves a
+    /// snapshot without its change files.
     pub fn expired(&self, cutoff_ms: u64) -> Vec<Object> {
         let Some(kept) = self.snapshots().take_while(|s| s.time_ms <= cutoff_ms).last() else {
             return Vec::new();
@@ -203,6 +204,7 @@ pub fn revision_after_restore(now_ms: u64, newest: impl Iterator<Item = Object>)
     let reachable =
         |o: Object| o.end.revision.0.saturating_add(micros(now_ms.saturating_sub(o.time_ms)));
     // Revisions are ahead of the clock after a huge `--bump-revision`, or if the clock is wrong.
+    // Count from the backup then, with a margin.
     let ahead = newest.map(reachable).filter(|revision| *revision >= now).max();
     Revision(ahead.map_or(now, |revision| revision.saturating_add(RECOMMENDED_BUMP)))
 }

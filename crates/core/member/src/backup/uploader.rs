@@ -143,8 +143,9 @@ impl Lane {
 
 /// One member's part in continuous backup.
 ///
-/// The leader uploads new changes and snapshots. After a leader change, every member uploads what
-/// the store lacks up to that point, because a new leader that has just restarted no longer has it.
+/// The leader uploads new changes and snapshots. Followers upload missing changes in two cases:
+/// after a leader change, because the new leader may have lost its buffer in a restart, and when
+/// the leader's uploads stall for a listing interval.
 #[derive(Debug)]
 pub struct Uploader {
     config: Config,

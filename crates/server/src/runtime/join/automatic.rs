@@ -53,8 +53,8 @@ pub fn join(
         }
         let states = remote.block_on(query_all(&client, urls));
         let step = joiner.next_step(&states);
-        // A restored database may lack the cluster version, which cannot be decided before the other
-        // initial members run.
+        // A restored database may lack the cluster version, which cannot be decided before the
+        // other initial members run.
         is_compatible |= joiner.restores && matches!(step, Step::Start(..));
         if let (Step::Start(_, view) | Step::Propose(_, view), false) = (&step, is_compatible) {
             let mut members = peers::infos(view.members.clone());
