@@ -26,6 +26,8 @@ pub struct DiskSpace {
     wal_reserved_bytes: u64,
     /// Whether the backend can take more data and still keep its reserve.
     backend_has_space: bool,
+    /// Whether a write has not fit since the last call of `take_shortage`.
+    was_short: bool,
     /// Size in bytes to which the backend file can grow, as of the last tick or flush.
     backend_capacity: u64,
     /// Free space on the backend's disk in bytes, as of the last tick or flush.
@@ -46,6 +48,7 @@ impl DiskSpace {
             wal_inflight_bytes: 0,
             wal_reserved_bytes: 0,
             backend_has_space: true,
+            was_short: false,
             backend_capacity: u64::MAX,
             available: u64::MAX,
             segment_bytes,
@@ -55,6 +58,12 @@ impl DiskSpace {
     /// Returns whether both the WAL and the backend have space for new data.
     pub fn has_space(&self) -> bool {
         self.wal_has_space && self.backend_has_space
+    }
+
+    /// Returns whether space is lacking now, or a write has not fit since the previous call. A disk
+    /// can reject large writes and still pass a later measurement.
+    pub fn take_shortage(&mut self) -> bool {
+        std::mem::take(&mut self.was_short) || !self.has_space()
     }
 
     pub fn is_wal_full(&self) -> bool {
@@ -144,6 +153,7 @@ impl<T> Member<T> {
             self.measure_disk_space();
             self.space.backend_has_space &= self.backend_fits(bytes);
         }
+        self.space.was_short |= !self.space.has_space();
         self.space.has_space()
     }
 

@@ -64,6 +64,8 @@ pub struct FlushState<T> {
     serving_defragments: Vec<T>,
     /// Earliest time to retry, if the last flush failed because the disk is full.
     pub(super) retry_at_ms: Option<u64>,
+    /// Earliest time to write a `.snap` file, after one did not fit on the disk.
+    snapshot_retry_at_ms: u64,
 }
 
 impl<T> FlushState<T> {
@@ -88,6 +90,7 @@ impl<T> FlushState<T> {
             serving_snapshots: Vec::new(),
             serving_defragments: Vec::new(),
             retry_at_ms: None,
+            snapshot_retry_at_ms: 0,
         }
     }
 
@@ -310,9 +313,8 @@ impl<T> Member<T> {
             index <= self.raft.basic_status().hard_state.commit,
             "a flush must write only committed entries"
         );
-        let c = &self.flush;
-        let snapshot_due =
-            index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_limits();
+        let wants_snapshot = self.wants_snapshot();
+        let snapshot_due = wants_snapshot && index > self.flush.snapshot_index;
         let sweep = self.begin_sweep();
         let flush = self.apply.store_mut().freeze_and_sweep(sweep);
         let defragment = match self.flush.defragments.is_empty() {
@@ -332,7 +334,7 @@ impl<T> Member<T> {
         self.snapshots.on_flush_started(envelope);
         let c = &mut self.flush;
         c.frozen_index = index;
-        c.force_snapshot = false;
+        c.force_snapshot &= !wants_snapshot;
         c.serving_snapshots = std::mem::take(&mut c.snapshots);
         c.serving_defragments = std::mem::take(&mut c.defragments);
         let due = std::mem::take(&mut c.purge_due);
@@ -407,7 +409,7 @@ impl<T> Member<T> {
     fn is_flush_due(&self) -> bool {
         let c = &self.flush;
         let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
-        let requested = c.force_snapshot || c.purge_due || clients || self.snapshots.has_requests();
+        let requested = c.purge_due || clients || self.snapshots.has_requests();
         let max = self.config.flush_bytes;
         let full = self.apply.status().new_bytes >= max
             || self.apply.status().overlay_bytes >= max.saturating_mul(DELETION_FLUSH_FACTOR);
@@ -420,7 +422,7 @@ impl<T> Member<T> {
             || full
             || interval_elapsed
             || too_many_entries
-            || self.exceeds_snapshot_limits()
+            || self.wants_snapshot()
             || self.is_sweep_due()
             || self.apply.store().has_checkpoint_work()
     }
@@ -442,6 +444,11 @@ impl<T> Member<T> {
         allowed
     }
 
+    fn wants_snapshot(&self) -> bool {
+        self.now_ms >= self.flush.snapshot_retry_at_ms
+            && (self.flush.force_snapshot || self.exceeds_snapshot_limits())
+    }
+
     /// Returns whether more than `--snapshot-count` entries were applied since the last `.snap`
     /// file (etcd `shouldSnapshotToDisk`), or fewer entries that exceed `Tuning::snapshot_bytes`.
     fn exceeds_snapshot_limits(&self) -> bool {
@@ -460,7 +467,10 @@ impl<T> Member<T> {
 
     pub(super) fn complete_job(&mut self) -> Result<(), Fatal> {
         let Some(done) = self.flush.finished.take() else { return Ok(()) };
-        self.flush.force_snapshot |= done.force_snapshot;
+        if done.force_snapshot {
+            self.flush.force_snapshot = true;
+            self.flush.snapshot_retry_at_ms = self.now_ms + DISK_FULL_RETRY_MS;
+        }
         let compacted =
             done.flush.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
         match (done.flush, &done.disk_full) {

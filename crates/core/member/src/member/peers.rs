@@ -334,7 +334,7 @@ impl<T> Member<T> {
     /// fits, so that old segments can be deleted. A leader that must reject puts transfers
     /// leadership, because other members may still have space.
     fn tick_disk_space(&mut self) {
-        let is_full = !self.space.has_space();
+        let is_full = self.space.take_shortage();
         self.measure_disk_space();
         if !self.space.is_low() || self.flush.appended_bytes > self.space.segment_bytes / 4 {
             self.stall.snapshot_forced = false;

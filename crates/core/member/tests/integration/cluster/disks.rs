@@ -435,3 +435,51 @@ fn compaction_drops_unflushed_records_on_full_disk() {
     let response = cluster.call(leader, put());
     assert!(response.is_ok(), "{response:?}");
 }
+
+/// Runs a member's flush jobs without advancing the time. Returns their number, at most 100.
+fn run_jobs(cluster: &mut Cluster, id: u64) -> usize {
+    let run_next = || {
+        let (now_ms, node) = (cluster.now_ms, cluster.node(id));
+        let done = node.jobs.pop_front()?.run(&|_| ()).unwrap();
+        node.member.on_flush_done(now_ms, done).unwrap();
+        cluster.stabilize();
+        Some(())
+    };
+    std::iter::from_fn(run_next).take(100).count()
+}
+
+/// Returns a cluster and its leader, whose disk is full but whose files have unused space.
+fn leader_on_full_disk() -> (Cluster, u64) {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.connect_all();
+    cluster.advance(5000);
+    run_jobs(&mut cluster, leader);
+    cluster.node(leader).disk.inject(Fault::Full(0));
+    cluster.advance(TICK_MS);
+    (cluster, leader)
+}
+
+#[test]
+fn snap_file_that_does_not_fit_is_retried_after_a_delay() {
+    let (mut cluster, leader) = leader_on_full_disk();
+    assert_eq!(run_jobs(&mut cluster, leader), 1);
+    cluster.node(leader).disk.inject(Fault::Heal);
+    cluster.advance(1000);
+    run_jobs(&mut cluster, leader);
+    let files = cluster.node(leader).disk.list();
+    assert!(files.iter().any(|path| path.extension().is_some_and(|kind| kind == "snap")));
+}
+
+#[test]
+fn leader_that_rejects_only_large_puts_transfers_leadership() {
+    let (mut cluster, leader) = leader_on_full_disk();
+    let large =
+        pb::PutRequest { key: "k".into(), value: vec![7; 500_000].into(), ..Default::default() };
+    assert_eq!(cluster.call(leader, Request::Put(large)), Err(api::Error::NoSpace));
+    // Starting a flush measures the disk again, and finds space for small puts.
+    cluster.submit(leader, Request::Snapshot(pb::SnapshotRequest {}));
+    run_jobs(&mut cluster, leader);
+    cluster.advance(2 * TICK_MS);
+    assert_ne!(cluster.node(leader).member.leader(), MemberId(leader));
+}
