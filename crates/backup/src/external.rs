@@ -19,11 +19,12 @@ use std::time::Duration;
 use store::capture::{Delta, Point, Write};
 use store::offline;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout of a request, and for the first events of a watch in the past.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which the cluster's identity and auth revision are checked.
+/// Interval at which the auth revision is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before a failed request or watch is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -67,30 +68,66 @@ impl Cluster {
     /// cluster still has the history since then.
     ///
     /// # Errors
-    /// The store or the cluster is unusable at the start, or the endpoints later lead to another or
-    /// a restored cluster. Other failures are reported and retried.
+    /// The store or the cluster is unusable at the start. Later failures are reported and retried.
     pub async fn upload(
         &self,
         repository: &Arc<Repository>,
         settings: Settings,
         stop: impl Future<Output = ()>,
     ) -> Result<(), Error> {
-        let header = self.header().await?;
-        let auth_revision = self.auth_revision().await?;
-        let base = self.base(repository.clone(), &header).await?;
-        let cluster_id = ClusterId(header.cluster_id);
-        let origin = Origin { cluster_id, is_external: true, base, timeline: None };
+        let (mut stop, mut has_started) = (std::pin::pin!(stop), false);
+        loop {
+            let error = match self.upload_timeline(repository, settings.clone(), &mut stop).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(reason)) => Error::Cluster(format!("{reason}; starting a new timeline")),
+                Err(e) if has_started => e,
+                Err(e) => return Err(e),
+            };
+            has_started = true;
+            (self.notify)(Notice::Failed(error));
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Uploads until `stop` completes, or returns why the history cannot be continued.
+    async fn upload_timeline(
+        &self,
+        repository: &Arc<Repository>,
+        settings: Settings,
+        stop: &mut (impl Future<Output = ()> + Unpin),
+    ) -> Result<Option<&'static str>, Error> {
+        let prepare = async {
+            let (header, auth) = (self.header().await?, self.auth_revision().await?);
+            Ok::<_, Error>((header.cluster_id, auth, self.base(repository.clone(), &header).await?))
+        };
+        let (cluster_id, auth, base) = tokio::select! {
+            () = &mut *stop => return Ok(None),
+            prepared = prepare => prepared?,
+        };
+        let origin =
+            Origin { cluster_id: ClusterId(cluster_id), is_external: true, base, timeline: None };
         let source = Blocking(self.clone(), Handle::current());
         let service = Service::start(repository.clone(), settings, origin, source)?;
         // Users may have changed since the last run.
         service.request_snapshot();
-        let result = tokio::select! {
-            () = stop => Ok(()),
-            () = self.follow(&service, base.revision.0) => Ok(()),
-            e = self.monitor(&service, header, auth_revision) => Err(e),
+        let (last, mut followed) = watch::channel(base);
+        let is_stopping = std::cell::Cell::new(false);
+        let stopped = async {
+            stop.await;
+            is_stopping.set(true);
+            let caught_up = async {
+                let revision = self.header().await.map_or(0, |header| header.revision);
+                drop(followed.wait_for(|last| last.revision.0 >= revision).await);
+            };
+            timeout(RETRY_DELAY, caught_up).await.ok();
+        };
+        let reason = tokio::select! {
+            () = stopped => None,
+            reason = self.follow(&service, cluster_id, &last) => Some(reason),
+            () = self.monitor_auth(&service, auth) => None,
         };
         drop(tokio::task::spawn_blocking(|| service.stop()).await);
-        result
+        Ok(reason.filter(|_| !is_stopping.get()))
     }
 
     fn timed(&self) -> Client {
@@ -154,27 +191,45 @@ impl Cluster {
         Ok(point(header.revision, None))
     }
 
-    /// Passes all changes after `revision` to the service. Never returns.
-    async fn follow(&self, service: &Service, mut revision: i64) {
+    /// Passes all changes after `last` to the service. Returns why that has become impossible.
+    async fn follow(
+        &self,
+        service: &Service,
+        cluster_id: u64,
+        last: &watch::Sender<Point>,
+    ) -> &'static str {
         loop {
-            if let Err(e) = self.follow_once(service, &mut revision).await {
-                (self.notify)(Notice::Failed(e));
-                sleep(RETRY_DELAY).await;
+            match self.follow_once(service, cluster_id, last).await {
+                Ok(reason) => return reason,
+                Err(_) if last.borrow().fingerprint == 0 => return "the watch was interrupted",
+                Err(e) => (self.notify)(Notice::Failed(e)),
             }
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn follow_once(&self, service: &Service, revision: &mut i64) -> Result<(), Error> {
-        let mut watch = self.watch(revision.saturating_add(1));
+    /// Like [`Cluster::follow`], for one connection. A new connection may lead to a cluster that
+    /// was restored under the same ID, so the watch must first repeat the last known revision.
+    async fn follow_once(
+        &self,
+        service: &Service,
+        cluster_id: u64,
+        last: &watch::Sender<Point>,
+    ) -> Result<&'static str, Error> {
+        const REPLACED: &str = "the cluster has been restored or replaced";
+        let (start, header) = (*last.borrow(), self.header().await?);
+        if header.cluster_id != cluster_id || header.revision < start.revision.0 {
+            return Ok(REPLACED);
+        }
+        let mut watch = self.watch(start.revision.0);
+        let (mut is_created, mut is_verified) = (false, start.fingerprint == 0);
         let (mut leases, mut leases_since) = (BTreeSet::new(), Instant::now());
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
-                // Skipping positions restarts the uploader's buffer, which causes a snapshot.
-                *revision = self.header().await?.revision;
-                let skipped = Delta { point: point(*revision, None), writes: Vec::new() };
-                service.record(Term(0), vec![skipped]);
-                let text = "changes were compacted before they were read; the backup has a gap";
-                return Err(Error::Cluster(text.into()));
+                return Ok("changes were compacted before they were read");
+            }
+            if response.created && std::mem::replace(&mut is_created, true) {
+                break;
             }
             if response.canceled {
                 return Err(Error::Cluster(format!("watch canceled: {}", response.cancel_reason)));
@@ -183,7 +238,14 @@ impl Cluster {
                 (leases, leases_since) = (BTreeSet::new(), Instant::now());
             }
             let mut deltas = deltas(&response.events);
+            let Some((first, newest)) = deltas.first().zip(deltas.last()) else { continue };
+            if !std::mem::replace(&mut is_verified, true) && first.point != start {
+                return Ok(REPLACED);
+            }
+            let newest = newest.point;
+            deltas.retain(|delta| delta.point.position > start.position);
             let attached = response.events.iter().filter_map(|event| event.kv.as_ref());
+            let attached = attached.filter(|kv| kv.mod_revision > start.revision.0);
             for kv in attached.filter(|kv| kv.lease != 0 && leases.insert(kv.lease)) {
                 let request = pb::LeaseTimeToLiveRequest { id: kv.lease, keys: false };
                 // A lease that is gone by now gets the shortest TTL, so that its keys still expire.
@@ -194,37 +256,19 @@ impl Cluster {
                     delta.writes.push(Write::lease(kv.lease, ttl));
                 }
             }
-            *revision = deltas.last().map_or(*revision, |delta| delta.point.revision.0);
             service.record(Term(0), deltas);
+            last.send_replace(newest);
         }
-        Ok(())
+        Err(Error::Cluster("the watch was interrupted; reconnecting".into()))
     }
 
-    /// Requests a snapshot whenever users or roles change. Returns if the cluster is replaced.
-    async fn monitor(
-        &self,
-        service: &Service,
-        mut last: pb::ResponseHeader,
-        mut auth: (bool, u64),
-    ) -> Error {
+    /// Requests a snapshot whenever users or roles change. Never returns.
+    async fn monitor_auth(&self, service: &Service, mut last: (bool, u64)) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            match tokio::try_join!(self.header(), self.auth_revision()) {
-                Ok((now, _))
-                    if now.cluster_id != last.cluster_id || now.revision < last.revision =>
-                {
-                    return Error::Cluster(
-                        "the cluster ID has changed or the revision went backward, so the cluster \
-                         was replaced; run the command again to start a new timeline"
-                            .into(),
-                    );
-                }
-                Ok((now, auth_now)) => {
-                    last = now;
-                    if std::mem::replace(&mut auth, auth_now) != auth_now {
-                        service.request_snapshot();
-                    }
-                }
+            match self.auth_revision().await {
+                Ok(now) if std::mem::replace(&mut last, now) != now => service.request_snapshot(),
+                Ok(_) => {}
                 Err(e) => (self.notify)(Notice::Failed(e)),
             }
         }

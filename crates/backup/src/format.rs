@@ -40,8 +40,8 @@ pub(crate) fn invalid(reason: impl Into<String>) -> io::Error {
 }
 
 /// The age public keys to which objects are encrypted. Without any, they are not encrypted.
-#[derive(Default)]
-pub struct Recipients(Vec<Box<dyn age::Recipient + Send + Sync>>);
+#[derive(Clone, Default)]
+pub struct Recipients(Vec<Arc<dyn age::Recipient + Send + Sync>>);
 
 impl Recipients {
     /// Parses public keys as printed by `age-keygen`, with or without `-pq`.
@@ -54,8 +54,8 @@ impl Recipients {
         let mut recipients = Recipients::default();
         for key in keys.iter().map(|key| key.trim()).filter(|key| !key.is_empty()) {
             match (key.parse::<age::x25519::Recipient>(), key.parse::<age::pq::Recipient>()) {
-                (Ok(key), _) => recipients.0.push(Box::new(key)),
-                (_, Ok(key)) => recipients.0.push(Box::new(key)),
+                (Ok(key), _) => recipients.0.push(Arc::new(key)),
+                (_, Ok(key)) => recipients.0.push(Arc::new(key)),
                 _ => {
                     return Err(Error::Config(
                         "invalid age recipient: use the public key (age1...) that age-keygen -y \

@@ -3,9 +3,10 @@
 use crate::Error;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
-use object_store::{ObjectStore, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use std::env::{var, var_os};
 use std::sync::Arc;
 use url::Url;
@@ -13,6 +14,8 @@ use url::Url;
 /// Number of times that a failed request is repeated. The uploader has its own retries, and must
 /// report an outage promptly.
 const MAX_RETRIES: usize = 4;
+/// Time after which a request is no longer repeated. One attempt times out after 30 s.
+const RETRY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(45);
 
 /// Parses and validates a backup URL.
 ///
@@ -29,6 +32,11 @@ pub fn parse_url(text: &str) -> Result<Url, Error> {
         Some(url) if object_store::path::Path::from_url_path(url.path()).is_err() => {
             "its path has an empty or invalid segment"
         }
+        Some(url)
+            if url.path().split('/').any(|name| crate::names::parse_timeline(name).is_some()) =>
+        {
+            "it points into a timeline; use the directory above the timeline"
+        }
         Some(url) => return Ok(url),
     };
     Err(Error::Config(format!("invalid backup URL: {reason}")))
@@ -38,24 +46,48 @@ pub fn parse_url(text: &str) -> Result<Url, Error> {
 pub fn connect(url: &Url) -> object_store::Result<Arc<dyn ObjectStore>> {
     // This fails only if a TLS provider is installed already.
     drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
-    let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
+    let retry = RetryConfig {
+        max_retries: MAX_RETRIES,
+        retry_timeout: RETRY_TIMEOUT,
+        ..RetryConfig::default()
+    };
     let bucket = url.host_str().unwrap_or_default();
     // Plain HTTP is used only if the operator has configured an `http://` endpoint.
     Ok(match url.scheme() {
         "s3" => {
-            let builder = with_aws_profile(AmazonS3Builder::from_env()).with_allow_http(true);
+            let builder =
+                with_aws_profile(AmazonS3Builder::from_env().with_http_connector(Connector))
+                    .with_allow_http(true);
             Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
         }
         "gs" => {
-            let builder = GoogleCloudStorageBuilder::from_env();
+            let builder = GoogleCloudStorageBuilder::from_env().with_http_connector(Connector);
             Arc::new(builder.with_bucket_name(bucket).with_retry(retry).build()?)
         }
         "az" => {
-            let builder = MicrosoftAzureBuilder::from_env().with_allow_http(true);
+            let builder = MicrosoftAzureBuilder::from_env()
+                .with_http_connector(Connector)
+                .with_allow_http(true);
             Arc::new(builder.with_container_name(bucket).with_retry(retry).build()?)
         }
         _ => Arc::new(LocalFileSystem::new().with_fsync(true)),
     })
+}
+
+/// Falls back to Mozilla's CAs on a system without any, such as our container image.
+#[derive(Debug)]
+struct Connector;
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        ReqwestConnector::default().connect(options).or_else(|_| {
+            let mut options = options.clone();
+            for der in webpki_root_certs::TLS_SERVER_ROOT_CERTS {
+                options = options.with_root_certificate(Certificate::from_der(der)?);
+            }
+            ReqwestConnector::default().connect(&options)
+        })
+    }
 }
 
 /// Adds the static keys from AWS's shared credentials file, which `object_store` does not read. As

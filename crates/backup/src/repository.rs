@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::{JoinHandle, JoinSet};
@@ -26,6 +27,8 @@ const DOWNLOAD_CONCURRENCY: usize = 32;
 const DOWNLOAD_BYTES: u64 = 4 * PART_BYTES;
 /// Time without a write after which a partial file in a `file://` store counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+/// Interval at which a waiting request checks for cancellation.
+const CANCELLATION_POLL: Duration = Duration::from_millis(100);
 
 /// The timelines under one backup URL.
 pub struct Repository {
@@ -33,6 +36,8 @@ pub struct Repository {
     root: Path,
     store: Arc<dyn ObjectStore>,
     runtime: Runtime,
+    /// Makes listings and downloads fail once it is set.
+    pub(crate) cancellation: Arc<AtomicBool>,
 }
 
 impl Repository {
@@ -48,6 +53,7 @@ impl Repository {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(1).thread_name("backup-io").enable_all();
         Ok(Repository {
+            cancellation: Arc::default(),
             root: Path::from_url_path(url.path()).map_err(|e| failed(&e))?,
             store: provider::connect(&url).map_err(|e| failed(&e))?,
             runtime: runtime.build().map_err(|e| failed(&e))?,
@@ -58,6 +64,19 @@ impl Repository {
     /// Returns the URL without a trailing slash.
     pub fn url(&self) -> &str {
         self.url.as_str().trim_end_matches('/')
+    }
+
+    /// Waits for a request, or until the caller cancels.
+    fn wait<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
+        let mut request = std::pin::pin!(request);
+        self.runtime.block_on(async {
+            while !self.cancellation.load(Ordering::Relaxed) {
+                if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
+                    return Ok(result);
+                }
+            }
+            Err(Error::Canceled)
+        })
     }
 
     fn path(&self, relative: &str) -> Path {
@@ -77,7 +96,7 @@ impl Repository {
     /// # Errors
     /// The store cannot be listed.
     pub fn timelines(&self) -> Result<Vec<Timeline>, Error> {
-        let listed = self.runtime.block_on(self.store.list_with_delimiter(Some(&self.root)));
+        let listed = self.wait(self.store.list_with_delimiter(Some(&self.root)))?;
         let directories = listed.map_err(|e| self.error("list", &e))?.common_prefixes;
         let mut timelines: Vec<_> =
             directories.iter().filter_map(|dir| names::parse_timeline(dir.filename()?)).collect();
@@ -98,14 +117,14 @@ impl Repository {
         let list = |catalog: &mut Catalog, kind: &str, position: u64| {
             let directory = format!("{}/{kind}", names::timeline(timeline));
             let offset = self.path(&format!("{directory}/{position:020}"));
-            let listed: object_store::Result<()> = self.runtime.block_on(async {
+            let listed: object_store::Result<()> = self.wait(async {
                 let mut all = self.store.list_with_offset(Some(&self.path(&directory)), &offset);
                 while let Some(meta) = all.try_next().await? {
                     let name = meta.location.filename().unwrap_or_default();
                     catalog.objects.extend(names::parse_object(name, meta.size));
                 }
                 Ok(())
-            });
+            })?;
             listed.map_err(|e| self.error("list", &e))
         };
         let mut catalog = Catalog::default();
@@ -283,7 +302,11 @@ impl Read for Download<'_> {
         if self.chunk.is_empty() {
             self.request_more();
             let Some((_, request)) = self.requests.pop_front() else { return Ok(0) };
-            self.chunk = self.repository.runtime.block_on(request)?.map_err(|e| {
+            let response = self
+                .repository
+                .wait(request)
+                .map_err(|e| io::Error::other(self.failure.insert(e).to_string()))?;
+            self.chunk = response?.map_err(|e| {
                 if !matches!(e, object_store::Error::NotFound { .. }) {
                     self.failure = Some(self.repository.error("download from", &e));
                 }

@@ -22,6 +22,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The operator's settings. The fields correspond to those of [`Config`].
+#[derive(Clone)]
 pub struct Settings {
     pub interval: Duration,
     pub snapshot_interval: Duration,

@@ -11,12 +11,12 @@ use disk::RealDisk;
 use replay::Failure;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use store::{Store, offline};
 
 /// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
-/// How far clocks may differ when deciding whether one timeline ended before another began.
-const CLOCK_SKEW_MS: u64 = 60_000;
 
 /// Receives the progress of a restore.
 pub trait Observer {
@@ -24,9 +24,13 @@ pub trait Observer {
     fn begin(&self, step: &'static str, total: u64);
     /// Reports that the current step has processed `bytes` more bytes.
     fn advance(&self, _bytes: usize) {}
-    /// Returns whether to stop with [`Error::Canceled`].
+    /// Returns a flag that stops the restore with [`Error::Canceled`] once it is set.
+    fn cancellation(&self) -> Arc<AtomicBool> {
+        Arc::default()
+    }
+    /// Returns whether that flag is set.
     fn is_canceled(&self) -> bool {
-        false
+        self.cancellation().load(Ordering::Relaxed)
     }
 }
 
@@ -88,7 +92,8 @@ impl Backup {
     /// # Errors
     /// The URL is invalid, or the store cannot be listed.
     pub fn open(url: &str, observer: &dyn Observer) -> Result<Backup, Error> {
-        let repository = Repository::open(url)?;
+        let mut repository = Repository::open(url)?;
+        repository.cancellation = observer.cancellation();
         observer.begin("listing the backup", 0);
         let mut timelines = BTreeMap::new();
         for timeline in repository.timelines()? {
@@ -108,8 +113,7 @@ impl Backup {
         let first_revision = catalog.objects.first().map(|object| object.end.revision);
         let is_superseded = |(older, catalog): (&Timeline, &Catalog)| {
             let precedes = |last: &Object| {
-                Some(last.end.revision) <= first_revision
-                    && last.time_ms <= newest.created_ms + CLOCK_SKEW_MS
+                Some(last.end.revision) <= first_revision && last.time_ms <= newest.created_ms
             };
             older.is_related_to(newest.cluster_id) && catalog.objects.last().is_none_or(precedes)
         };

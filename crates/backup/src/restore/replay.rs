@@ -97,10 +97,6 @@ impl Input<'_> {
 
 impl Read for Input<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.observer.is_canceled() {
-            self.download.failure = Some(Error::Canceled);
-            return Err(io::ErrorKind::Other.into());
-        }
         self.download.read(buffer).inspect(|len| self.observer.advance(*len))
     }
 }

@@ -7,7 +7,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 /// An [`Observer`] with one progress bar at a time.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl Observer for Steps {
         self.current.borrow().iter().for_each(|bar| bar.advance(bytes));
     }
 
-    fn is_canceled(&self) -> bool {
-        self.is_interrupted.load(Ordering::Relaxed)
+    fn cancellation(&self) -> Arc<AtomicBool> {
+        self.is_interrupted.clone()
     }
 }

@@ -98,7 +98,9 @@ impl std::fmt::Display for Obstacle {
                 "{url} may hold the cluster's data but is not available ({error}); start that \
                  member, and check that this is its peer URL"
             ),
-            Obstacle::NoCluster => f.write_str("no peer belongs to a cluster yet; bootstrap one"),
+            Obstacle::NoCluster => f.write_str(
+                "no peer belongs to a cluster yet; bootstrap one with --initial-cluster-state=new",
+            ),
             Obstacle::Restoring { name } => {
                 write!(f, "member {name} is restoring the backup; see its log for progress")
             }

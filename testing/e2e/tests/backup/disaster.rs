@@ -1,7 +1,7 @@
 //! `--restore-url`, store outages, and clusters that share a URL.
 
 use super::{ACCESS_KEY, Fixture, SECRET_KEY, all_keys, entries, expect_log};
-use crate::tools::wait_until;
+use crate::tools::{our_etcdctl, wait_until};
 use api::pb::etcdserverpb as pb;
 use oxetcd_e2e::cluster::{self, TestCluster};
 use oxetcd_e2e::paths::oxetcd_binary;
@@ -216,6 +216,8 @@ fn credentials_come_from_a_profile_and_stay_out_of_logs() {
     let mut log = server.log();
     drop(server);
     launch.env.insert("AWS_PROFILE".into(), "good".into());
+    // The container image has no CA certificates.
+    launch.env.extend(["SSL_CERT_FILE", "SSL_CERT_DIR"].map(|name| (name.into(), "/none".into())));
     fixture.sync(&launch.start());
 
     // Azure puts a SAS token in the URL of each request, which errors quote.
@@ -258,4 +260,43 @@ fn doctor_reports_a_member_without_backup() {
     let cluster = TestCluster::from_launches(launches);
     let doctor = fixture.try_etcdctl(&format!("--endpoints={} check doctor", cluster.url(0)));
     assert_eq!(doctor.out.matches("it has no --backup-url").count(), 1, "{doctor:?}");
+}
+
+#[test]
+fn rehearsal_does_not_supersede_a_cluster_that_kept_writing() {
+    let fixture = Fixture::local();
+    let production = fixture.member("production").start();
+    fixture.sync(&production);
+    fixture.sync(&fixture.member("rehearsal").with_flags(&[&fixture.restore_flag()]).start());
+    fixture.on(&production, "put k v");
+    let timeline = wait_until("the put to be uploaded", || {
+        Some(fixture.timelines().remove(0)).filter(|t| t["restorable"][0]["to"]["revision"] == 2)
+    });
+    fixture.assert_fails("backup verify $URL", &["several clusters"]);
+    let name = timeline["timeline"].as_str().unwrap();
+    fixture.assert_fails(&format!("backup list $URL/{name}"), &["points into a timeline"]);
+}
+
+#[test]
+fn restore_flag_on_only_some_members_is_an_error() {
+    let fixture = Fixture::local();
+    let launches = cluster::plan(&oxetcd_binary(), fixture.dir.path(), 2);
+    let _other = launches[1].spawn();
+    let failure = launches[0].clone().with_flags(&[&fixture.restore_flag()]).try_start();
+    assert!(failure.unwrap_err().log.contains("a peer without --restore-url"));
+}
+
+#[test]
+fn signal_ends_a_restore_from_a_stalled_store() {
+    let (fixture, store) = (Fixture::local(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let target = format!("--data-dir={}", fixture.dir.join("new").display());
+    let mut launch =
+        Launch::bare(&our_etcdctl(), "").with_flags(&["backup", "restore", "s3://b", &target]);
+    let endpoint = format!("http://{}", store.local_addr().unwrap());
+    launch.env.extend(Fixture::credentials(&endpoint).map(|(k, v)| (k.into(), v.into())));
+    let mut restore = launch.spawn();
+    let _request = store.accept().unwrap();
+    restore.signal(rustix::process::Signal::INT);
+    expect_log(&restore, "Error: interrupted");
+    assert_eq!((restore.wait_for_exit().code(), entries(fixture.dir.path())), (Some(1), vec![]));
 }

@@ -3,6 +3,8 @@
 use super::{Fixture, all_keys};
 use crate::tools::{RunningTool, our_etcdctl, wait_until};
 use oxetcd_e2e::paths::{go_etcd, oxetcd_binary};
+use oxetcd_e2e::process::Launch;
+use rustix::process::Signal;
 use std::path::Path;
 
 async fn back_up_and_restore(etcd: &Path) {
@@ -69,4 +71,29 @@ async fn uploader_backs_up_go_etcd() {
     for etcd in ["3.7", "3.5"].into_iter().filter_map(go_etcd) {
         back_up_and_restore(&etcd).await;
     }
+}
+
+/// The uploader is paused, so that it sees neither the downtime nor a lower revision.
+#[tokio::test]
+async fn replaced_cluster_gets_a_new_timeline() {
+    let fixture = Fixture::local();
+    let mut launch = fixture.plain("data");
+    let server = launch.start();
+    let endpoints = format!("--endpoints={}", server.client_url());
+    let flags = [&endpoints, "backup", "upload", &fixture.url, "--interval=200ms"];
+    let uploader = Launch::bare(&our_etcdctl(), "").with_flags(&flags).spawn();
+    fixture.sync(&server);
+    fixture.on(&server, "put old 1");
+    fixture.sync(&server);
+    uploader.pause();
+    server.kill();
+    std::fs::remove_dir_all(&launch.data_dir).unwrap();
+    let server = launch.try_start().unwrap();
+    fixture.on(&server, "put new1 1");
+    fixture.on(&server, "put new2 1");
+    uploader.signal(Signal::CONT);
+    fixture.sync(&server);
+    assert_eq!(all_keys(&fixture.inspect(""), 0).await, all_keys(&server, 0).await);
+    assert_eq!(fixture.timelines().len(), 2);
+    assert!(uploader.stop().success());
 }

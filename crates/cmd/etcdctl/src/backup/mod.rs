@@ -165,7 +165,16 @@ fn list(call: &mut Call) -> Result<(), Exit> {
             text +=
                 &format!("  restorable from {} to {}\n", names::point(first), names::point(last));
         }
+        let reached = windows.last().map(|window| window.last.end.position);
+        let stranded = catalog.objects.last().filter(|last| Some(last.end.position) > reached);
+        if let Some(last) = stranded {
+            text += &format!(
+                "  not restorable: later changes up to {} lack a snapshot or earlier changes\n",
+                names::point(last)
+            );
+        }
         timelines.push(json!({
+            "unrestorable_until": stranded.copied().map(point),
             "timeline": name,
             "restorable": windows.iter().map(window).collect::<Vec<_>>(),
             "snapshots": snapshots,

@@ -81,6 +81,11 @@ fn run(call: &mut Call) -> Result<(), Exit> {
     let mut prefixes = call.args()[1..].to_vec();
     prefixes.sort();
     prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+    if prefixes[0].is_empty() {
+        return Err(Exit::arguments(
+            "a prefix is empty; to restore all keys, use etcd --restore-url",
+        ));
+    }
     let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
     let header = ctl.block_on(ctl.timed().range(probe)).map_err(rpc_error)?.header;
     let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
@@ -173,6 +178,13 @@ impl Restore<'_> {
         let stored = self.backup.range(&pb::RangeRequest { keys_only: true, ..range(&prefix) });
         let stored = stored.map_err(Exit::error)?.kvs.into_iter();
         let mut found: BTreeMap<_, _> = stored.map(|kv| (kv.key, (Action::Create, 0))).collect();
+        if found.is_empty() {
+            self.steps.clear();
+            cli::eprint_line(format!(
+                "Warning: the backup has no keys under {}",
+                prefix.escape_ascii()
+            ));
+        }
         let mut pages = self.ctl.client.mirror(prefix);
         while let Some(page) = self.ctl.with_timeout(pages.next_page()).await.map_err(rpc_error)? {
             for live in page.kvs {

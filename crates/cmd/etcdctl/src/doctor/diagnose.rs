@@ -216,7 +216,8 @@ fn check_backup(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
     }
     for member in members().filter(|member| member.scrape.is_ok() && age(member).is_none()) {
         let problem = "it has no --backup-url, so the backup is incomplete while it leads";
-        let remedy = "give all members the same backup flags";
+        let remedy =
+            "give all members the same backup flags; with Go members, run etcdctl backup upload";
         findings.push(member.finding(Warning, "backup", problem.to_owned(), remedy));
     }
 }

@@ -49,7 +49,7 @@ impl Cluster {
             is_external: false,
             nonce: n as u32,
             interval_ms: 1000,
-            snapshot_interval_ms: 100_000,
+            snapshot_interval_ms: 1_000_000,
             retention_ms: 0,
             buffer_bytes: 200_000,
         };
@@ -124,8 +124,8 @@ impl Cluster {
 fn only_the_leader_uploads_and_snapshots_do_not_delay_changes() {
     let mut cluster = Cluster::new();
     cluster.uploads = [0; 3];
-    assert!(cluster.run(200) <= 1000 + STEP_MS);
-    assert_eq!(cluster.uploads, [200 + 2, 0, 0]);
+    assert!(cluster.run(1100) <= 1000 + STEP_MS);
+    assert_eq!(cluster.uploads, [1100 + 1, 0, 0]);
 }
 
 #[test]
@@ -160,8 +160,12 @@ fn followers_step_in_for_a_leader_that_cannot_upload() {
 }
 
 #[test]
-fn emptied_store_gets_a_new_snapshot() {
+fn deleted_objects_cause_a_new_snapshot() {
     let mut cluster = Cluster::new();
+    let catalog = cluster.store.values_mut().next().unwrap();
+    catalog.objects.retain(|object| !(100..200).contains(&object.end.position));
+    cluster.run(630);
+    assert!(cluster.run(5) < 2000);
     cluster.store.clear();
     cluster.run(55);
     assert!(cluster.run(5) < 2000);

@@ -64,6 +64,13 @@ pub fn join(
             is_compatible = true;
         }
         match step {
+            Step::Bootstrap(_) if joiner.restores && !config.restore_allow_empty => {
+                return Err(
+                    "a peer without --restore-url has started an empty cluster; stop all members, \
+                            clear their data directories, and give all of them the flag"
+                        .into(),
+                );
+            }
             Step::Bootstrap(initial) => {
                 return Ok(Bootstrap { initial: initial.clone(), ..Bootstrap::default() });
             }
