@@ -104,6 +104,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
     ("member/member/resync.rs::peer_urls", "decodes the same conf changes as store/apply.rs"),
     ("backup/format.rs::load", "only reads the file for backup/format.rs::parse"),
+    ("backup/provider.rs::connect", "parses built-in CA certificates"),
     ("backup/repository.rs::open", "backup/provider.rs parses the URL"),
     ("backup/restore/mod.rs::open", "only forwards a URL"),
     ("backup/restore/mod.rs::open_db", "only forwards a path to bolt"),

@@ -88,6 +88,7 @@ pub const SETTINGS: Target = Target {
 
 pub const OBJECTS: Target = Target {
     name: "backup-objects",
+    covers: &["backup/format.rs::unseal"],
     corpus: || {
         let seal = |(path, key): (&str, &str)| {
             let (mut object, keys) =
