@@ -1,0 +1,16 @@
+{{- if .Values.networkPolicy.enabled }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+{{ include "oxetcd.metadata" (list . "") }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "oxetcd.selector" . | nindent 6 }}
+  ingress:
+    - ports: [{port: 2379}, {port: 2381}]
+    - ports: [{port: 2380}]
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "oxetcd.selector" . | nindent 14 }}
+{{- end }}

@@ -1,0 +1,4 @@
+apiVersion: v1
+kind: ServiceAccount
+{{ include "oxetcd.metadata" (list . "") }}
+  annotations: {{ toJson .Values.serviceAccount.annotations }}

@@ -1,0 +1,174 @@
+{{- $name := include "oxetcd.name" . }}
+{{- $domain := include "oxetcd.domain" . }}
+{{- $scheme := include "oxetcd.scheme" . }}
+{{- with .Values.tls }}
+{{- if and (not .enabled) (or .certManager.enabled .serverSecret .peerSecret) }}
+{{- fail "TLS secrets and tls.certManager need tls.enabled=true" }}
+{{- end }}
+{{- end }}
+{{- $peerURL := printf "--initial-advertise-peer-urls=%s://$(POD_NAME).%s:2380" $scheme $domain }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if not (has $peerURL (first .spec.template.spec.containers).command) }}
+{{- fail "tls.enabled and clusterDomain cannot change, because members store their peer URLs; restore a backup into a new release" }}
+{{- end }}
+{{- end }}
+{{- $members := list }}
+{{- range until (int .Values.replicas) }}
+{{- $members = append $members (printf "%s-%d=%s://%s-%d.%s:2380" $name . $scheme $name . $domain) }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+{{ include "oxetcd.metadata" (list . "") }}
+spec:
+  serviceName: {{ $name }}-peers
+  replicas: {{ .Values.replicas }}
+  # Ordered startup would deadlock, because the first member is not ready without a quorum.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "oxetcd.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "oxetcd.selector" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      serviceAccountName: {{ $name }}
+      {{- include "oxetcd.pod" . | nindent 6 }}
+      topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
+      {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "oxetcd.selector" . | fromYaml)) }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $term }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{ toJson $term }}
+          {{- end }}
+      containers:
+        - name: etcd
+          {{- include "oxetcd.container" . | nindent 10 }}
+          command:
+            - /usr/local/bin/etcd
+            - --name=$(POD_NAME)
+            # Use a subdirectory, because fsGroup makes the volume's root accessible to the group.
+            - --data-dir=/var/lib/etcd/data
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - {{ $peerURL }}
+            - --listen-metrics-urls=http://0.0.0.0:2381
+            - --initial-cluster={{ join "," $members }}
+            - --autopilot=true
+            - --autopilot-min-history={{ .Values.autopilot.minHistory }}
+            - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
+            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            {{- if .Values.tls.enabled }}
+            - --cert-file=/run/etcd/server/tls.crt
+            - --key-file=/run/etcd/server/tls.key
+            {{- if .Values.tls.clientCertAuth }}
+            - --trusted-ca-file=/run/etcd/server/ca.crt
+            - --client-cert-auth=true
+            {{- end }}
+            - --peer-cert-file=/run/etcd/peer/tls.crt
+            - --peer-key-file=/run/etcd/peer/tls.key
+            - --peer-trusted-ca-file=/run/etcd/peer/ca.crt
+            - --peer-client-cert-auth=true
+            {{- if .Values.tls.certManager.enabled }}
+            # Only members have certificates from this CA, so their addresses need no DNS check.
+            - --peer-skip-client-san-verification=true
+            {{- end }}
+            {{- end }}
+            {{- with .Values.backup }}
+            {{- if .url }}
+            - --backup-url={{ .url }}
+            - --backup-retention={{ .retention }}
+            - --backup-snapshot-interval={{ .snapshotInterval }}
+            - --backup-recipients={{ join "," .recipients }}
+            {{- end }}
+            {{- end }}
+            {{- with .Values.restore }}
+            {{- if .url }}
+            - --restore-url={{ .url }}
+            - --restore-to={{ .to }}
+            - --restore-timeline={{ .timeline }}
+            - --restore-allow-empty={{ .allowEmpty }}
+            {{- end }}
+            {{- if .identitySecret }}
+            - --restore-identity-file=/run/etcd/restore/identity
+            {{- end }}
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            # The ETCDCTL variables let `kubectl exec` run etcdctl without flags.
+            - {name: ETCDCTL_ENDPOINTS, value: "{{ $scheme }}://$(POD_NAME).{{ $domain }}:2379"}
+            {{- if .Values.tls.enabled }}
+            - {name: ETCDCTL_CACERT, value: /run/etcd/server/ca.crt}
+            - {name: ETCDCTL_CERT, value: /run/etcd/server/tls.crt}
+            - {name: ETCDCTL_KEY, value: /run/etcd/server/tls.key}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          envFrom: {{ toJson .Values.extraEnvFrom }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          # A member does not respond while it waits for its peers or restores, so allow an hour.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 720
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 15
+            failureThreshold: 8
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 15
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
+            {{- if .Values.tls.enabled }}
+            - {name: server-tls, mountPath: /run/etcd/server, readOnly: true}
+            - {name: peer-tls, mountPath: /run/etcd/peer, readOnly: true}
+            {{- end }}
+            {{- if .Values.restore.identitySecret }}
+            - {name: restore-identity, mountPath: /run/etcd/restore, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        {{- if .Values.tls.enabled }}
+        {{- include "oxetcd.tlsVolume" (list . "server") | nindent 8 }}
+        {{- include "oxetcd.tlsVolume" (list . "peer") | nindent 8 }}
+        {{- end }}
+        {{- with .Values.restore.identitySecret }}
+        - name: restore-identity
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ quote .Values.persistence.size }}}
