@@ -14,9 +14,12 @@
 //!
 //! `cargo xtask tidy` checks terminology, comment width, Markdown links and cited paths.
 //!
+//! `cargo xtask book` builds the documentation site in `target/book/html`. It needs mdBook.
+//!
 //! `cargo xtask release` builds the tarball, the Debian package and the container
 //! images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
+mod book;
 mod dependencies;
 mod release;
 mod tidy;
@@ -52,11 +55,13 @@ fn main() -> ExitCode {
         ["docs"] => docs(false),
         ["docs", "--check"] => docs(true),
         ["dependencies"] => dependencies::check(),
+        ["book"] => book::build(),
         ["tidy"] => tidy::check(),
         ["release", rest @ ..] => release::run(rest),
         ["train", file] => release::train::run(Path::new(file)),
         _ => Err(format!(
-            "usage: xtask protos [--check] | docs [--check] | dependencies | tidy | train FILE | {}",
+            "usage: xtask protos [--check] | docs [--check] | dependencies | tidy | book | \
+             train FILE | {}",
             release::USAGE
         )
         .into()),

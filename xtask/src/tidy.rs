@@ -213,7 +213,7 @@ fn cited_paths(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Pairs each line with whether it belongs to a fenced Markdown code block.
-fn lines_with_fences(text: &str) -> impl Iterator<Item = (&str, bool)> {
+pub fn lines_with_fences(text: &str) -> impl Iterator<Item = (&str, bool)> {
     text.lines().scan(false, |fenced, line| {
         *fenced ^= line.trim_start().starts_with("```");
         Some((line, *fenced))
@@ -221,7 +221,7 @@ fn lines_with_fences(text: &str) -> impl Iterator<Item = (&str, bool)> {
 }
 
 /// Returns the relative targets of the inline links or the link definition on a Markdown line.
-fn links(line: &str) -> impl Iterator<Item = &str> {
+pub fn links(line: &str) -> impl Iterator<Item = &str> {
     let outside_code = line.split('`').step_by(2);
     let inline = outside_code.flat_map(|text| text.split("](").skip(1));
     let definition = line.strip_prefix('[').and_then(|rest| rest.split_once("]: "));
@@ -250,7 +250,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
 }
 
 /// Resolves `relative` against the file `from`. Returns `None` if it leaves the repository.
-fn resolve(from: &str, relative: &str) -> Option<String> {
+pub fn resolve(from: &str, relative: &str) -> Option<String> {
     let mut parts: Vec<&str> = from.split('/').collect();
     if !relative.is_empty() {
         parts.pop();

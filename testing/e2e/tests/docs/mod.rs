@@ -3,6 +3,7 @@
 mod claims;
 mod errors;
 mod examples;
+mod guides;
 mod migrate;
 mod packaging;
 mod runbooks;
