@@ -9,9 +9,6 @@
 //! `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check`
 //! fails if one of them is stale.
 //!
-//! `cargo xtask dependencies` checks the licenses, sources and bans of everything
-//! in Cargo.lock.
-//!
 //! `cargo xtask tidy` checks terminology, comment width, Markdown links and cited paths.
 //!
 //! `cargo xtask book` builds the documentation site in `target/book/html`. It needs mdBook.
@@ -20,7 +17,6 @@
 //! images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod book;
-mod dependencies;
 mod release;
 mod tidy;
 
@@ -54,13 +50,12 @@ fn main() -> ExitCode {
         ["protos", "--check"] => protos(true),
         ["docs"] => docs(false),
         ["docs", "--check"] => docs(true),
-        ["dependencies"] => dependencies::check(),
         ["book"] => book::build(),
         ["tidy"] => tidy::check(),
         ["release", rest @ ..] => release::run(rest),
         ["train", file] => release::train::run(Path::new(file)),
         _ => Err(format!(
-            "usage: xtask protos [--check] | docs [--check] | dependencies | tidy | book | \
+            "usage: xtask protos [--check] | docs [--check] | tidy | book | \
              train FILE | {}",
             release::USAGE
         )

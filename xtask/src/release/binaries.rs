@@ -45,7 +45,7 @@ impl Arch {
         }
     }
 
-    fn target(self) -> &'static str {
+    pub fn target(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64-unknown-linux-gnu",
             Arch::Arm64 => "aarch64-unknown-linux-gnu",

@@ -1,4 +1,5 @@
-//! Builds reproducible release artifacts: a tarball, a Debian package and container images.
+//! Builds reproducible release artifacts: a tarball, a Debian package, container images and an
+//! SBOM.
 //!
 //! No container daemon, debhelper or root access is needed. Files are owned by root, sorted by
 //! path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. See packaging/README.md
@@ -7,6 +8,7 @@
 mod binaries;
 mod deb;
 mod image;
+mod sbom;
 mod tarball;
 pub mod train;
 mod tree;
@@ -20,8 +22,9 @@ use std::process::Command;
 use tree::Tree;
 
 /// Usage text of `xtask release`.
-pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm64] [--out DIR] \
-                         [--bin-dir DIR | --profile FILE] [--busybox FILE | --rootfs FILE]";
+pub const USAGE: &str = "xtask release [tarball] [deb] [image] [sbom] [--arch amd64|arm64] \
+                         [--out DIR] [--bin-dir DIR | --profile FILE] \
+                         [--busybox FILE | --rootfs FILE]";
 /// The etcd version that the release is compatible with. Included by path, because xtask generates
 /// code for the `api` crate and cannot depend on it.
 #[allow(dead_code, reason = "xtask uses only part of this module")]
@@ -45,6 +48,7 @@ enum Artifact {
     Tarball,
     Deb,
     Image,
+    Sbom,
 }
 
 /// The inputs shared by all release artifacts.
@@ -86,7 +90,7 @@ pub fn run(args: &[&str]) -> Result<()> {
     })?;
     let release = Release { version: version(), arch, time: time(&root)?, binaries, root };
     let mut sums = Vec::new();
-    for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image]
+    for kind in [Artifact::Tarball, Artifact::Deb, Artifact::Image, Artifact::Sbom]
         .into_iter()
         .filter(|kind| options.includes(*kind))
     {
@@ -114,6 +118,7 @@ impl Options {
                 "tarball" => options.kinds.push(Artifact::Tarball),
                 "deb" => options.kinds.push(Artifact::Deb),
                 "image" => options.kinds.push(Artifact::Image),
+                "sbom" => options.kinds.push(Artifact::Sbom),
                 "--arch" => options.arch = Some(Arch::parse(value()?)?),
                 "--out" => options.out = Some(value()?.into()),
                 "--bin-dir" => options.bin_dir = Some(value()?.into()),
@@ -146,6 +151,7 @@ impl Release {
         Ok(match (kind, base) {
             (Artifact::Tarball, _) => vec![tarball::make(self)?],
             (Artifact::Deb, _) => vec![deb::make(self)?],
+            (Artifact::Sbom, _) => vec![sbom::make(self)?],
             (Artifact::Image, base) => {
                 image::make(self, base.ok_or("no base layer was selected for the image")?)?
             }
