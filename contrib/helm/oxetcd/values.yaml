@@ -5,6 +5,7 @@ image:
   # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
+  # Such as [{name: registry-login}].
   pullSecrets: []
 
 # Number of members: 1, 3, 5 or 7. Change it with `helm upgrade`, never with `kubectl scale`.
@@ -20,10 +21,13 @@ tls:
   # Existing secrets with tls.crt, tls.key and ca.crt. They are not used with cert-manager.
   serverSecret: ""
   peerSecret: ""
+  # Whether a peer's address must match its certificate, which needs reverse DNS for a wildcard. Turn
+  # it off if only members have certificates from the peer CA. It is always off with cert-manager.
+  verifyPeerAddresses: true
   certManager:
     enabled: false
     # The issuer of the server certificate, such as {kind: ClusterIssuer, name: internal-ca}. It must
-    # provide ca.crt. By default, the chart creates a CA.
+    # provide ca.crt. Members trust all of its client certificates. By default, the chart creates a CA.
     issuerRef: {}
 
 auth:
@@ -46,7 +50,7 @@ backup:
 # Restores a backup if all volumes are empty.
 restore:
   url: ""
-  # latest, a time, or a revision in quotes.
+  # latest, a time, or a revision as a string (--set-string).
   to: latest
   timeline: ""
   # An existing secret whose `identity` key holds the age secret keys.
@@ -72,6 +76,15 @@ tolerations: []
 topologySpreadConstraints: []
 priorityClassName: ""
 podAnnotations: {}
+podLabels: {}
+# With {type: OnDelete}, you restart each pod yourself.
+updateStrategy: {type: RollingUpdate}
+
+# The jobs that enable authentication and remove members.
+hooks:
+  podAnnotations: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
 
 podSecurityContext:
   runAsNonRoot: true
@@ -95,6 +108,7 @@ networkPolicy:
 serviceMonitor:
   enabled: false
   interval: 30s
+  # kube-prometheus-stack selects monitors by a `release` label.
   labels: {}
 
 # Additional etcd flags, such as --election-timeout=2000.

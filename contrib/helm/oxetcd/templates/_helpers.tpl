@@ -86,8 +86,16 @@ kind: Job
     helm.sh/hook: {{ index . 2 }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  {{- if hasPrefix "pre-" (index . 2) }}
+  # End within Helm's default timeout, so that nothing changes after the upgrade has failed.
+  activeDeadlineSeconds: 240
+  {{- else }}
+  # Outlast a slow first start or restore.
+  backoffLimit: 30
+  {{- end }}
   template:
     metadata:
+      annotations: {{ toJson $.Values.hooks.podAnnotations }}
       labels:
         {{- include "oxetcd.labels" $ | nindent 8 }}
     spec:
@@ -101,8 +109,7 @@ spec:
             - -euc
             - |
               {{- last . | nindent 14 }}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
+          resources: {{ toJson $.Values.hooks.resources }}
           env:
             - {name: ETCDCTL_ENDPOINTS, value: {{ join "," $endpoints | quote }}}
             - {name: ETCDCTL_DIAL_TIMEOUT, value: 60s}

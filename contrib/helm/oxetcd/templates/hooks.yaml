@@ -1,7 +1,7 @@
 {{- if .Values.auth.rootPasswordSecret }}
 {{ include "oxetcd.job" (list . "auth" "post-install,post-upgrade" (include "oxetcd.enableAuth" .)) }}
 {{- end }}
-{{- /* Other upgrades get no hook, so that they also work while the cluster is down. */}}
+{{- /* Other upgrades skip this hook, so that they also apply while the cluster is down. */}}
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "oxetcd.name" .) }}
 {{- if and $live (gt (int $live.spec.replicas) (int .Values.replicas)) }}
 ---

@@ -10,5 +10,9 @@ spec:
     matchLabels:
       {{- include "oxetcd.labels" . | nindent 6 }}
   endpoints:
-    - {port: metrics, interval: {{ quote .Values.serviceMonitor.interval }}}
+    - port: metrics
+      interval: {{ quote .Values.serviceMonitor.interval }}
+      # The alert rules need one job per cluster.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: "{{ .Release.Namespace }}/{{ include "oxetcd.name" . }}"}
 {{- end }}

@@ -1,6 +1,9 @@
 {{- $name := include "oxetcd.name" . }}
 {{- $domain := include "oxetcd.domain" . }}
 {{- $scheme := include "oxetcd.scheme" . }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) }}
+{{- fail "the release name must begin with a letter and contain no dots, because it names a Service" }}
+{{- end }}
 {{- with .Values.tls }}
 {{- if and (not .enabled) (or .certManager.enabled .serverSecret .peerSecret) }}
 {{- fail "TLS secrets and tls.certManager need tls.enabled=true" }}
@@ -24,6 +27,9 @@ spec:
   replicas: {{ .Values.replicas }}
   # Ordered startup would deadlock, because the first member is not ready without a quorum.
   podManagementPolicy: Parallel
+  updateStrategy: {{ toJson .Values.updateStrategy }}
+  # Let DNS caches learn the new address of a pod before the next one restarts.
+  minReadySeconds: 30
   selector:
     matchLabels:
       {{- include "oxetcd.selector" . | nindent 6 }}
@@ -31,6 +37,9 @@ spec:
     metadata:
       labels:
         {{- include "oxetcd.selector" . | nindent 8 }}
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       serviceAccountName: {{ $name }}
@@ -76,7 +85,7 @@ spec:
             - --peer-key-file=/run/etcd/peer/tls.key
             - --peer-trusted-ca-file=/run/etcd/peer/ca.crt
             - --peer-client-cert-auth=true
-            {{- if .Values.tls.certManager.enabled }}
+            {{- if or .Values.tls.certManager.enabled (not .Values.tls.verifyPeerAddresses) }}
             # Only members have certificates from this CA, so their addresses need no DNS check.
             - --peer-skip-client-san-verification=true
             {{- end }}
