@@ -166,8 +166,9 @@ pub fn mask_output(output: &str, names: &[(String, &str)]) -> String {
 }
 
 fn mask_word(word: &str) -> &str {
-    const ID_DIGITS: usize = 14;
-    let is_id = word.len() >= ID_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
+    // Hexadecimal IDs are printed without leading zeros, so one in 4,096 has fewer than 14 digits.
+    let id_digits = if word.bytes().all(|b| b.is_ascii_digit()) { 14 } else { 10 };
+    let is_id = word.len() >= id_digits && word.bytes().all(|b| b.is_ascii_hexdigit());
     // Ignore a trailing period, because a duration may end a sentence.
     let length = word.trim_end_matches('.');
     let number = length.trim_end_matches(['m', 'µ', 'n', 's']);
