@@ -12,6 +12,9 @@ const FILE_BYTES: usize = 16 << 20;
 /// Upload intervals between two listings. Listings tell followers what they can drop, and
 /// providers charge for each.
 const LIST_INTERVALS: u64 = 30;
+/// Listings, one upload interval apart, for which a leader waits before it abandons a timeline that
+/// may be its own. Followers that know the timeline extend it within two of their listings.
+const MAX_UNDECIDED_LISTINGS: u64 = 2 * LIST_INTERVALS + 10;
 /// Every Nth listing goes back to the newest snapshot, to notice deleted objects.
 const FULL_LISTING_EVERY: u64 = 20;
 /// Maximum number of upload intervals between two attempts to upload a snapshot.
@@ -163,6 +166,8 @@ pub struct Uploader {
     is_listed: bool,
     /// Number of completed listings.
     listings: u64,
+    /// Consecutive listings in which this leader could neither confirm nor reject a timeline.
+    undecided_listings: u64,
     /// The end of the buffer at the last listing.
     listed_end: u64,
     /// Objects uploaded since the running listing began, which it may have missed.
@@ -195,6 +200,7 @@ impl Uploader {
             restorable: None,
             is_listed: false,
             listings: 0,
+            undecided_listings: 0,
             listed_end: 0,
             unlisted: Vec::new(),
             fill_until: 0,
@@ -421,7 +427,15 @@ impl Uploader {
                 self.timeline = Some(*timeline);
             }
         }
-        if self.timeline.is_none() && self.is_leader {
+        let needs_timeline = self.timeline.is_none() && self.is_leader;
+        let may_be_own = |(timeline, catalog): (&Timeline, &Catalog)| {
+            !timeline.is_external
+                && !self.rejected.contains(timeline)
+                && !catalog.objects.is_empty()
+        };
+        let is_undecided = needs_timeline && listing.timelines.iter().any(may_be_own);
+        self.undecided_listings = if is_undecided { self.undecided_listings + 1 } else { 0 };
+        if needs_timeline && (!is_undecided || self.undecided_listings > MAX_UNDECIDED_LISTINGS) {
             // Sort after all others even if clocks differ, so that every member finds this one.
             let others = listing.timelines.keys().chain(&self.rejected);
             let created_ms = others.fold(now.unix_ms, |ms, other| ms.max(other.created_ms + 1));
