@@ -1,8 +1,7 @@
 //! `etcdutl`, the offline administration tool.
 //!
 //! * `status`, `hashkv`, `restore`, `split`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and
-//! `check`
-//!   implement the commands listed in [`PROGRAM`].
+//!   `check` implement the commands listed in [`PROGRAM`].
 //! * [`dump`] implements the `etcd-dump-*` developer tools.
 //! * [`snapshot_status`] and [`snapshot_restore`] also back the two legacy `etcdctl snapshot`
 //!   commands.
