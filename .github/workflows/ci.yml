@@ -26,6 +26,30 @@ jobs:
       # Network namespaces and small file systems need root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
 
+  libraries:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: .ci/packages
+
+  platforms:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: cargo build --locked -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
+      - run: cargo test --locked -p oxetcd-platform -p oxetcd-disk
+      - run: cargo run --manifest-path examples/embedded/Cargo.toml
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

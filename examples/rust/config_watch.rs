@@ -3,10 +3,7 @@
 //! Prints `set KEY VALUE` for each existing key, followed by `read at revision N`. Then prints
 //! `set KEY VALUE` or `deleted KEY` for every change, until it is terminated.
 
-use bytes::Bytes;
-use client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
-use client::pb::mvccpb::event::EventType;
-use client::{Client, Config, Error, prefix_end};
+use oxetcd_client::{Bytes, Client, Config, Error, EventType};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -24,9 +21,7 @@ impl ConfigWatcher {
     /// Reads all keys, prints how they differ from the local copy, and returns the revision to
     /// watch from. This handles both the initial read and recovery after missed events.
     async fn sync(&mut self) -> Result<i64, Error> {
-        let range_end = prefix_end(&self.prefix);
-        let request = RangeRequest { key: self.prefix.clone(), range_end, ..Default::default() };
-        let response = self.client.range(request).await?;
+        let response = self.client.get(&self.prefix).prefix().await?;
         let found: BTreeMap<_, _> = response.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
         for key in self.known.keys().filter(|key| !found.contains_key(*key)) {
             println!("deleted {}", text(key));
@@ -51,15 +46,7 @@ impl ConfigWatcher {
             None => self.sync().await?,
         };
         self.next_revision = Some(next);
-        let mut watch = self.client.watch(WatchCreateRequest {
-            key: self.prefix.clone(),
-            range_end: prefix_end(&self.prefix),
-            start_revision: next,
-            // Progress notifications advance the resume revision while the keys are idle, so that
-            // it does not fall behind a compaction.
-            progress_notify: true,
-            ..Default::default()
-        });
+        let mut watch = self.client.watch(&self.prefix).prefix().start_revision(next).await?;
         // `Watch` reconnects automatically and resumes after the last revision that it delivered.
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
@@ -96,8 +83,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [endpoints, prefix] = &arguments[..] else {
         return Err("usage: config_watch ENDPOINTS PREFIX".into());
     };
-    let endpoints = endpoints.split(',').map(str::to_owned).collect();
-    let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
+    let client = Client::connect(Config::new(endpoints.split(','))).await?;
     // Require a leader, so that a partitioned member fails the watch instead of silently missing
     // updates.
     let client = client.with_leader_required();

@@ -5,7 +5,7 @@
 //!
 //! Without a candidate, it prints `leader CANDIDATE` for each new leader until it is terminated.
 
-use client::{Client, Config, Election, Session};
+use oxetcd_client::{Client, Config, Election, Session};
 use std::time::Duration;
 
 /// Session TTL in seconds. An unresponsive leader is replaced after this time.
@@ -75,8 +75,7 @@ async fn main() -> Outcome {
     let [endpoints, name, candidate @ ..] = &arguments[..] else {
         return Err("usage: election ENDPOINTS NAME [CANDIDATE]".into());
     };
-    let endpoints = endpoints.split(',').map(str::to_owned).collect();
-    let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
+    let client = Client::connect(Config::new(endpoints.split(','))).await?;
     match candidate {
         [] => observe(&client, name).await,
         [candidate, ..] => campaign(&client, name, candidate).await,

@@ -9,8 +9,7 @@
 //! therefore carries a *fencing token* that increases with each holder, and the store rejects a
 //! token lower than one it has already seen.
 
-use client::pb::etcdserverpb::RangeRequest;
-use client::{Client, Config, Mutex, Session};
+use oxetcd_client::{Client, Config, Mutex, Session};
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
@@ -46,8 +45,8 @@ fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error:
 ///
 /// The lock is granted in create revision order, so the token always increases. Clients in any
 /// language can read the same value.
-async fn token(client: &Client, mutex: &Mutex<'_>) -> Result<Option<i64>, client::Error> {
-    let response = client.range(RangeRequest { key: mutex.key(), ..Default::default() }).await?;
+async fn token(client: &Client, mutex: &Mutex<'_>) -> Result<Option<i64>, oxetcd_client::Error> {
+    let response = client.get(mutex.key()).await?;
     Ok(response.kvs.first().map(|kv| kv.create_revision))
 }
 
@@ -57,8 +56,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [endpoints, name, store, text] = &arguments[..] else {
         return Err("usage: lock ENDPOINTS NAME STORE TEXT".into());
     };
-    let endpoints = endpoints.split(',').map(str::to_owned).collect();
-    let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
+    let client = Client::connect(Config::new(endpoints.split(','))).await?;
     let session = Session::new(&client, TTL).await?;
     let mutex = Mutex::new(&session, name);
     let work = async {

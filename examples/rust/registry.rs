@@ -6,8 +6,8 @@
 //! Without a name, it prints `+ NAME ADDRESS` for each existing or new instance, and `- NAME` when
 //! one is removed.
 
-use client::naming::{Endpoint, Naming, Update};
-use client::{Client, Config, Error, Session};
+use oxetcd_client::naming::{Endpoint, Naming, Update};
+use oxetcd_client::{Client, Config, Error, Session};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -85,8 +85,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         [endpoints, service, name, address] => (endpoints, service, Some((name, address))),
         _ => return Err("usage: registry ENDPOINTS SERVICE [NAME ADDRESS]".into()),
     };
-    let endpoints = endpoints.split(',').map(str::to_owned).collect();
-    let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
+    let client = Client::connect(Config::new(endpoints.split(','))).await?;
     match instance {
         Some((name, address)) => {
             stay_registered(&client, &Naming::new(&client, service)?, name, address).await

@@ -25,7 +25,7 @@ use protox::prost_reflect::prost_types;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-const PROTOS: [&str; 13] = [
+const PROTOS: [&str; 14] = [
     "auth.proto",
     "etcdserver.proto",
     "health.proto",
@@ -37,6 +37,7 @@ const PROTOS: [&str; 13] = [
     "record.proto",
     "rpc.proto",
     "snap.proto",
+    "usage.proto",
     "v3election.proto",
     "v3lock.proto",
 ];

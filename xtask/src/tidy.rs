@@ -42,7 +42,16 @@ const FRAGMENTS: [&str; 3] = ["/// Of ", "/// The same", "/// … "];
 
 /// Files whose path contains one of these strings are not checked, because they are generated, come
 /// from other projects, or quote bad style as examples.
-const EXEMPT: [&str; 6] = ["testdata/", "/pb/", ".lock", ".sum", "LICENSE", "xtask/src/tidy.rs"];
+const EXEMPT: [&str; 8] = [
+    "/vendor/",
+    "package-lock.json",
+    "testdata/",
+    "/pb/",
+    ".lock",
+    ".sum",
+    "LICENSE",
+    "xtask/src/tidy.rs",
+];
 
 /// Checks every file that git does not ignore, and prints the problems to standard error.
 pub fn check() -> Result<()> {

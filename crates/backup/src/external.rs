@@ -137,11 +137,11 @@ impl Cluster {
     /// Performs a linearizable read.
     async fn header(&self) -> Result<pb::ResponseHeader, Error> {
         let request = pb::RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
-        Ok(self.timed().range(request).await?.header.unwrap_or_default())
+        Ok(self.timed().send(request).await?.header.unwrap_or_default())
     }
 
     async fn auth_revision(&self) -> Result<(bool, u64), Error> {
-        match self.timed().auth_status(pb::AuthStatusRequest {}).await {
+        match self.timed().send(pb::AuthStatusRequest {}).await {
             // etcd 3.4 lacks this RPC.
             Err(e) if e.code() == Some(client::Code::Unimplemented) => Ok((false, 0)),
             status => Ok(status.map(|status| (status.enabled, status.auth_revision))?),
@@ -150,7 +150,7 @@ impl Cluster {
 
     fn watch(&self, start_revision: i64) -> client::Watch {
         // Without a leader, a partitioned member would keep the watch open and send nothing.
-        self.client.with_leader_required().watch(pb::WatchCreateRequest {
+        self.client.with_leader_required().watch_with(pb::WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
             start_revision,
@@ -249,7 +249,7 @@ impl Cluster {
             for kv in attached.filter(|kv| kv.lease != 0 && leases.insert(kv.lease)) {
                 let request = pb::LeaseTimeToLiveRequest { id: kv.lease, keys: false };
                 // A lease that is gone by now gets the shortest TTL, so that its keys still expire.
-                let ttl = self.timed().lease_time_to_live(request).await?.granted_ttl.max(1);
+                let ttl = self.timed().send(request).await?.granted_ttl.max(1);
                 if let Some(delta) =
                     deltas.iter_mut().find(|d| d.point.revision.0 == kv.mod_revision)
                 {

@@ -106,6 +106,17 @@ impl<R> Stream<R> {
 
     /// Returns the next message, or `None` at the end of the stream.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// client.put("a", "1").await?;
+    /// let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    /// let mut parts = client.range_stream(get).await?;
+    /// assert!(parts.next().await?.is_some());
+    /// assert!(parts.next().await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Returns the server's error, `Unavailable` if the connection broke, or `DeadlineExceeded`.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
@@ -133,6 +144,15 @@ impl Client {
     /// Creates a client and logs in if a user is configured. Connections are established by the
     /// first call.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::{Client, Config};
+    /// # let endpoints = client.endpoints();
+    /// let client = Client::connect(Config::new(endpoints)).await?;
+    /// client.get("a").await?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if there are no endpoints, the TLS files are invalid, or authentication fails.
     pub async fn connect(config: Config) -> Result<Client, Error> {
@@ -146,6 +166,15 @@ impl Client {
 
     /// Creates a client that defers login until a call is rejected for lack of a token. This is
     /// useful because some calls need no token, and a cluster without a leader cannot issue one.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::{Client, Config};
+    /// # let endpoints = client.endpoints();
+    /// let client = Client::new(&Config::new(endpoints))?;
+    /// client.get("a").await?;
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if there are no endpoints or the TLS files are invalid.
@@ -171,8 +200,22 @@ impl Client {
     }
 
     /// Returns a client whose calls all share one deadline, `timeout` from now.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let both = client.with_timeout(std::time::Duration::from_secs(60));
+    /// both.put("a", "1").await?;
+    /// both.put("b", "2").await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_timeout(&self, timeout: Duration) -> Client {
-        Client { deadline: Some(Instant::now() + timeout), ..self.clone() }
+        Client { deadline: Instant::now().checked_add(timeout), ..self.clone() }
+    }
+
+    /// Brings the deadline forward to `timeout` from now, if that is earlier.
+    pub(crate) fn limited_to(self, timeout: Option<Duration>) -> Client {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        Client { deadline: deadline.into_iter().chain(self.deadline).min(), ..self }
     }
 
     /// Returns a client whose calls have no deadline.
@@ -195,6 +238,13 @@ impl Client {
     }
 
     /// Returns a client whose calls and watches fail when the endpoint has no leader.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// // This watch fails, instead of falling silent, if its member is partitioned.
+    /// let watch = client.with_leader_required().watch("a").await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_leader_required(&self) -> Client {
         Client { require_leader: true, ..self.clone() }
     }
@@ -202,16 +252,11 @@ impl Client {
     /// Returns a client that transparently prepends `prefix` to all keys, including those of
     /// watches, sessions, locks, elections and mirrors. Namespaces can be nested.
     ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), client::Error> {
-    /// let client = client::Client::connect(client::Config::default()).await?;
-    /// let team = client.namespaced("team/");
-    /// // The key in the store is team/color.
-    /// # use api::pb::etcdserverpb::PutRequest;
-    /// let put = PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
-    /// team.put(put).await?;
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.namespaced("team/").put("color", "blue").await?;
+    /// assert_eq!(client.get("team/color").await?.value().unwrap(), "blue");
+    /// # Ok(()) });
     /// ```
     pub fn namespaced(&self, prefix: impl Into<Bytes>) -> Client {
         let prefix = prefix.into();
@@ -221,23 +266,59 @@ impl Client {
     }
 
     /// Returns a client that authenticates with `token`, or sends no token if it is `None`.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let anonymous = client.with_token(None);
+    /// anonymous.auth_status().await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_token(&self, token: Option<String>) -> Client {
         Client { token_source: Arc::new(TokenSource::new(None, token)), ..self.clone() }
     }
 
     /// Returns a client that uses only `endpoint`.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// for endpoint in client.endpoints() {
+    ///     println!("{}", client.with_endpoint(endpoint).status().await?.version);
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub fn with_endpoint(&self, endpoint: &str) -> Client {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.pool.config().clone() };
         Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
     }
 
     /// Returns a client with its own connections that reports its attempts to `observer`.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let logged = client.with_observer(std::sync::Arc::new(|attempt| eprintln!("{attempt:?}")));
+    /// logged.get("a").await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_observer(&self, observer: Observer) -> Client {
         let config = Config { observer: Some(observer), ..self.pool.config().clone() };
         Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
     }
 
+    /// Returns a client with its own connections and its own list of [failures](Self::failures).
+    #[doc(hidden)]
+    pub fn with_own_failures(&self) -> Client {
+        let config = Config { failures: Failures::default(), ..self.pool.config().clone() };
+        Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
+    }
+
     /// Returns a clone that does not share connections with this client.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let bulk = client.with_new_connections();
+    /// bulk.get("").prefix().await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_new_connections(&self) -> Client {
         Client { pool: Arc::new(Pool::new(self.pool.config())), ..self.clone() }
     }
@@ -247,18 +328,32 @@ impl Client {
     }
 
     /// Returns the configured endpoints.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// assert_eq!(client.with_endpoint("a:2379").endpoints(), ["a:2379"]);
+    /// # Ok(()) });
+    /// ```
     pub fn endpoints(&self) -> &[String] {
         &self.pool.config().endpoints
     }
 
     /// Returns the failure cause of each endpoint where the last call, or one of its attempts,
     /// failed.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.lease_revoke(7).await.unwrap_err();
+    /// assert_eq!(client.failures()[0].endpoint, client.endpoints()[0]);
+    /// # Ok(()) });
+    /// ```
     pub fn failures(&self) -> Vec<Failure> {
         self.pool.config().failures.list()
     }
 
     /// Records `cause` for all endpoints of this client, for a problem that the caller found in a
     /// response.
+    #[doc(hidden)]
     pub fn record_failure(&self, cause: &Cause) {
         for endpoint in self.pool.endpoints() {
             self.pool.config().failures.record(&endpoint, cause.clone());
@@ -282,10 +377,16 @@ impl Client {
     /// Learners and members that have not started are skipped. If no member remains, the endpoints
     /// are unchanged.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// assert_eq!(client.sync().await?.len(), client.member_list().await?.members.len());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn sync(&self) -> Result<Vec<String>, Error> {
-        let response = self.member_list(pb::MemberListRequest { linearizable: true }).await?;
+        let response = self.send(pb::MemberListRequest { linearizable: true }).await?;
         let serving = response
             .members
             .into_iter()
@@ -330,6 +431,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    #[doc(hidden)]
     pub async fn unary<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
         Q: Message + Clone,
@@ -453,6 +555,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    #[doc(hidden)]
     pub async fn server_stream<Q, R>(&self, method: Method, request: Q) -> Result<Stream<R>, Error>
     where
         Q: Message + Clone,
@@ -482,6 +585,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
+    #[doc(hidden)]
     pub async fn stream<Q, R>(
         &self,
         method: Method,

@@ -42,10 +42,13 @@ pub enum Cause {
     /// The server accepted the connection, but sent nothing within the given timeout.
     PrefaceTimeout(Duration),
     /// The server's certificate is not signed by a trusted CA.
+    #[cfg(feature = "tls")]
     UnknownAuthority(Option<tls::CertSummary>),
     /// The server's certificate has expired or is not yet valid.
+    #[cfg(feature = "tls")]
     ExpiredOrNotYetValid(tls::CertSummary),
     /// The server's certificate is not valid for the host name.
+    #[cfg(feature = "tls")]
     WrongName {
         /// Host name that the client expected.
         host: String,
@@ -167,6 +170,7 @@ impl Cause {
     }
 
     /// Classifies a failed TLS handshake with `host`.
+    #[cfg(feature = "tls")]
     pub(crate) fn from_handshake_error(host: &str, failed: tls::HandshakeError) -> Cause {
         use tls::HandshakeErrorKind;
         match (failed.reason, failed.peer_cert) {
@@ -183,11 +187,13 @@ impl Cause {
     }
 
     /// Classifies a read error that occurred before the server's HTTP/2 preface arrived.
+    #[cfg_attr(not(feature = "tls"), allow(unused_variables))]
     pub(crate) fn from_preface_error(reason: &str) -> Cause {
-        match tls::alert(reason) {
-            Some(alert) => Cause::Alert(alert.to_owned()),
-            None => Cause::Closed,
+        #[cfg(feature = "tls")]
+        if let Some(alert) = tls::alert(reason) {
+            return Cause::Alert(alert.to_owned());
         }
+        Cause::Closed
     }
 
     /// Detects from the server's first bytes that it uses TLS or HTTP/1 instead of HTTP/2.

@@ -8,6 +8,11 @@ use std::time::Duration;
 /// Default maximum request size: 2 MiB, as in clientv3.
 pub const SEND_BYTES_MAX: usize = 2 << 20;
 
+#[cfg(feature = "tls")]
+pub(crate) type TlsClient = tls::Client;
+#[cfg(not(feature = "tls"))]
+pub(crate) type TlsClient = std::convert::Infallible;
+
 /// Callback invoked when an attempt of a call starts and when it fails.
 pub type Observer = Arc<dyn Fn(&Attempt) + Send + Sync>;
 
@@ -20,6 +25,7 @@ pub struct Config {
     pub endpoints: Vec<String>,
     /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the
     /// operating system's CAs.
+    #[cfg(feature = "tls")]
     pub tls: Option<tls::Settings>,
     /// Time limit for the initial login and for the first attempt to connect to an endpoint. Once
     /// an attempt has timed out, later ones get at least 20 s, as in grpc-go. Zero means no limit
@@ -54,6 +60,7 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             endpoints: vec!["127.0.0.1:2379".into()],
+            #[cfg(feature = "tls")]
             tls: None,
             dial_timeout: Duration::from_secs(2),
             keepalive_time: None,
@@ -157,11 +164,30 @@ impl Address {
 }
 
 impl Config {
+    /// Returns the default configuration with the given endpoints.
+    ///
+    /// ```
+    /// let config = oxetcd_client::Config::new(["10.0.0.1:2379", "10.0.0.2:2379"]);
+    /// assert_eq!(config.endpoints.len(), 2);
+    /// ```
+    pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>) -> Config {
+        Config { endpoints: endpoints.into_iter().map(Into::into).collect(), ..Config::default() }
+    }
+
+    #[cfg(not(feature = "tls"))]
+    pub(crate) fn tls_client(&self) -> Result<Option<TlsClient>, String> {
+        match self.endpoints.iter().find(|endpoint| TlsMode::of(endpoint) == TlsMode::Tls) {
+            Some(endpoint) => Err(format!("{endpoint} needs the `tls` feature of oxetcd-client")),
+            None => Ok(None),
+        }
+    }
+
     /// Builds the TLS client, or returns `None` if connections are plaintext.
     ///
     /// # Errors
     /// Returns Go's error text if the TLS files are invalid or there is no trusted CA.
-    pub(crate) fn tls_client(&self) -> Result<Option<tls::Client>, String> {
+    #[cfg(feature = "tls")]
+    pub(crate) fn tls_client(&self) -> Result<Option<TlsClient>, String> {
         let mode = self.endpoints.first().map_or(TlsMode::Either, |endpoint| TlsMode::of(endpoint));
         let settings = match (mode, &self.tls) {
             (TlsMode::Plain, _) | (TlsMode::Either, None) => return Ok(None),

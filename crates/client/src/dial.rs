@@ -7,7 +7,7 @@
 //! port may be unresponsive.
 
 use crate::cause::Cause;
-use crate::config::{Address, Config};
+use crate::config::{Address, Config, TlsClient};
 use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
@@ -89,7 +89,10 @@ impl AsyncRead for MonitoredStream {
             Poll::Pending => return outcome,
             Poll::Ready(Ok(())) if buffer.filled().len() == before => Err("EOF".to_owned()),
             Poll::Ready(Ok(())) => Ok(Cause::from_first_bytes(&buffer.filled()[before..])),
+            #[cfg(feature = "tls")]
             Poll::Ready(Err(e)) => Err(tls::format_error(e)),
+            #[cfg(not(feature = "tls"))]
+            Poll::Ready(Err(e)) => Err(gocompat::format_os_error(e)),
         };
         if let Some(first) = self.first_read.take() {
             // Ignore a send error: it only means that the connection attempt timed out.
@@ -157,7 +160,7 @@ pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
 pub async fn dial(
     name: &str,
     config: &Config,
-    tls_client: Option<&tls::Client>,
+    tls_client: Option<&TlsClient>,
     timeout: Duration,
 ) -> Result<Connection, DialError> {
     let (address, deadline) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
@@ -250,7 +253,7 @@ fn proxy_for(authority: &str) -> Option<&'static gocompat::Url> {
 pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
     match proxy_for(authority) {
         Some(proxy) => tunnel(proxy, authority).await,
-        None => tls::dial(resolve(authority).await?, None).await,
+        None => oxetcd_dial::dial(resolve(authority).await?, None).await,
     }
 }
 
@@ -272,8 +275,8 @@ async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream>
     let address =
         gocompat::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
     let connect = async {
-        let mut stream = tls::dial(resolve(&address).await?, None).await?;
-        tls::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
+        let mut stream = oxetcd_dial::dial(resolve(&address).await?, None).await?;
+        oxetcd_dial::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
     };
     connect.await.map_err(|e| {
         io::Error::other(format!(
@@ -285,7 +288,7 @@ async fn tunnel(proxy: &gocompat::Url, authority: &str) -> io::Result<TcpStream>
 
 async fn open(
     address: &Address,
-    tls_client: Option<&tls::Client>,
+    tls_client: Option<&TlsClient>,
     may_proxy: bool,
 ) -> Result<(Box<dyn Transport>, String, String), DialError> {
     let failed = |cause: Cause, e: &io::Error| DialError {
@@ -303,7 +306,7 @@ async fn open(
                     let addresses = resolve(host)
                         .await
                         .map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
-                    tls::dial(addresses, None).await.map_err(connect_error)?
+                    oxetcd_dial::dial(addresses, None).await.map_err(connect_error)?
                 }
             };
             stream.set_nodelay(true).map_err(connect_error)?;
@@ -330,12 +333,15 @@ fn enable_tcp_keepalive(stream: &TcpStream) -> io::Result<()> {
 async fn maybe_wrap_tls<S>(
     stream: S,
     address: &Address,
-    tls_client: Option<&tls::Client>,
+    tls_client: Option<&TlsClient>,
 ) -> Result<Box<dyn Transport>, DialError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let Some(tls_client) = tls_client else { return Ok(Box::new(stream)) };
+    #[cfg(not(feature = "tls"))]
+    match (*tls_client, address) {}
+    #[cfg(feature = "tls")]
     match tls_client.handshake(address.server_name(), stream).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(failed) => {

@@ -33,6 +33,14 @@ pub enum Error {
 
 impl Error {
     /// Converts a standard etcd error to the form in which a server would return it.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let error = client.lease_revoke(7).await.unwrap_err();
+    /// # use oxetcd_client::{Error, ServerError};
+    /// assert_eq!(error, Error::from_server_error(&ServerError::LeaseNotFound));
+    /// # Ok(()) });
+    /// ```
     pub fn from_server_error(error: &api::Error) -> Error {
         Error::Rpc {
             code: Code::from_i32(error.code() as i32),
@@ -41,6 +49,13 @@ impl Error {
     }
 
     /// Returns the gRPC status code, if the error has one.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let error = client.lease_revoke(7).await.unwrap_err();
+    /// assert_eq!(error.code(), Some(oxetcd_client::Code::NotFound));
+    /// # Ok(()) });
+    /// ```
     pub fn code(&self) -> Option<Code> {
         match self {
             Error::Rpc { code, .. } => Some(*code),
@@ -50,6 +65,13 @@ impl Error {
     }
 
     /// Returns the message of an RPC error, or an empty string for other errors.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let error = client.lease_revoke(7).await.unwrap_err();
+    /// assert_eq!(error.message(), "etcdserver: requested lease not found");
+    /// # Ok(()) });
+    /// ```
     pub fn message(&self) -> &str {
         match self {
             Error::Rpc { message, .. } => message,
@@ -58,6 +80,13 @@ impl Error {
     }
 
     /// Returns whether this is the given standard etcd error, by comparing messages.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let error = client.lease_revoke(7).await.unwrap_err();
+    /// assert!(error.is(&oxetcd_client::ServerError::LeaseNotFound));
+    /// # Ok(()) });
+    /// ```
     pub fn is(&self, error: &api::Error) -> bool {
         self.message() == error.message()
     }

@@ -36,6 +36,13 @@ fn is_transient(client: &Client, e: &Error) -> bool {
 impl Client {
     /// Renews a lease once. The response has a TTL of 0 if the lease does not exist.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let lease = client.lease_grant(60).await?.id;
+    /// assert_eq!(client.keep_alive_once(lease).await?.ttl, 60);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn keep_alive_once(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
@@ -62,6 +69,14 @@ impl Client {
 
     /// Returns a handle that renews the lease for as long as the caller keeps calling
     /// `KeepAlive::next`.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let lease = client.lease_grant(60).await?.id;
+    /// let mut renewals = client.keep_alive(lease);
+    /// tokio::spawn(async move { while let Ok(Some(_)) = renewals.next().await {} });
+    /// # Ok(()) });
+    /// ```
     pub fn keep_alive(&self, lease: i64) -> KeepAlive {
         let timeout = self.dial_timeout() + FIRST_RESPONSE_TIMEOUT;
         let logins = self.token_source.logins();
@@ -78,6 +93,14 @@ impl Client {
 
     /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after
     /// the grant request was sent.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let valid_until = tokio::time::Instant::now() + std::time::Duration::from_secs(60);
+    /// let lease = client.lease_grant(60).await?.id;
+    /// assert!(client.keep_alive_from(lease, valid_until).next().await?.is_some());
+    /// # Ok(()) });
+    /// ```
     pub fn keep_alive_from(&self, lease: i64, valid_until: Instant) -> KeepAlive {
         let timeout = valid_until.saturating_duration_since(Instant::now()) / 3;
         KeepAlive { timeout, valid_until: Some(valid_until), ..self.keep_alive(lease) }
@@ -104,6 +127,14 @@ pub struct KeepAlive {
 impl KeepAlive {
     /// Waits until the next renewal is due, renews the lease and returns the response. Returns
     /// `None` if the lease is gone, or may have expired because no member responded within its TTL.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let lease = client.lease_grant(60).await?.id;
+    /// client.lease_revoke(lease).await?;
+    /// assert_eq!(client.keep_alive(lease).next().await?, None);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// The first renewal fails on any non-transient server error. Later renewals fail only if the
@@ -156,6 +187,15 @@ impl KeepAlive {
 
     /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known
     /// yet.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let lease = client.lease_grant(60).await?.id;
+    /// let mut renewals = client.keep_alive(lease);
+    /// renewals.next().await?;
+    /// assert!(renewals.valid_until().is_some());
+    /// # Ok(()) });
+    /// ```
     pub fn valid_until(&self) -> Option<Instant> {
         self.valid_until
     }

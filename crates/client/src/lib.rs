@@ -1,8 +1,27 @@
 //! Async client for the etcd v3 API, with endpoint failover, safe retries, resumable watches and
 //! lease keep-alive.
 //!
+//! ```
+//! # oxetcd_server::doctest(async |server| {
+//! # let endpoint = &server.endpoints()[0];
+//! use oxetcd_client::{Client, Config};
+//!
+//! let client = Client::connect(Config::new([endpoint])).await?;
+//! client.put("jobs/1", "build").await?;
+//! for kv in client.get("jobs/").prefix().limit(2).await?.kvs {
+//!     println!("{} = {}", kv.key_text(), kv.value_text());
+//! }
+//! # Ok(()) });
+//! ```
+//!
+//! Start at [`Client`]. The options of its requests are on [`Request`]. The `tls` feature, which is
+//! on by default, adds TLS.
+//!
+//! # Structure
+//!
 //! ```text
 //! Client (cheap to clone: connection pool, token, deadline)
+//!   ├─ Request, Txn    builders                                  kv.rs, txn.rs, admin.rs
 //!   ├─ unary calls     methods.rs ─► call.rs ─► pool.rs ─► dial.rs
 //!   ├─ Failures        last failure cause of each endpoint                       cause.rs
 //!   ├─ Watch           watch stream that resumes after the last revision seen    watch.rs
@@ -21,65 +40,12 @@
 //! ```
 //!
 //! The invariants follow clientv3 (`client/v3/retry.go`, `retry_interceptor.go`):
-//! * A call waits for a connected endpoint until its deadline.
+//! * A call waits for a connected endpoint until its deadline. By default it has none; see
+//!   [`Request::timeout`] and [`Config::connect_wait`].
 //! * A read is retried on `Unavailable`. A write is retried only if no server accepted it, because
 //!   otherwise it may already have been applied.
 //! * A lease holder tracks locally when its lease may have expired.
-//! * Requests and responses are the protobuf messages of the `api` crate.
-//!
-//! ```no_run
-//! use client::pb::etcdserverpb as pb;
-//! use client::{Client, Config, Election, Mutex, Session};
-//! use std::time::Duration;
-//!
-//! # async fn example() -> Result<(), client::Error> {
-//! // Connect over TLS. The user's token is refreshed when it expires.
-//! let client = Client::connect(Config {
-//!     endpoints: vec!["https://a.example:2379".into(), "https://b.example:2379".into()],
-//!     tls: Some(client::Tls { trusted_ca: "ca.pem".into(), ..Default::default() }),
-//!     user: Some(("alice".into(), "secret".into())),
-//!     ..Config::default()
-//! })
-//! .await?;
-//! let put = pb::PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
-//! let written = client.with_timeout(Duration::from_secs(5)).put(put).await?;
-//!
-//! // Watch from that revision. The watch survives reconnects and ends with a `canceled` response.
-//! let start_revision = written.header.map_or(0, |header| header.revision);
-//! let mut watch = client.watch(pb::WatchCreateRequest {
-//!     key: "color".into(),
-//!     start_revision,
-//!     ..Default::default()
-//! });
-//! while let Some(response) = watch.next().await?.filter(|response| response.events.is_empty()) {
-//!     assert!(!response.canceled, "{}", response.cancel_reason);
-//! }
-//!
-//! // The lease stays alive for as long as the caller keeps calling `next`.
-//! let lease = client.lease_grant(pb::LeaseGrantRequest { ttl: 10, id: 0 }).await?;
-//! let mut renewals = client.keep_alive(lease.id);
-//! while renewals.next().await?.is_some_and(|renewed| renewed.ttl < 10) {}
-//!
-//! // Locks and leadership last as long as the session. Stop working when it expires.
-//! let session = Session::new(&client, 10).await?;
-//! let (lock, election) = (Mutex::new(&session, "lock"), Election::new(&session, "leader"));
-//! tokio::select! {
-//!     done = async {
-//!         lock.lock().await?;
-//!         election.campaign("a.example".into()).await?;
-//!         election.resign().await?;
-//!         lock.unlock().await
-//!     } => done?,
-//!     () = session.until_expired() => return Err(client::Error::SessionExpired),
-//! }
-//!
-//! // Serializable reads that any member may serve, but never at an older revision than before.
-//! let ordered = client.ordered();
-//! let get = pb::RangeRequest { key: "color".into(), serializable: true, ..Default::default() };
-//! ordered.range(get).await?;
-//! # Ok(())
-//! # }
-//! ```
+//! * Responses are the protobuf messages in [`pb`].
 
 #![warn(missing_docs)]
 
@@ -87,14 +53,19 @@
 #[doc = include_str!("../../../docs/client.md")]
 struct Readme;
 
+mod admin;
 mod call;
 mod cause;
 mod codec;
 mod config;
 mod dial;
+#[doc(hidden)]
 pub mod dns;
 mod error;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
 pub mod http1;
+mod kv;
 mod lease;
 mod leasing;
 mod methods;
@@ -103,35 +74,54 @@ mod namespace;
 pub mod naming;
 mod ordering;
 mod pool;
+#[cfg(feature = "tls")]
 mod probe;
 mod recipes;
 mod relay;
+#[doc(hidden)]
 pub mod snapshot;
 mod status;
 mod stm;
 mod token;
+mod txn;
 mod watch;
 
 /// Errors returned by etcd servers.
 pub use api::Error as ServerError;
 pub use api::pb;
+pub use api::pb::authpb::permission::Type as Access;
+pub use api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+pub use api::pb::mvccpb::{Event, KeyValue, event::EventType};
 pub use api::recipes::prefix_end;
+pub use bytes::Bytes;
 pub use call::{Attempt, Client, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
+#[doc(hidden)]
 pub use codec::Codec;
-pub use config::{Address, Config, Observer, TlsMode};
+#[doc(hidden)]
+pub use config::{Address, TlsMode};
+pub use config::{Config, Observer};
+#[doc(hidden)]
 pub use dial::connect_tcp;
 pub use error::Error;
+pub use kv::{KeyRange, Request};
 pub use lease::KeepAlive;
 pub use leasing::{Leasing, Limits};
+pub use methods::Rpc;
 pub use mirror::Mirror;
+#[doc(hidden)]
 pub use namespace::Namespace;
 pub use ordering::Ordered;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
 pub use probe::{Protocol, probe_protocol};
 pub use recipes::{Election, Mutex, Session};
+#[doc(inline)]
 pub use snapshot::{SaveError, SavedSnapshot};
 pub use stm::{Committed, Isolation, Stm};
 /// TLS certificates and options, for [`Config::tls`].
+#[cfg(feature = "tls")]
 pub use tls::Settings as Tls;
 pub use tonic::Code;
+pub use txn::{Branch, Compare, Op, Operand, Ops, Txn, TxnResult};
 pub use watch::Watch;

@@ -1,4 +1,4 @@
-//! One `Client` method for each RPC of the v3 API.
+//! The table of unary RPCs, and calls that take protobuf messages.
 //!
 //! Only reads are marked repeatable, that is, safe to resend when an attempt's outcome is unknown.
 //! clientv3 (`client/v3/retry.go`) also resends some writes, but a repeated lease grant, for
@@ -8,146 +8,151 @@ use crate::call::{Client, Method, Stream};
 use crate::error::Error;
 use crate::namespace::Namespace;
 use api::pb::etcdserverpb as pb;
+use api::wire::Message;
 
-macro_rules! methods {
-    ($($(#[$doc:meta])* $name:ident($request:ident) -> $response:ident = $path:literal, $repeatable:literal;)+) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                ///
-                /// # Errors
-                /// Fails if the server returns an error or the deadline expires.
-                pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
-                    let method = Method { path: concat!("/etcdserverpb.", $path), repeatable: $repeatable };
-                    self.unary(method, request).await
-                }
-            )+
+/// The request message of a unary RPC. See [`Client::send`].
+pub trait Rpc: Message + Clone {
+    /// The response message.
+    type Response: Message;
+
+    #[doc(hidden)]
+    fn method(&self) -> Method;
+
+    #[doc(hidden)]
+    fn add_prefix(&mut self, _: &Namespace) -> Result<(), Error> {
+        Ok(())
+    }
+
+    #[doc(hidden)]
+    fn strip_prefix(_: &Namespace, _: &mut Self::Response) {}
+}
+
+/// Implements [`Rpc`] from a path, whether the call is repeatable, and the methods of [`Namespace`]
+/// that handle its keys.
+macro_rules! rpcs {
+    ($package:ident: $(
+        $request:ident -> $response:ident = $path:literal, $repeatable:literal
+        $(, add $add:ident)? $(, strip $strip:ident)?;
+    )+) => {$(
+        impl Rpc for api::pb::$package::$request {
+            type Response = api::pb::$package::$response;
+
+            fn method(&self) -> Method {
+                Method { path: concat!("/", stringify!($package), ".", $path), repeatable: $repeatable }
+            }
+
+            $(fn add_prefix(&mut self, namespace: &Namespace) -> Result<(), Error> {
+                namespace.$add(self)
+            })?
+
+            $(fn strip_prefix(namespace: &Namespace, response: &mut Self::Response) {
+                namespace.$strip(response);
+            })?
         }
-    };
+    )+};
 }
 
-/// Defines methods whose requests and responses contain keys, and applies the client's
-/// [`Namespace`] to them.
-macro_rules! methods_with_keys {
-    ($(
-        $(#[$doc:meta])* $visible:vis $name:ident($request:ident) -> $response:ident = $path:literal, $repeatable:literal,
-            $enter:expr, $leave:expr;
-    )+) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                ///
-                /// # Errors
-                /// Fails if the server returns an error or the deadline expires.
-                $visible async fn $name(&self, mut request: pb::$request) -> Result<pb::$response, Error> {
-                    let method = Method { path: concat!("/etcdserverpb.", $path), repeatable: $repeatable };
-                    let Some(namespace) = &self.namespace else { return self.unary(method, request).await };
-                    let enter: fn(&Namespace, &mut pb::$request) -> Result<(), Error> = $enter;
-                    enter(namespace, &mut request)?;
-                    let mut response = self.unary(method, request).await?;
-                    $leave(namespace, &mut response);
-                    Ok(response)
-                }
-            )+
-        }
-    };
+rpcs! { etcdserverpb:
+    RangeRequest -> RangeResponse = "KV/Range", true, add prefix_range, strip unprefix_range;
+    PutRequest -> PutResponse = "KV/Put", false, add prefix_put, strip unprefix_put;
+    DeleteRangeRequest -> DeleteRangeResponse = "KV/DeleteRange", false,
+        add prefix_delete_range, strip unprefix_delete_range;
+    TxnRequest -> TxnResponse = "KV/Txn", false, add prefix_txn, strip unprefix_txn;
+    LeaseTimeToLiveRequest -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
+        strip unprefix_lease_keys;
+    CompactionRequest -> CompactionResponse = "KV/Compact", false;
+    LeaseGrantRequest -> LeaseGrantResponse = "Lease/LeaseGrant", false;
+    LeaseRevokeRequest -> LeaseRevokeResponse = "Lease/LeaseRevoke", false;
+    LeaseLeasesRequest -> LeaseLeasesResponse = "Lease/LeaseLeases", true;
+    MemberListRequest -> MemberListResponse = "Cluster/MemberList", true;
+    MemberAddRequest -> MemberAddResponse = "Cluster/MemberAdd", false;
+    MemberRemoveRequest -> MemberRemoveResponse = "Cluster/MemberRemove", false;
+    MemberUpdateRequest -> MemberUpdateResponse = "Cluster/MemberUpdate", false;
+    MemberPromoteRequest -> MemberPromoteResponse = "Cluster/MemberPromote", false;
+    StatusRequest -> StatusResponse = "Maintenance/Status", true;
+    DefragmentRequest -> DefragmentResponse = "Maintenance/Defragment", false;
+    HashKvRequest -> HashKvResponse = "Maintenance/HashKV", true;
+    MoveLeaderRequest -> MoveLeaderResponse = "Maintenance/MoveLeader", false;
+    DowngradeRequest -> DowngradeResponse = "Maintenance/Downgrade", false;
+    AuthEnableRequest -> AuthEnableResponse = "Auth/AuthEnable", false;
+    AuthDisableRequest -> AuthDisableResponse = "Auth/AuthDisable", false;
+    AuthStatusRequest -> AuthStatusResponse = "Auth/AuthStatus", false;
+    AuthUserAddRequest -> AuthUserAddResponse = "Auth/UserAdd", false;
+    AuthUserGetRequest -> AuthUserGetResponse = "Auth/UserGet", true;
+    AuthUserListRequest -> AuthUserListResponse = "Auth/UserList", true;
+    AuthUserDeleteRequest -> AuthUserDeleteResponse = "Auth/UserDelete", false;
+    AuthUserChangePasswordRequest -> AuthUserChangePasswordResponse = "Auth/UserChangePassword", false;
+    AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse = "Auth/UserGrantRole", false;
+    AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse = "Auth/UserRevokeRole", false;
+    AuthRoleAddRequest -> AuthRoleAddResponse = "Auth/RoleAdd", false;
+    AuthRoleGetRequest -> AuthRoleGetResponse = "Auth/RoleGet", true;
+    AuthRoleListRequest -> AuthRoleListResponse = "Auth/RoleList", true;
+    AuthRoleDeleteRequest -> AuthRoleDeleteResponse = "Auth/RoleDelete", false;
+    AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse = "Auth/RoleGrantPermission", false;
+    AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse = "Auth/RoleRevokePermission", false;
 }
 
-methods_with_keys! {
-    /// Reads keys.
-    pub range(RangeRequest) -> RangeResponse = "KV/Range", true, Namespace::prefix_range, Namespace::unprefix_range;
-    /// Writes a key.
-    pub put(PutRequest) -> PutResponse = "KV/Put", false, Namespace::prefix_put, Namespace::unprefix_put;
-    /// Deletes keys.
-    pub delete_range(DeleteRangeRequest) -> DeleteRangeResponse = "KV/DeleteRange", false,
-        Namespace::prefix_delete_range, Namespace::unprefix_delete_range;
-    /// Atomically evaluates the comparisons, then executes the success or the failure operations.
-    pub txn(TxnRequest) -> TxnResponse = "KV/Txn", false, Namespace::prefix_txn, Namespace::unprefix_txn;
-    /// Executes an idempotent transaction, which may be resent after a failure.
-    pub(crate) repeatable_txn(TxnRequest) -> TxnResponse = "KV/Txn", true, Namespace::prefix_txn, Namespace::unprefix_txn;
-    /// Returns a lease's remaining TTL and attached keys. A namespaced client sees only the keys in
-    /// its namespace.
-    pub lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
-        |_, _| Ok(()), Namespace::unprefix_lease_keys;
+rpcs! { oxetcdpb:
+    ActivityRequest -> ActivityResponse = "Usage/Activity", true;
+    SizeRequest -> SizeResponse = "Usage/Size", true;
 }
 
-methods! {
-    /// Discards the key-value history before a revision.
-    compact(CompactionRequest) -> CompactionResponse = "KV/Compact", false;
-    /// Creates a lease.
-    lease_grant(LeaseGrantRequest) -> LeaseGrantResponse = "Lease/LeaseGrant", false;
-    /// Revokes a lease and deletes its keys.
-    lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse = "Lease/LeaseRevoke", false;
-    /// Lists all leases.
-    lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse = "Lease/LeaseLeases", true;
-    /// Lists the members of the cluster.
-    member_list(MemberListRequest) -> MemberListResponse = "Cluster/MemberList", true;
-    /// Adds a member.
-    member_add(MemberAddRequest) -> MemberAddResponse = "Cluster/MemberAdd", false;
-    /// Removes a member.
-    member_remove(MemberRemoveRequest) -> MemberRemoveResponse = "Cluster/MemberRemove", false;
-    /// Changes a member's peer URLs.
-    member_update(MemberUpdateRequest) -> MemberUpdateResponse = "Cluster/MemberUpdate", false;
-    /// Promotes a learner to a voting member.
-    member_promote(MemberPromoteRequest) -> MemberPromoteResponse = "Cluster/MemberPromote", false;
-    /// Returns the status of the member that serves the request.
-    status(StatusRequest) -> StatusResponse = "Maintenance/Status", true;
-    /// Defragments the member that serves the request, returning unused space to the file system.
-    defragment(DefragmentRequest) -> DefragmentResponse = "Maintenance/Defragment", false;
-    /// Returns the hash of the key-value history up to a revision.
-    hash_kv(HashKvRequest) -> HashKvResponse = "Maintenance/HashKV", true;
-    /// Transfers leadership to another member.
-    move_leader(MoveLeaderRequest) -> MoveLeaderResponse = "Maintenance/MoveLeader", false;
-    /// Validates, enables or cancels a cluster downgrade.
-    downgrade(DowngradeRequest) -> DowngradeResponse = "Maintenance/Downgrade", false;
-    /// Enables authentication.
-    auth_enable(AuthEnableRequest) -> AuthEnableResponse = "Auth/AuthEnable", false;
-    /// Disables authentication.
-    auth_disable(AuthDisableRequest) -> AuthDisableResponse = "Auth/AuthDisable", false;
-    /// Returns whether authentication is enabled, and the auth revision.
-    auth_status(AuthStatusRequest) -> AuthStatusResponse = "Auth/AuthStatus", false;
-    /// Adds a user.
-    user_add(AuthUserAddRequest) -> AuthUserAddResponse = "Auth/UserAdd", false;
-    /// Returns the roles of a user.
-    user_get(AuthUserGetRequest) -> AuthUserGetResponse = "Auth/UserGet", true;
-    /// Lists all users.
-    user_list(AuthUserListRequest) -> AuthUserListResponse = "Auth/UserList", true;
-    /// Removes a user.
-    user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = "Auth/UserDelete", false;
-    /// Changes a user's password and invalidates the user's tokens.
-    user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse = "Auth/UserChangePassword",
-        false;
-    /// Grants a role to a user.
-    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = "Auth/UserGrantRole", false;
-    /// Revokes a role from a user.
-    user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = "Auth/UserRevokeRole", false;
-    /// Adds a role.
-    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = "Auth/RoleAdd", false;
-    /// Returns the permissions of a role.
-    role_get(AuthRoleGetRequest) -> AuthRoleGetResponse = "Auth/RoleGet", true;
-    /// Lists all roles.
-    role_list(AuthRoleListRequest) -> AuthRoleListResponse = "Auth/RoleList", true;
-    /// Removes a role.
-    role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = "Auth/RoleDelete", false;
-    /// Grants a permission to a role.
-    role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse =
-        "Auth/RoleGrantPermission", false;
-    /// Revokes a permission from a role.
-    role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse =
-        "Auth/RoleRevokePermission", false;
+impl Rpc for pb::AlarmRequest {
+    type Response = pb::AlarmResponse;
+
+    fn method(&self) -> Method {
+        let repeatable = self.action() == pb::alarm_request::AlarmAction::Get;
+        Method { path: "/etcdserverpb.Maintenance/Alarm", repeatable }
+    }
 }
 
 impl Client {
-    /// Lists, raises or disarms alarms.
+    /// Sends a protobuf request, for options and RPCs that have no method of their own.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// use oxetcd_client::pb::oxetcdpb::SizeRequest;
+    ///
+    /// client.put("app/color", "blue").await?;
+    /// let sizes = client.send(SizeRequest { prefix: "app/".into() }).await?;
+    /// assert_eq!(sizes.children[0].name, "app/color");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
-    pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
-        let repeatable = request.action() == pb::alarm_request::AlarmAction::Get;
-        self.unary(Method { path: "/etcdserverpb.Maintenance/Alarm", repeatable }, request).await
+    pub async fn send<Q: Rpc>(&self, request: Q) -> Result<Q::Response, Error> {
+        self.send_as(request.method(), request).await
+    }
+
+    /// Executes an idempotent transaction, which may be resent after a failure.
+    pub(crate) async fn repeatable_txn(
+        &self,
+        request: pb::TxnRequest,
+    ) -> Result<pb::TxnResponse, Error> {
+        self.send_as(Method { repeatable: true, ..request.method() }, request).await
+    }
+
+    async fn send_as<Q: Rpc>(&self, method: Method, mut request: Q) -> Result<Q::Response, Error> {
+        self.namespace.iter().try_for_each(|namespace| request.add_prefix(namespace))?;
+        let mut response = self.unary(method, request).await?;
+        self.namespace.iter().for_each(|namespace| Q::strip_prefix(namespace, &mut response));
+        Ok(response)
     }
 
     /// Reads a key range, which the server returns as a stream of partial range responses.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// client.put("a", "1").await?;
+    /// let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    /// let mut parts = client.range_stream(get).await?;
+    /// while let Some(part) = parts.next().await? {
+    ///     assert_eq!(part.range_response.unwrap().kvs.len(), 1);
+    /// }
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -162,6 +167,17 @@ impl Client {
     }
 
     /// Streams a snapshot of the member's database in chunks, followed by its SHA-256 checksum.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let mut chunks = client.snapshot().await?;
+    /// let mut bytes = 0;
+    /// while let Some(chunk) = chunks.next().await? {
+    ///     bytes += chunk.blob.len();
+    /// }
+    /// assert_eq!(bytes % 512, 32);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.

@@ -19,8 +19,8 @@ const PAGE_BYTES: i64 = 4 << 20;
 /// Reads the keys under a prefix, followed by their changes.
 ///
 /// ```no_run
-/// # async fn example(to: impl Fn(&[u8], Option<&[u8]>)) -> Result<(), client::Error> {
-/// let client = client::Client::connect(client::Config::default()).await?;
+/// # async fn example(to: impl Fn(&[u8], Option<&[u8]>)) -> Result<(), oxetcd_client::Error> {
+/// let client = oxetcd_client::Client::connect(oxetcd_client::Config::default()).await?;
 /// let mut mirror = client.mirror("config/");
 /// while let Some(page) = mirror.next_page().await? {
 ///     page.kvs.iter().for_each(|kv| to(&kv.key, Some(&kv.value)));
@@ -29,7 +29,7 @@ const PAGE_BYTES: i64 = 4 << 20;
 /// while let Some(response) = changes.next().await? {
 ///     for event in response.events {
 ///         let kv = event.kv.clone().unwrap_or_default();
-///         let is_put = event.r#type() == client::pb::mvccpb::event::EventType::Put;
+///         let is_put = event.r#type() == oxetcd_client::pb::mvccpb::event::EventType::Put;
 ///         to(&kv.key, is_put.then_some(&kv.value));
 ///     }
 /// }
@@ -55,6 +55,14 @@ enum Page {
 impl Client {
     /// Mirrors the keys under `prefix`, as of the time the first page is read. An empty prefix
     /// selects all keys.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.put("a", "1").await?;
+    /// let mut mirror = client.mirror("a");
+    /// assert_eq!(mirror.next_page().await?.unwrap().kvs.len(), 1);
+    /// # Ok(()) });
+    /// ```
     pub fn mirror(&self, prefix: impl Into<Bytes>) -> Mirror {
         let prefix = prefix.into();
         let page = Page::Next(range_of(&prefix).0, PAGE_KEYS_FIRST);
@@ -62,6 +70,14 @@ impl Client {
     }
 
     /// Mirrors only the changes under `prefix` after `revision`, without the initial copy.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let revision = client.put("a", "1").await?.revision();
+    /// client.put("a", "2").await?;
+    /// assert_eq!(client.mirror_from("a", revision).changes().next_events().await?.len(), 1);
+    /// # Ok(()) });
+    /// ```
     pub fn mirror_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Mirror {
         Mirror { client: self.clone(), prefix: prefix.into(), revision, page: Page::Done }
     }
@@ -78,12 +94,31 @@ fn range_of(prefix: &Bytes) -> (Bytes, Bytes) {
 impl Mirror {
     /// Returns the revision at which pages are read and after which changes start, or 0 before the
     /// first page.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.put("a", "1").await?;
+    /// let mut mirror = client.mirror("a");
+    /// while mirror.next_page().await?.is_some() {}
+    /// assert_eq!(mirror.revision(), 2);
+    /// # Ok(()) });
+    /// ```
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
     /// Returns the next page in key order, or `None` after the last. The call can be retried after
     /// an error.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.put("a", "1").await?;
+    /// let mut mirror = client.mirror("a");
+    /// while let Some(page) = mirror.next_page().await? {
+    ///     assert_eq!(page.kvs[0].key, "a");
+    /// }
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the deadline expires or the server returns an error, for example because the
@@ -100,7 +135,7 @@ impl Mirror {
                 self.prefix.clone()
             };
             let now =
-                self.client.range(pb::RangeRequest { key: readable, ..Default::default() }).await?;
+                self.client.send(pb::RangeRequest { key: readable, ..Default::default() }).await?;
             self.revision = now.header.map_or(0, |header| header.revision);
         }
         let range_end = range_of(&self.prefix).1;
@@ -111,7 +146,7 @@ impl Mirror {
             limit,
             ..Default::default()
         };
-        let page = self.client.range(request).await?;
+        let page = self.client.send(request).await?;
         self.page = match page.kvs.last().filter(|_| page.more) {
             Some(last) => {
                 let bytes = i64::try_from(page.encoded_len()).unwrap_or(i64::MAX).max(1);
@@ -129,11 +164,21 @@ impl Mirror {
     ///
     /// # Panics
     /// Panics if there is no revision yet because no page has been read.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.put("a", "1").await?;
+    /// let mut mirror = client.mirror("a");
+    /// while mirror.next_page().await?.is_some() {}
+    /// client.delete("a").await?;
+    /// assert_eq!(mirror.changes().next_events().await?.len(), 1);
+    /// # Ok(()) });
+    /// ```
     pub fn changes(&self) -> Watch {
         assert!(self.revision > 0, "next_page must be called before changes");
         let (key, range_end) = range_of(&self.prefix);
         let start_revision = self.revision.saturating_add(1);
-        self.client.watch(pb::WatchCreateRequest {
+        self.client.watch_with(pb::WatchCreateRequest {
             key,
             range_end,
             start_revision,

@@ -117,12 +117,12 @@ fn escaped(json: &str) -> String {
 /// Registers, lists and watches the endpoints of one target (a service name).
 ///
 /// ```no_run
-/// use client::naming::{Endpoint, Naming, Update};
-/// # async fn example() -> Result<(), client::Error> {
-/// let client = client::Client::connect(client::Config::default()).await?;
+/// use oxetcd_client::naming::{Endpoint, Naming, Update};
+/// # async fn example() -> Result<(), oxetcd_client::Error> {
+/// let client = oxetcd_client::Client::connect(oxetcd_client::Config::default()).await?;
 /// let shop = Naming::new(&client, "services/shop")?;
 /// // Register this instance for the lifetime of its session.
-/// let session = client::Session::new(&client, 10).await?;
+/// let session = oxetcd_client::Session::new(&client, 10).await?;
 /// shop.add("a", &Endpoint::new("10.0.0.1:8080"), session.lease()).await?;
 /// // Receive all current instances, then every change.
 /// let mut updates = shop.watch();
@@ -139,7 +139,7 @@ fn escaped(json: &str) -> String {
 /// // Polling `until_expired` keeps the session alive.
 /// tokio::select! {
 ///     outcome = follow => outcome,
-///     () = session.until_expired() => Err(client::Error::SessionExpired),
+///     () = session.until_expired() => Err(oxetcd_client::Error::SessionExpired),
 /// }
 /// # }
 /// ```
@@ -153,6 +153,14 @@ pub struct Naming {
 impl Naming {
     /// Creates a manager for the endpoints under `target/`.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// assert!(web.list().await?.is_empty());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// The target is empty.
     pub fn new(client: &Client, target: impl AsRef<[u8]>) -> Result<Naming, Error> {
@@ -165,12 +173,29 @@ impl Naming {
 
     /// Returns the key under which the endpoint `name` is registered: the service's prefix, a slash
     /// and `name`. The name is any label that is unique within the service, often its address.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// assert_eq!(web.key("one"), "web/one");
+    /// # Ok(()) });
+    /// ```
     pub fn key(&self, name: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix[..], name.as_ref()].concat().into()
     }
 
     /// Adds or replaces an endpoint. It is removed when `lease` expires, or stays until deleted if
     /// `lease` is 0.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// assert_eq!(client.get("web/one").await?.count, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the value is too large or the server returns an error. If the response is lost, the
@@ -187,6 +212,16 @@ impl Naming {
 
     /// Deletes an endpoint. Succeeds if it does not exist.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// web.delete("one").await?;
+    /// assert!(web.list().await?.is_empty());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error.
     pub async fn delete(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
@@ -196,13 +231,23 @@ impl Naming {
     /// Applies several updates atomically. All added endpoints are attached to `lease`, unless it
     /// is 0.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// web.update(&[Update::Delete { name: "one".into() }], 0).await?;
+    /// assert!(web.list().await?.is_empty());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if a value is too large or the server returns an error, for example for a duplicate
     /// name or too many operations in one transaction.
     pub async fn update(&self, updates: &[Update], lease: i64) -> Result<(), Error> {
         let success =
             updates.iter().map(|update| self.operation(update, lease)).collect::<Result<_, _>>()?;
-        self.client.txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
+        self.client.send(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
     }
 
     fn operation(&self, update: &Update, lease: i64) -> Result<pb::RequestOp, Error> {
@@ -233,6 +278,15 @@ impl Naming {
     /// Returns all endpoints by name, skipping invalid values. The read is serializable, so it
     /// works without a quorum but may be stale.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// assert_eq!(web.list().await?[&b"one"[..]].addr, "10.0.0.1:80");
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if there are more than [`ENDPOINTS_MAX`] keys or the server returns an error.
     pub async fn list(&self) -> Result<BTreeMap<Bytes, Endpoint>, Error> {
@@ -247,7 +301,7 @@ impl Naming {
             serializable,
             ..Default::default()
         };
-        let response = self.client.range(request).await?;
+        let response = self.client.send(request).await?;
         if response.kvs.len() > ENDPOINTS_MAX {
             return Err(self.too_many());
         }
@@ -271,6 +325,15 @@ impl Naming {
 
     /// Returns a stream of all current endpoints, followed by every change. No request is sent
     /// before the first [`Updates::next`].
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// assert_eq!(web.watch().next().await?.len(), 1);
+    /// # Ok(()) });
+    /// ```
     pub fn watch(&self) -> Updates {
         Updates {
             naming: self.clone(),
@@ -303,6 +366,15 @@ impl Updates {
     ///
     /// Broken connections are reestablished. If the history was compacted in the meantime, all
     /// endpoints are read again and the differences are returned. This method is cancel safe.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::naming::*;
+    /// let web = Naming::new(&client, "web")?;
+    /// web.add("one", &Endpoint::new("10.0.0.1:80"), 0).await?;
+    /// assert!(matches!(web.watch().next().await?[0], Update::Add { .. }));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The
@@ -358,7 +430,7 @@ impl Updates {
             progress_notify: true,
             ..Default::default()
         };
-        self.watch = Some(self.naming.client.watch(request));
+        self.watch = Some(self.naming.client.watch_with(request));
         self.initialized = true;
         Ok(self.known.replace(found))
     }

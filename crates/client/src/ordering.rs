@@ -42,6 +42,16 @@ impl MaxRevision {
 
 impl Client {
     /// Returns a client whose reads never go back to an older revision.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// let get = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    /// let ordered = client.ordered();
+    /// let first = ordered.range(get.clone()).await?;
+    /// assert!(ordered.range(get).await?.revision() >= first.revision());
+    /// # Ok(()) });
+    /// ```
     pub fn ordered(&self) -> Ordered {
         Ordered { client: self.clone(), seen: MaxRevision::default() }
     }
@@ -50,11 +60,29 @@ impl Client {
 impl Ordered {
     /// Returns a handle that shares the highest revision seen but uses another client of the same
     /// cluster, for example one with a different token.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// let get = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    /// # let ordered = client.ordered();
+    /// let timed = ordered.with_client(client.with_timeout(std::time::Duration::from_secs(60)));
+    /// timed.range(get).await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_client(&self, client: Client) -> Ordered {
         Ordered { client, seen: self.seen.clone() }
     }
 
     /// Reads keys at the highest revision seen so far, or later.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// let get = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    /// assert_eq!(client.ordered().range(get).await?.count, 0);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached that
@@ -62,7 +90,7 @@ impl Ordered {
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let before = self.seen.get();
         for _ in 0..self.attempts() {
-            let response = self.client.range(request.clone()).await?;
+            let response = self.client.send(request.clone()).await?;
             if self.seen.observe(before, response.header.as_ref()) {
                 return Ok(response);
             }
@@ -74,13 +102,20 @@ impl Ordered {
     /// highest revision seen. One that may write is never resent, because it always runs at the
     /// latest revision.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// assert!(client.ordered().txn(pb::TxnRequest::default()).await?.succeeded);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error, the deadline expires, or no member has reached the
     /// highest revision seen.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let before = self.seen.get();
         for _ in 0..self.attempts() {
-            let response = self.client.txn(request.clone()).await?;
+            let response = self.client.send(request.clone()).await?;
             if self.seen.observe(before, response.header.as_ref()) || has_writes(&request) {
                 return Ok(response);
             }

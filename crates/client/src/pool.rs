@@ -45,7 +45,7 @@ pub struct Pool {
 struct Setup {
     config: Config,
     /// The TLS client (`None` for plaintext), or the error from loading the TLS configuration.
-    tls_client: Result<Option<tls::Client>, String>,
+    tls_client: Result<Option<crate::config::TlsClient>, String>,
     /// Notified whenever a connection attempt finishes.
     dial_finished: Notify,
 }

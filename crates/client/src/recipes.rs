@@ -36,23 +36,50 @@ pub struct Session {
 impl Session {
     /// Creates a session with a lease of `ttl` seconds, or 60 seconds if `ttl` is not positive.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// let session = Session::new(&client, 60).await?;
+    /// session.close().await?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn new(client: &Client, ttl: i64) -> Result<Session, Error> {
         let ttl = session_ttl(ttl);
         let sent = Instant::now();
-        let granted = client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+        let granted = client.send(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
         let valid_until = Lock::new(sent + Duration::from_secs(granted.ttl.unsigned_abs()));
         Ok(Session { client: client.clone(), lease: granted.id, valid_until })
     }
 
     /// Returns the ID of the session's lease.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// client.put("workers/1", "").lease(session.lease()).await?;
+    /// # Ok(()) });
+    /// ```
     pub fn lease(&self) -> i64 {
         self.lease
     }
 
     /// Renews the lease while this future is polled. Returns when the lease is gone, or may have
     /// expired because the cluster was unreachable for a whole TTL.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// tokio::select! {
+    ///     written = client.put("a", "1") => drop(written?),
+    ///     () = session.until_expired() => return Err(Error::SessionExpired.into()),
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub async fn until_expired(&self) {
         let mut renewals = self.client.keep_alive_from(self.lease, self.valid_until());
         while let Ok(Some(_)) = renewals.next().await {
@@ -63,16 +90,33 @@ impl Session {
     }
 
     /// Returns the earliest time at which the lease can expire, based on its last renewal.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// assert!(session.valid_until() > tokio::time::Instant::now());
+    /// # Ok(()) });
+    /// ```
     pub fn valid_until(&self) -> Instant {
         *self.valid_until.lock()
     }
 
     /// Revokes the lease, which releases all locks and leaderships of the session.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// session.close().await?;
+    /// assert_eq!(client.lease_time_to_live(session.lease()).await?.ttl, -1);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn close(&self) -> Result<(), Error> {
-        self.client.lease_revoke(pb::LeaseRevokeRequest { id: self.lease }).await.map(drop)
+        self.client.send(pb::LeaseRevokeRequest { id: self.lease }).await.map(drop)
     }
 
     fn queue_key(&self, name: &str) -> Bytes {
@@ -82,7 +126,7 @@ impl Session {
     /// Deletes the session's key from the queue of the lock or election `name`.
     async fn leave(&self, name: &str) -> Result<(), Error> {
         let request = pb::DeleteRangeRequest { key: self.queue_key(name), ..Default::default() };
-        self.client.delete_range(request).await.map(drop)
+        self.client.send(request).await.map(drop)
     }
 }
 
@@ -91,7 +135,7 @@ impl Session {
 async fn enqueue(session: &Session, name: &str, value: Bytes) -> Result<QueuePosition, Error> {
     session
         .client
-        .txn(recipes::enqueue_txn(name.as_bytes(), session.lease, value))
+        .send(recipes::enqueue_txn(name.as_bytes(), session.lease, value))
         .await
         .map(QueuePosition::from_response)
 }
@@ -107,10 +151,10 @@ async fn wait_until_first(
     let (client, key) = (&session.client, session.queue_key(name));
     let older = recipes::newest_before(&recipes::key_prefix(name.as_bytes()), revision);
     loop {
-        let older = client.range(older.clone()).await?;
+        let older = client.send(older.clone()).await?;
         // Read the session's own key after the older waiters' keys. The lock or election is won
         // only if that key still exists at a time when no older one does.
-        let own = client.range(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        let own = client.send(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
         if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
             return Ok(None);
         }
@@ -154,7 +198,7 @@ pub(crate) async fn wait_for_deletion(
     start_revision: i64,
 ) -> Result<(), Error> {
     let mut watch =
-        client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+        client.watch_with(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(());
@@ -180,11 +224,29 @@ pub struct Mutex<'a> {
 
 impl<'a> Mutex<'a> {
     /// Creates a handle to the lock `name` for `session`, without acquiring it.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// mutex.lock().await?;
+    /// # Ok(()) });
+    /// ```
     pub fn new(session: &'a Session, name: &str) -> Mutex<'a> {
         Mutex { session, name: name.to_owned(), create_revision: AtomicI64::new(NO_REVISION) }
     }
 
     /// Returns the key that represents this session's hold on the lock.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// assert!(mutex.key().starts_with(b"job/"));
+    /// # Ok(()) });
+    /// ```
     pub fn key(&self) -> Bytes {
         self.session.queue_key(&self.name)
     }
@@ -192,6 +254,16 @@ impl<'a> Mutex<'a> {
     /// Returns a comparison that is true while the session still holds the lock acquired by the
     /// last [`Mutex::lock`] or [`Mutex::try_lock`]. Use it to guard transactions against a lost
     /// lock (clientv3's `IsOwner`).
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// mutex.lock().await?;
+    /// assert!(client.txn().when(mutex.is_owner()).then(Op::put("a", "1")).await?.succeeded());
+    /// # Ok(()) });
+    /// ```
     pub fn is_owner(&self) -> pb::Compare {
         recipes::created_at(&self.key(), self.create_revision.load(Ordering::Relaxed))
     }
@@ -203,6 +275,16 @@ impl<'a> Mutex<'a> {
     }
 
     /// Waits for the lock and returns a revision at which it was held.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// mutex.lock().await?;
+    /// assert_eq!(client.get(mutex.key()).await?.count, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its
@@ -221,6 +303,17 @@ impl<'a> Mutex<'a> {
     /// Acquires the lock without waiting and returns the revision at which it was held, or `None`
     /// if another session holds it.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// assert!(mutex.try_lock().await?.is_some());
+    /// let other = Session::new(&client, 60).await?;
+    /// assert!(Mutex::new(&other, "job").try_lock().await?.is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn try_lock(&self) -> Result<Option<i64>, Error> {
@@ -233,6 +326,17 @@ impl<'a> Mutex<'a> {
     }
 
     /// Releases the lock, or leaves the queue if still waiting.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let mutex = Mutex::new(&session, "job");
+    /// mutex.lock().await?;
+    /// mutex.unlock().await?;
+    /// assert_eq!(client.get(mutex.key()).await?.count, 0);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -257,16 +361,44 @@ pub struct Election<'a> {
 
 impl<'a> Election<'a> {
     /// Creates a handle through which `session` can campaign in the election `name`.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// election.campaign("alice".into()).await?;
+    /// # Ok(()) });
+    /// ```
     pub fn new(session: &'a Session, name: &str) -> Election<'a> {
         Election { session, name: name.to_owned(), elected: AtomicI64::new(NO_REVISION) }
     }
 
     /// Returns this candidate's key.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// assert!(election.key().starts_with(b"boss/"));
+    /// # Ok(()) });
+    /// ```
     pub fn key(&self) -> Bytes {
         self.session.queue_key(&self.name)
     }
 
     /// Proposes a value and waits to be elected.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// election.campaign("alice".into()).await?;
+    /// assert_eq!(Election::leader(&client, "boss").await?.value, "alice");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its
@@ -299,10 +431,21 @@ impl<'a> Election<'a> {
             success: vec![recipes::op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
-        Ok(self.session.client.txn(request).await?.succeeded)
+        Ok(self.session.client.send(request).await?.succeeded)
     }
 
     /// Updates the leader's value without a new election.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// election.campaign("alice".into()).await?;
+    /// election.proclaim("alice:8080".into()).await?;
+    /// assert_eq!(Election::leader(&client, "boss").await?.value, "alice:8080");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its
@@ -323,6 +466,17 @@ impl<'a> Election<'a> {
 
     /// Gives up leadership, or withdraws the candidacy.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// election.campaign("alice".into()).await?;
+    /// election.resign().await?;
+    /// assert!(Election::leader(&client, "boss").await.is_err());
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn resign(&self) -> Result<(), Error> {
@@ -332,16 +486,34 @@ impl<'a> Election<'a> {
 
     /// Returns the current leader's key and value.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// assert_eq!(Election::leader(&client, "boss").await, Err(Error::NoLeader));
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Returns [`Error::NoLeader`] if there is no leader. Also fails if the request fails.
     pub async fn leader(client: &Client, name: &str) -> Result<mvccpb::KeyValue, Error> {
-        let response = client.range(recipes::oldest(&recipes::key_prefix(name.as_bytes()))).await?;
+        let response = client.send(recipes::oldest(&recipes::key_prefix(name.as_bytes()))).await?;
         response.kvs.into_iter().next().ok_or(Error::NoLeader)
     }
 
     /// Waits for a leader, then calls `on_change` for it and for each later change of leader or
     /// value, until `on_change` returns `false`. The argument has the form of a range response for
     /// the leader's key.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// # let session = Session::new(&client, 60).await?;
+    /// let election = Election::new(&session, "boss");
+    /// election.campaign("alice".into()).await?;
+    /// // Wait until alice leads.
+    /// Election::observe(&client, "boss", |leader| leader.kvs[0].value != "alice").await?;
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -352,7 +524,7 @@ impl<'a> Election<'a> {
     ) -> Result<(), Error> {
         let candidates = recipes::oldest(&recipes::key_prefix(name.as_bytes()));
         loop {
-            let response = client.range(candidates.clone()).await?;
+            let response = client.send(candidates.clone()).await?;
             let (header, leader) = match response.kvs.into_iter().next() {
                 Some(leader) => (response.header, leader),
                 None => match first_candidate(
@@ -387,7 +559,7 @@ async fn first_candidate(
     candidates: &pb::RangeRequest,
     revision: i64,
 ) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::KeyValue)>, Error> {
-    let mut watch = client.watch(pb::WatchCreateRequest {
+    let mut watch = client.watch_with(pb::WatchCreateRequest {
         key: candidates.key.clone(),
         range_end: candidates.range_end.clone(),
         start_revision: revision,
@@ -418,7 +590,7 @@ async fn watch_leader(
     on_change: &mut impl FnMut(pb::RangeResponse) -> bool,
 ) -> Result<bool, Error> {
     let mut watch =
-        client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
+        client.watch_with(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
         if is_compacted(&response)? {
             return Ok(true);

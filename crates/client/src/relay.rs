@@ -18,6 +18,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no endpoint connects in time, or the connection breaks before the response starts.
+    #[doc(hidden)]
     pub async fn relay(
         &self,
         request: http::Request<Body>,

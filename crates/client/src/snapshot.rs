@@ -75,14 +75,13 @@ impl Client {
     /// Saves a database snapshot to a file that only its owner can read. Select the member with
     /// `Client::with_endpoint`, because otherwise any endpoint may serve the request.
     ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-    /// let client = client::Client::connect(client::Config::default()).await?;
-    /// let member = client.with_endpoint("127.0.0.1:2379");
-    /// let saved = member.save_snapshot("backup.db".as_ref()).await?;
-    /// println!("{} bytes", saved.size);
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let path = dir.path().join("backup.db");
+    /// let saved = client.save_snapshot(&path).await?;
+    /// assert_eq!(std::fs::metadata(path)?.len(), saved.size);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors

@@ -110,24 +110,17 @@ impl Client {
     /// conflict until the client's deadline expires. Side effects of `apply` are repeated on every
     /// retry.
     ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), client::Error> {
-    /// let client = client::Client::connect(client::Config::default()).await?;
-    /// // Atomically move 10 from one account to the other.
-    /// let number = |value: Option<bytes::Bytes>| -> i64 {
-    ///     value.and_then(|v| std::str::from_utf8(&v).ok()?.parse().ok()).unwrap_or(0)
-    /// };
-    /// let done = client
-    ///     .transact(|stm| async move {
-    ///         let (from, to) = (number(stm.get("from").await?), number(stm.get("to").await?));
-    ///         stm.put("from", (from - 10).to_string());
-    ///         stm.put("to", (to + 10).to_string());
-    ///         Ok::<_, client::Error>(from - 10)
-    ///     })
-    ///     .await?;
-    /// println!("{} left, at revision {}", done.value, done.revision);
-    /// # Ok(())
-    /// # }
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     stm.put("b", stm.get("a").await?.unwrap_or_default());
+    ///     stm.delete("a");
+    ///     Ok::<_, Error>(())
+    /// }).await?;
+    /// assert_eq!(client.get("b").await?.kvs[0].mod_revision, done.revision);
+    /// # Ok(()) });
     /// ```
     ///
     /// # Errors
@@ -142,6 +135,17 @@ impl Client {
     }
 
     /// Like [`Client::transact`], with the given isolation level.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact_with(Isolation::ReadCommitted, |stm| async move {
+    ///     Ok::<_, Error>(stm.get("a").await?)
+    /// }).await?;
+    /// assert!(done.value.is_some());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails in the same cases as `Client::transact`.
@@ -183,6 +187,17 @@ impl Stm {
     /// Returns the value of a key, including this transaction's own writes, or `None` if it does
     /// not exist.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     Ok::<_, Error>(stm.get("a").await?)
+    /// }).await?;
+    /// assert_eq!(done.value.unwrap(), "1");
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
     /// the error.
@@ -199,6 +214,17 @@ impl Stm {
     /// Returns the mod revision of a key, ignoring this transaction's own writes, or 0 if it does
     /// not exist.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     Ok::<_, Error>(stm.revision("a").await?)
+    /// }).await?;
+    /// assert_eq!(done.value, 2);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
     /// the error.
@@ -207,6 +233,18 @@ impl Stm {
     }
 
     /// Prefetches keys in batches, so that [`Stm::get`] needs no request for them.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     stm.fetch(["a", "b"]).await?;
+    ///     Ok::<_, Error>(stm.get("a").await? == stm.get("b").await?)
+    /// }).await?;
+    /// assert!(!done.value);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires. The closure should propagate
@@ -268,6 +306,18 @@ impl Stm {
     }
 
     /// Buffers a put until the commit.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     stm.put("a", "2");
+    ///     Ok::<_, Error>(())
+    /// }).await?;
+    /// assert_eq!(client.get("a").await?.value().unwrap(), "2");
+    /// # Ok(()) });
+    /// ```
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.put_request(pb::PutRequest {
             key: key.into(),
@@ -278,11 +328,37 @@ impl Stm {
 
     /// Buffers a put with options, such as a lease. If the request sets `ignore_value`,
     /// [`Stm::get`] returns an empty value for the key.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb::PutRequest;
+    /// let lease = client.lease_grant(60).await?.id;
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     stm.put_request(PutRequest { key: "a".into(), lease, ..Default::default() });
+    ///     Ok::<_, Error>(())
+    /// }).await?;
+    /// assert_eq!(client.get("a").await?.kvs[0].lease, lease);
+    /// # Ok(()) });
+    /// ```
     pub fn put_request(&self, request: pb::PutRequest) {
         self.run.lock().writes.insert(request.key.clone(), Write::Put(request));
     }
 
     /// Buffers a delete until the commit.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::*;
+    /// client.put("a", "1").await?;
+    /// let done = client.transact(|stm| async move {
+    ///     stm.delete("a");
+    ///     Ok::<_, Error>(())
+    /// }).await?;
+    /// assert_eq!(client.get("a").await?.count, 0);
+    /// # Ok(()) });
+    /// ```
     pub fn delete(&self, key: impl Into<Bytes>) {
         self.run.lock().writes.insert(key.into(), Write::Delete);
     }
@@ -327,7 +403,7 @@ impl Stm {
         };
         let (header, ranges) = match keys {
             [key] => {
-                let range = self.client.range(get(key)).await?;
+                let range = self.client.send(get(key)).await?;
                 (range.header, vec![range])
             }
             keys => {
@@ -366,7 +442,7 @@ impl Stm {
         // server's operation limit.
         let failure = if compare.is_empty() { Vec::new() } else { keys.iter().map(get).collect() };
         let success = writes.into_iter().map(write).collect();
-        let response = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
+        let response = self.client.send(pb::TxnRequest { compare, success, failure }).await?;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.succeeded {
             return Ok(CommitOutcome::Committed(revision));

@@ -34,8 +34,17 @@ pub struct Watch {
 }
 
 impl Client {
-    /// Watches keys. Nothing is sent before the first [`Watch::next`].
-    pub fn watch(&self, mut request: pb::WatchCreateRequest) -> Watch {
+    /// Creates a watch from a protobuf request. Nothing is sent before the first [`Watch::next`],
+    /// which returns the server's confirmation.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// let request = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
+    /// assert!(client.watch_with(request).next().await?.unwrap().created);
+    /// # Ok(()) });
+    /// ```
+    pub fn watch_with(&self, mut request: pb::WatchCreateRequest) -> Watch {
         self.namespace.iter().for_each(|namespace| namespace.prefix_watch(&mut request));
         Watch {
             client: self.clone(),
@@ -48,9 +57,52 @@ impl Client {
     }
 }
 
+/// Returns the error for a response that ends a watch.
+pub(crate) fn cancellation(response: pb::WatchResponse) -> Error {
+    match response.compact_revision {
+        0 if response.cancel_reason.is_empty() => {
+            Error::WatchCanceled("the watch has ended".into())
+        }
+        0 => Error::WatchCanceled(response.cancel_reason),
+        _ => Error::from_server_error(&api::Error::Compacted),
+    }
+}
+
 impl Watch {
+    /// Waits for changes, and returns the events of one or more whole revisions. Dropping the
+    /// future loses no events.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// client.compact(client.put("a", "1").await?.revision()).await?;
+    /// let mut watch = client.watch("a").start_revision(1).await?;
+    /// assert!(watch.next_events().await.unwrap_err().is(&oxetcd_client::ServerError::Compacted));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the server ends the watch. After [`ServerError::Compacted`](crate::ServerError),
+    /// events are missing, so read the keys again and start a new watch.
+    pub async fn next_events(&mut self) -> Result<Vec<crate::Event>, Error> {
+        loop {
+            match self.next().await? {
+                Some(response) if !response.events.is_empty() => return Ok(response.events),
+                Some(response) if !response.canceled => {}
+                ended => return Err(cancellation(ended.unwrap_or_default())),
+            }
+        }
+    }
+
     /// Returns the next response: creation, events, progress or cancellation. Returns `None` after
     /// a `canceled` response.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let mut watch = client.watch("a").await?;
+    /// let written = client.put("a", "1").await?;
+    /// assert_eq!(watch.next().await?.unwrap().revision(), written.revision());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server rejects the stream. Connection failures are retried.
@@ -122,6 +174,14 @@ impl Watch {
     }
 
     /// Requests a progress notification with the watch's current revision.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let mut watch = client.watch("a").await?;
+    /// watch.request_progress().await;
+    /// assert!(watch.next().await?.unwrap().events.is_empty());
+    /// # Ok(()) });
+    /// ```
     pub async fn request_progress(&mut self) {
         if let Some((sender, _)) = &self.stream {
             let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});

@@ -1,7 +1,7 @@
 //! Regenerates the documents that are derived from the flag table, for `xtask docs`. With
 //! `--check`, only reports stale files.
 
-use server::config::documents::DOCUMENTS;
+use oxetcd_server::config::documents::DOCUMENTS;
 use std::path::Path;
 use std::process::ExitCode;
 

@@ -1,5 +1,4 @@
-//! The etcd server as a library: configuration, logging, bootstrap, and the runtime that owns
-//! threads, queues, sockets and timers.
+#![doc = include_str!("../README.md")]
 #![cfg_attr(
     not(test),
     deny(
@@ -9,10 +8,33 @@
     )
 )]
 
+mod embed;
+
+pub use embed::{Builder, Error, Server};
+
+// These modules are shared with the `etcd` program and are not a stable API.
+#[doc(hidden)]
 pub mod arch;
+#[doc(hidden)]
 pub mod config;
+#[doc(hidden)]
 pub mod listen;
+#[doc(hidden)]
 pub mod logging;
+#[doc(hidden)]
 pub mod runtime;
-pub mod signals;
+#[doc(hidden)]
 pub mod systemd;
+
+/// Runs an example from the documentation of `oxetcd-client` against a temporary server.
+#[doc(hidden)]
+pub fn doctest(
+    example: impl AsyncFnOnce(client::Client) -> Result<(), Box<dyn std::error::Error>>,
+) {
+    runtime::net::single_threaded().expect("failed to start a runtime").block_on(async {
+        let server = Server::temporary().await.expect("failed to start a server");
+        let finished =
+            tokio::time::timeout(std::time::Duration::from_secs(120), example(server.client()));
+        finished.await.expect("the example timed out").expect("the example failed");
+    });
+}

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
+
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
@@ -20,7 +20,7 @@ pub fn ready() -> io::Result<()> {
 /// Sends `READY=1` to a Unix socket. A leading `@` selects the abstract namespace.
 fn notify(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
+        Some(name) => platform::abstract_socket(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
@@ -37,7 +37,7 @@ pub fn notify_init() {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 
@@ -46,7 +46,7 @@ mod tests {
         let name = format!("oxetcd-notify-{}", std::process::id());
         let file = std::env::temp_dir().join(&name);
         for (address, variable) in [
-            (SocketAddr::from_abstract_name(&name).unwrap(), format!("@{name}").into()),
+            (platform::abstract_socket(name.as_bytes()).unwrap(), format!("@{name}").into()),
             (SocketAddr::from_pathname(&file).unwrap(), file.clone().into_os_string()),
         ] {
             let systemd = UnixDatagram::bind_addr(&address).unwrap();

@@ -193,9 +193,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
         Pgo::None | Pgo::Use(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),
     };
     let flags = remap_flags("--remap-path-prefix") + &pgo.flags();
-    cargo
-        .env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo")
-        .env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+
     cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
     if arch == Arch::Arm64 {
         // arm64 kernels use 4, 16 or 64 KiB pages, and jemalloc must be built for the largest size

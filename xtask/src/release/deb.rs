@@ -51,6 +51,7 @@ fn data(release: &Release) -> Result<Tree> {
         ("CHANGELOG.md", &format!("{doc}/CHANGELOG.md")),
         ("SECURITY.md", &format!("{doc}/SECURITY.md")),
         ("NOTICE", &format!("{doc}/copyright")),
+        ("crates/cmd/etcdctl/ui/vendor/LICENSES.txt", &format!("{doc}/console-licenses.txt")),
         ("docs", &format!("{doc}/docs")),
         ("contrib", &format!("{doc}/contrib")),
         ("examples", &format!("{doc}/examples")),

@@ -1,5 +1,5 @@
-//! A software bill of materials (SBOM) in CycloneDX format, with the crates that the three binaries
-//! are built from.
+//! A software bill of materials (SBOM) in CycloneDX format, with the crates and the JavaScript
+//! libraries that the three binaries are built from.
 
 use super::Release;
 use super::binaries::NAMES;
@@ -19,12 +19,16 @@ pub fn make(release: &Release) -> Result<(String, Vec<u8>)> {
     if !output.status.success() {
         return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)).into());
     }
+    let mut all = components(&String::from_utf8(output.stdout)?);
+    all.extend(npm_components(&serde_json::from_slice(
+        &release.source("crates/cmd/etcdctl/ui/package-lock.json")?,
+    )?));
     let sbom = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
         "metadata": {"component": {"type": "application", "name": "oxetcd", "version": release.version}},
-        "components": components(&String::from_utf8(output.stdout)?),
+        "components": all,
     });
     Ok((format!("{}.cdx.json", release.stem()), serde_json::to_vec_pretty(&sbom)?))
 }
@@ -37,18 +41,41 @@ fn components(tree: &str) -> Vec<Value> {
         Some((words.next()?, words.next()?.strip_prefix('v')?, license))
     });
     let crates: BTreeSet<_> = crates.filter(|(name, ..)| !name.starts_with("oxetcd-")).collect();
-    let component = |(name, version, license): (&str, &str, &str)| {
-        // Old crates separate alternative licenses with a slash, which SPDX does not allow.
-        let expression = license.split('/').map(str::trim).collect::<Vec<_>>().join(" OR ");
-        json!({
-            "type": "library",
-            "name": name,
-            "version": version,
-            "purl": format!("pkg:cargo/{name}@{}", version.replace('+', "%2B")),
-            "licenses": [{"expression": expression}],
+    crates
+        .into_iter()
+        .map(|(name, version, license)| component("cargo", name, version, license))
+        .collect()
+}
+
+/// Returns one component for each library of the web console, given its `package-lock.json`.
+fn npm_components(lock: &Value) -> Vec<Value> {
+    let shipped = lock["packages"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, package)| package["dev"] != true);
+    shipped
+        .filter_map(|(path, package)| {
+            Some(component(
+                "npm",
+                path.rsplit_once("node_modules/")?.1,
+                package["version"].as_str()?,
+                package["license"].as_str().unwrap_or("NOASSERTION"),
+            ))
         })
-    };
-    crates.into_iter().map(component).collect()
+        .collect()
+}
+
+fn component(registry: &str, name: &str, version: &str, license: &str) -> Value {
+    // Old crates separate alternative licenses with a slash, which SPDX does not allow.
+    let expression = license.split('/').map(str::trim).collect::<Vec<_>>().join(" OR ");
+    json!({
+        "type": "library",
+        "name": name,
+        "version": version,
+        "purl": format!("pkg:{registry}/{name}@{}", version.replace('+', "%2B")),
+        "licenses": [{"expression": expression}],
+    })
 }
 
 #[cfg(test)]

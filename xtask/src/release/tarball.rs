@@ -7,7 +7,7 @@ use crate::Result;
 
 /// Files shipped with the binaries. None may start with `etcd`, because users install with the glob
 /// `etcd-v*/etcd*`.
-const EXTRA_FILES: [&str; 10] = [
+const EXTRA_FILES: [&str; 12] = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
@@ -18,6 +18,8 @@ const EXTRA_FILES: [&str; 10] = [
     "contrib",
     "examples",
     "packaging/README.md",
+    "crates/server/README.md",
+    "crates/cmd/etcdctl/ui/vendor/LICENSES.txt",
 ];
 
 /// Builds the tarball and returns its file name and contents.

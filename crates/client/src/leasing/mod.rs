@@ -109,10 +109,11 @@ struct Shared {
 /// releases them immediately.
 ///
 /// ```no_run
-/// # async fn example() -> Result<(), client::Error> {
-/// use client::pb::etcdserverpb as pb;
-/// let client = client::Client::connect(client::Config::default()).await?;
-/// let leasing = client::Leasing::join(&client, "leases/", 60, client::Limits::default()).await?;
+/// # async fn example() -> Result<(), oxetcd_client::Error> {
+/// use oxetcd_client::pb::etcdserverpb as pb;
+/// let client = oxetcd_client::Client::connect(oxetcd_client::Config::default()).await?;
+/// let limits = oxetcd_client::Limits::default();
+/// let leasing = oxetcd_client::Leasing::join(&client, "leases/", 60, limits).await?;
 /// let get = pb::RangeRequest { key: "config".into(), ..Default::default() };
 /// leasing.range(get.clone()).await?; // read from the server
 /// leasing.range(get).await?; // read from the cache
@@ -142,6 +143,15 @@ impl Leasing {
     /// `ttl` is the session TTL in seconds. If the client crashes, its keys cannot be written for
     /// up to that long.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// leasing.close().await?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn join(
@@ -155,6 +165,15 @@ impl Leasing {
 
     /// Like [`Leasing::join`], for keys that all start with `namespace`. In leasing keys, `prefix`
     /// follows the namespace.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// let leasing = Leasing::join_in(&client, "team/", "owners/", 60, Limits::default()).await?;
+    /// leasing.close().await?;
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
@@ -187,11 +206,31 @@ impl Leasing {
     /// Returns a handle that shares the cache but sends requests through `client`, which may have
     /// another deadline or user. Another user's writes invalidate the cache, but that user's reads
     /// go to the server, which checks permissions.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    /// leasing.with_client(client.with_leader_required()).range(get).await?;
+    /// # Ok(()) });
+    /// ```
     pub fn with_client(&self, client: Client) -> Leasing {
         Leasing { client, ..self.clone() }
     }
 
     /// Stops the client and releases all keys by revoking the session lease.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// leasing.close().await?;
+    /// assert!(client.lease_list().await?.leases.is_empty());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the lease cannot be revoked. The keys are then released when it expires.
@@ -200,32 +239,41 @@ impl Leasing {
         self.shared.cache.lock().clear();
         let session = self.shared.session.lock().take();
         match session {
-            Some(session) => self
-                .client
-                .lease_revoke(pb::LeaseRevokeRequest { id: session.lease })
-                .await
-                .map(drop),
+            Some(session) => {
+                self.client.send(pb::LeaseRevokeRequest { id: session.lease }).await.map(drop)
+            }
             None => Ok(()),
         }
     }
 
     /// Reads keys. A read of a single owned key is served from the cache.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// let get = pb::RangeRequest { key: "a".into(), ..Default::default() };
+    /// leasing.range(get).await?;
+    /// assert_eq!(client.get("owners/a").await?.count, 1);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         if !is_cacheable(&request) || !self.is_session_user() {
-            return self.client.range(request).await;
+            return self.client.send(request).await;
         }
         if let Some(cached) = self.get_cached(&request.key) {
             return Ok(cached_response(&cached, &request));
         }
         if request.serializable {
-            return self.client.range(request).await;
+            return self.client.send(request).await;
         }
         match self.acquire(&request.key).await? {
             Some(cached) => Ok(cached_response(&cached, &request)),
-            None => self.client.range(request).await,
+            None => self.client.send(request).await,
         }
     }
 
@@ -326,6 +374,16 @@ impl Leasing {
 
     /// Writes a key.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// leasing.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await?;
+    /// assert_eq!(client.get("a").await?.count, 1);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
     /// another owner to release the key.
@@ -339,6 +397,17 @@ impl Leasing {
     }
 
     /// Deletes keys.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// client.put("a", "1").await?;
+    /// let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+    /// assert_eq!(leasing.delete_range(delete).await?.deleted, 1);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
@@ -369,13 +438,23 @@ impl Leasing {
 
     /// Compacts the key-value history.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// let revision = client.put("a", "1").await?.revision();
+    /// leasing.compact(pb::CompactionRequest { revision, physical: false }).await?;
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires.
     pub async fn compact(
         &self,
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Error> {
-        self.client.compact(request).await
+        self.client.send(request).await
     }
 
     /// Writes one key and reads it back in the same transaction, so that the cached value matches

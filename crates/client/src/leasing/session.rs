@@ -35,12 +35,12 @@ pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     // Count the TTL from before the grant request is sent. The server starts counting later, so the
     // lease cannot expire before `valid_until`.
     let valid_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
-    let granted = shared.client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
+    let granted = shared.client.send(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
     let revision = granted.header.as_ref().map_or(0, |header| header.revision);
     let (key, range_end) = shared.mapper.all();
     let start_revision = revision + 1;
     let request = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-    Ok((Session { lease: granted.id, valid_until }, shared.client.watch(request)))
+    Ok((Session { lease: granted.id, valid_until }, shared.client.watch_with(request)))
 }
 
 /// Maintains a session forever, creating a new one whenever the current one is lost.
@@ -54,7 +54,7 @@ pub(super) async fn maintain(shared: Arc<Shared>, first: (Session, Watch)) {
             shared.cache.lock().clear();
             // Ignore errors: the lease is either already gone or will expire.
             let revoke = pb::LeaseRevokeRequest { id: session.lease };
-            drop(shared.client.with_timeout(RETRY).lease_revoke(revoke).await);
+            drop(shared.client.with_timeout(RETRY).send(revoke).await);
         }
         tokio::time::sleep(RETRY).await;
         next = open(&shared).await.ok();
@@ -133,7 +133,7 @@ pub(super) async fn release_key(shared: &Shared, release: &Release) {
     let success =
         vec![op(Op::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() }))];
     let request = pb::TxnRequest { compare, success, failure: Vec::new() };
-    while shared.client.txn(request.clone()).await.is_err() {
+    while shared.client.send(request.clone()).await.is_err() {
         tokio::time::sleep(RETRY).await;
     }
     shared.cache.lock().end_release(release);

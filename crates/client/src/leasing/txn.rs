@@ -58,6 +58,15 @@ type Responses = (Option<pb::ResponseHeader>, Vec<pb::ResponseOp>);
 impl Leasing {
     /// Executes a transaction. One that only reads cached keys does not contact the server.
     ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// # use oxetcd_client::pb::etcdserverpb as pb;
+    /// # use oxetcd_client::{Leasing, Limits};
+    /// # let leasing = Leasing::join(&client, "owners/", 60, Limits::default()).await?;
+    /// assert!(leasing.txn(pb::TxnRequest::default()).await?.succeeded);
+    /// # Ok(()) });
+    /// ```
+    ///
     /// # Errors
     /// Fails if the server returns an error or the deadline expires, possibly while waiting for
     /// another owner to release a key.
@@ -67,7 +76,7 @@ impl Leasing {
         }
         let written = WriteSet::of(&request);
         if written.is_empty() {
-            return self.client.txn(request).await;
+            return self.client.send(request).await;
         }
         let (header, mut responses) =
             self.write(&written, vec![op(Op::RequestTxn(request))], None).await?;
@@ -101,7 +110,7 @@ impl Leasing {
             compare.extend(written.keys.iter().map(|key| self.guard(key)));
             let failure = written.keys.iter().map(|key| self.owner_of(key)).collect();
             let request = pb::TxnRequest { compare, success: requests.clone(), failure };
-            let result = self.client.txn(request).await?;
+            let result = self.client.send(request).await?;
             let cached = read_key
                 .filter(|_| result.succeeded)
                 .and_then(|key| Some((key, read_back_value(&result)?)));
@@ -153,7 +162,7 @@ impl Leasing {
         let (first, end) = self.shared.mapper.range(key, end);
         let (key, range_end) = (first.clone(), end.clone());
         let request = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
-        let newest = self.revoke_all(&self.client.range(request).await?).await?;
+        let newest = self.revoke_all(&self.client.send(request).await?).await?;
         Ok(pb::Compare { range_end: end, ..created_before(&first, newest + 1) })
     }
 }

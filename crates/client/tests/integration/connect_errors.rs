@@ -1,7 +1,7 @@
 //! Tests the error reported when a misbehaving listener prevents a connection.
 
 use api::pb::etcdserverpb as pb;
-use client::{Attempt, Client, Config, Method, Observer};
+use oxetcd_client::{Attempt, Client, Config, Method, Observer};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;

@@ -1,10 +1,10 @@
 //! A scripted gRPC server that injects failures at points that a real server cannot be made to hit.
 
 use bytes::Bytes;
-use client::{Client, Code, Config};
 use h2::SendStream;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
+use oxetcd_client::{Client, Code, Config};
 use prost::Message;
 use std::sync::{Arc, Mutex};
 use tokio::net::{TcpListener, TcpStream};

@@ -1,9 +1,9 @@
 //! Tests leases, watches and logins against a server that stalls, restarts or loses its tokens.
 
 use crate::fake::{Action, FakeServer};
-use client::pb::etcdserverpb as pb;
-use client::pb::mvccpb::{Event, KeyValue};
-use client::{Client, Code, Config, Error, Session};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::pb::mvccpb::{Event, KeyValue};
+use oxetcd_client::{Client, Code, Config, Error, Session};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::TempDir;
@@ -95,7 +95,7 @@ async fn watch_broken_between_fragments_loses_no_events() {
     let fake = fake.await;
     let request =
         pb::WatchCreateRequest { start_revision: 3, fragment: true, ..Default::default() };
-    let mut watch = fake.client().await.watch(request);
+    let mut watch = fake.client().await.watch_with(request);
     let response = watch.next().await.expect("watch response").expect("events");
     let keys: Vec<_> =
         response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.key).collect();
@@ -126,15 +126,16 @@ async fn client_with_password_refreshes_token() {
         password: "secret".into(),
         ..Default::default()
     };
-    anonymous.user_add(add).await.expect("a user");
+    anonymous.send(add).await.expect("a user");
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
-    anonymous.user_grant_role(grant).await.expect("a role");
-    anonymous.auth_enable(pb::AuthEnableRequest {}).await.expect("enable auth");
+    anonymous.send(grant).await.expect("a role");
+    anonymous.send(pb::AuthEnableRequest {}).await.expect("enable auth");
 
     let put =
-        |key: &'static str| client.put(pb::PutRequest { key: key.into(), ..Default::default() });
+        |key: &'static str| client.send(pb::PutRequest { key: key.into(), ..Default::default() });
     put("a").await.expect("put succeeds after automatic login");
-    let mut watch = client.watch(pb::WatchCreateRequest { key: "b".into(), ..Default::default() });
+    let mut watch =
+        client.watch_with(pb::WatchCreateRequest { key: "b".into(), ..Default::default() });
     assert!(
         watch
             .next()

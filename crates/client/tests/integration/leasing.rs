@@ -4,8 +4,8 @@
 //! the cache.
 
 use bytes::Bytes;
-use client::pb::etcdserverpb as pb;
-use client::{Client, Code, Config, Leasing, Limits};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::{Client, Code, Config, Leasing, Limits};
 use oxetcd_e2e::paths::{Reference, oxetcd_binary};
 use oxetcd_e2e::process::{Launch, Proxy, Server};
 use oxetcd_e2e::temp::TempDir;
@@ -56,9 +56,9 @@ impl Fixture {
 
     /// Returns the leasing keys that exist on the server.
     async fn leased(&self) -> Vec<Bytes> {
-        let range_end = client::prefix_end(PREFIX.as_bytes());
+        let range_end = oxetcd_client::prefix_end(PREFIX.as_bytes());
         let request = pb::RangeRequest { key: PREFIX.into(), range_end, ..Default::default() };
-        self.client.range(request).await.expect("a read").kvs.into_iter().map(|kv| kv.key).collect()
+        self.client.send(request).await.expect("a read").kvs.into_iter().map(|kv| kv.key).collect()
     }
 }
 
@@ -95,7 +95,7 @@ async fn owned_key_is_cached_until_another_client_writes() {
     write(&one, "a", "2").await;
     assert_eq!(fixture.cached(&one, "a").await.flatten().unwrap(), "2");
     let cached = one.range(get("a")).await.unwrap().kvs;
-    assert_eq!(cached, fixture.client.range(get("a")).await.unwrap().kvs);
+    assert_eq!(cached, fixture.client.send(get("a")).await.unwrap().kvs);
     // Another client's write revokes the ownership.
     write(&other, "a", "3").await;
     assert_eq!(fixture.leased().await, Vec::<Bytes>::new());
@@ -158,14 +158,13 @@ async fn keys_with_leases_are_not_cached() {
     let fixture = Fixture::new("leasing-lease").await;
     let one = fixture.leasing().await;
     assert_eq!(read(&one, "a").await, None);
-    let lease =
-        fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let lease = fixture.client.send(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let request =
         pb::PutRequest { key: "a".into(), value: "1".into(), lease, ..Default::default() };
     one.put(request).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(fixture.cached(&one, "a").await, None);
-    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
+    fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     assert_eq!(read(&one, "a").await, None);
 }
 
@@ -176,11 +175,11 @@ async fn lost_session_is_replaced() {
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     let owner = || async {
-        fixture.client.range(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
+        fixture.client.send(get("leases/a")).await.unwrap().kvs.pop().map_or(0, |kv| kv.lease)
     };
     let first = owner().await;
     assert_ne!(first, 0);
-    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: first }).await.unwrap();
+    fixture.client.send(pb::LeaseRevokeRequest { id: first }).await.unwrap();
     // A read reacquires the key once the client has a new session.
     while [0, first].contains(&owner().await) {
         assert_eq!(read(&one, "a").await.unwrap(), "1");
@@ -206,19 +205,18 @@ async fn keys_beyond_limit_are_released() {
 async fn write_waiting_for_owner_respects_deadline() {
     let fixture = Fixture::new("leasing-wait").await;
     // Simulate an unresponsive owner with a leasing key that no client watches.
-    let lease =
-        fixture.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
+    let lease = fixture.client.send(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
-    fixture.client.put(owned).await.unwrap();
+    fixture.client.send(owned).await.unwrap();
     let one = fixture.leasing().await;
     let with_timeout = one.with_client(fixture.client.with_timeout(SHORT_TIMEOUT));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
     // Check only the code, because the message depends on whether the client or the server times
     // out first.
     assert_eq!(with_timeout.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
-    assert_eq!(fixture.client.range(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
+    assert_eq!(fixture.client.send(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
-    fixture.client.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
+    fixture.client.send(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
     one.put(put()).await.unwrap();
     assert_eq!(read(&one, "a").await.unwrap(), "1");
 }
@@ -299,14 +297,14 @@ async fn interoperates_with_go_leasing_proxy() {
         value: value.into(),
         ..Default::default()
     };
-    go_client.put(put("theirs")).await.expect("the Rust client releases the key");
+    go_client.send(put("theirs")).await.expect("the Rust client releases the key");
     assert_eq!(read(&one, "a").await.unwrap(), "theirs");
     // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees
     // the write.
-    go_client.range(get("b")).await.expect("the Go proxy acquires the key");
+    go_client.send(get("b")).await.expect("the Go proxy acquires the key");
     assert_eq!(fixture.leased().await, ["leases/b"]);
     write(&one, "b", "ours").await;
-    assert_eq!(go_client.range(get("b")).await.unwrap().kvs[0].value, "ours");
+    assert_eq!(go_client.send(get("b")).await.unwrap().kvs[0].value, "ours");
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! Tests the client's locks and elections against a real server.
 
 use bytes::Bytes;
-use client::pb::etcdserverpb as pb;
-use client::{Client, Config, Election, Error, Mutex, Session};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::{Client, Config, Election, Error, Mutex, Session};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::temp::TempDir;
@@ -18,9 +18,9 @@ async fn serve(label: &str) -> (TempDir, Server, Client) {
 /// Returns the number of sessions queued for `name`, including the holder.
 async fn queue_len(client: &Client, name: &str) -> i64 {
     let key = Bytes::from(format!("{name}/"));
-    let range_end = client::prefix_end(&key);
+    let range_end = oxetcd_client::prefix_end(&key);
     let request = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
-    client.range(request).await.expect("a count").count
+    client.send(request).await.expect("a count").count
 }
 
 async fn wait_for_queue_len(client: &Client, name: &str, count: i64) {
@@ -35,7 +35,7 @@ async fn guarded_put(client: &Client, mutex: &Mutex<'_>) -> bool {
     let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
     let request =
         pb::TxnRequest { compare: vec![mutex.is_owner()], success: vec![put], failure: Vec::new() };
-    client.txn(request).await.expect("a transaction").succeeded
+    client.send(request).await.expect("a transaction").succeeded
 }
 
 #[tokio::test]
@@ -94,11 +94,11 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
         for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
             wait_for_queue_len(&client, name, 2).await;
             client
-                .delete_range(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
+                .send(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
                 .await
                 .unwrap();
             client
-                .put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() })
+                .send(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() })
                 .await
                 .unwrap();
         }
@@ -152,12 +152,12 @@ async fn waiter_survives_compaction_and_restart() {
     held.lock().await.unwrap();
     let disrupt = async {
         wait_for_queue_len(&client, "l", 2).await;
-        let put = || client.put(pb::PutRequest { key: "a".into(), ..Default::default() });
+        let put = || client.send(pb::PutRequest { key: "a".into(), ..Default::default() });
         for _ in 0..2 {
             put().await.unwrap();
         }
         let revision = put().await.unwrap().header.unwrap().revision;
-        client.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+        client.send(pb::CompactionRequest { revision, physical: true }).await.unwrap();
         let launch = server.launch().clone();
         server.kill();
         let server = launch.try_start().unwrap_or_else(|error| panic!("{error}"));
@@ -186,7 +186,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
         (1, 1)
     );
     let attached = pb::LeaseTimeToLiveRequest { id: two.lease(), keys: true };
-    assert_eq!(blue.lease_time_to_live(attached).await.unwrap().keys, [second.key()]);
+    assert_eq!(blue.send(attached).await.unwrap().keys, [second.key()]);
 
     let everything =
         pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -196,7 +196,7 @@ async fn namespaces_isolate_locks_ranges_and_watches() {
         keys.extend(chunk.range_response.into_iter().flat_map(|chunk| chunk.kvs).map(|kv| kv.key));
     }
     assert_eq!(keys, [second.key(), "mark".into()]);
-    let mut watch = blue.watch(pb::WatchCreateRequest {
+    let mut watch = blue.watch_with(pb::WatchCreateRequest {
         range_end: "\0".into(),
         start_revision: 1,
         ..Default::default()

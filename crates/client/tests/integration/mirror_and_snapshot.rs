@@ -1,8 +1,8 @@
 //! Tests mirroring and database snapshot downloads against a running server.
 
-use client::pb::etcdserverpb as pb;
-use client::pb::mvccpb::event::EventType;
-use client::{Client, Config, Mirror, SaveError};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::pb::mvccpb::event::EventType;
+use oxetcd_client::{Client, Config, Mirror, SaveError};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::temp::TempDir;
@@ -18,7 +18,7 @@ async fn serve(dir: &TempDir) -> (Server, Client) {
 
 async fn put(client: &Client, key: String, value: String) -> i64 {
     let request = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    client.put(request).await.expect("a put").header.expect("a header").revision
+    client.send(request).await.expect("a put").header.expect("a header").revision
 }
 
 type KvMap = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -53,9 +53,9 @@ async fn run_mirror(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> K
 }
 
 async fn read_prefix(client: &Client, prefix: &'static str) -> KvMap {
-    let range_end = client::prefix_end(prefix.as_bytes());
+    let range_end = oxetcd_client::prefix_end(prefix.as_bytes());
     let request = pb::RangeRequest { key: prefix.into(), range_end, ..Default::default() };
-    let kvs = client.range(request).await.expect("a read").kvs;
+    let kvs = client.send(request).await.expect("a read").kvs;
     kvs.into_iter().map(|kv| (kv.key.to_vec(), kv.value.to_vec())).collect()
 }
 
@@ -77,7 +77,7 @@ async fn mirror_includes_changes_during_initial_copy() {
         let key = "m/100".into();
         let request =
             pb::DeleteRangeRequest { key, range_end: "m/110".into(), ..Default::default() };
-        writer.delete_range(request).await.expect("a delete");
+        writer.send(request).await.expect("a delete");
         put(&writer, "m/last".into(), "new".into()).await
     })
     .await;

@@ -1,8 +1,8 @@
 //! Tests which requests are retried when a connection fails mid-call.
 
 use crate::fake::{Action, FakeServer};
-use client::pb::etcdserverpb as pb;
-use client::{Client, Code, Config, Error};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::{Client, Code, Config, Error};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::Launch;
 use oxetcd_e2e::temp::TempDir;
@@ -18,22 +18,16 @@ async fn write_is_not_retried_after_disconnect() {
         ..Default::default()
     };
     let outcomes = [
-        ("KV/Put", client.put(pb::PutRequest::default()).await.map(drop)),
-        ("KV/DeleteRange", client.delete_range(pb::DeleteRangeRequest::default()).await.map(drop)),
-        ("KV/Txn", client.txn(pb::TxnRequest::default()).await.map(drop)),
-        ("KV/Compact", client.compact(pb::CompactionRequest::default()).await.map(drop)),
-        ("Lease/LeaseGrant", client.lease_grant(pb::LeaseGrantRequest::default()).await.map(drop)),
-        (
-            "Lease/LeaseRevoke",
-            client.lease_revoke(pb::LeaseRevokeRequest::default()).await.map(drop),
-        ),
-        ("Cluster/MemberAdd", client.member_add(pb::MemberAddRequest::default()).await.map(drop)),
-        ("Maintenance/Alarm", client.alarm(raise).await.map(drop)),
-        (
-            "Maintenance/MoveLeader",
-            client.move_leader(pb::MoveLeaderRequest::default()).await.map(drop),
-        ),
-        ("Auth/UserAdd", client.user_add(pb::AuthUserAddRequest::default()).await.map(drop)),
+        ("KV/Put", client.send(pb::PutRequest::default()).await.map(drop)),
+        ("KV/DeleteRange", client.send(pb::DeleteRangeRequest::default()).await.map(drop)),
+        ("KV/Txn", client.send(pb::TxnRequest::default()).await.map(drop)),
+        ("KV/Compact", client.send(pb::CompactionRequest::default()).await.map(drop)),
+        ("Lease/LeaseGrant", client.send(pb::LeaseGrantRequest::default()).await.map(drop)),
+        ("Lease/LeaseRevoke", client.send(pb::LeaseRevokeRequest::default()).await.map(drop)),
+        ("Cluster/MemberAdd", client.send(pb::MemberAddRequest::default()).await.map(drop)),
+        ("Maintenance/Alarm", client.send(raise).await.map(drop)),
+        ("Maintenance/MoveLeader", client.send(pb::MoveLeaderRequest::default()).await.map(drop)),
+        ("Auth/UserAdd", client.send(pb::AuthUserAddRequest::default()).await.map(drop)),
     ];
     for (method, outcome) in outcomes {
         assert_eq!(outcome.map_err(|e| e.code()), Err(Some(Code::Unavailable)), "{method}");
@@ -50,12 +44,12 @@ async fn read_is_retried_after_disconnect() {
     let fake = fake.await;
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
     assert_eq!(
-        client.range(pb::RangeRequest::default()).await.map(|response| response.count),
+        client.send(pb::RangeRequest::default()).await.map(|response| response.count),
         Ok(7)
     );
     assert_eq!(fake.count("Range"), 6);
     // Listing alarms has no side effects, so it counts as a read.
-    client.alarm(pb::AlarmRequest::default()).await.expect("list alarms");
+    client.send(pb::AlarmRequest::default()).await.expect("list alarms");
 }
 
 /// A member that is shutting down finishes its calls but accepts no new ones. A write sent then
@@ -74,7 +68,7 @@ async fn unprocessed_write_is_retried_after_goaway() {
     });
     fake.wait_for_call("Snapshot").await;
     for _ in 0..20 {
-        client.put(pb::PutRequest::default()).await.expect("a put");
+        client.send(pb::PutRequest::default()).await.expect("a put");
     }
     assert_eq!(fake.count("Put"), 20);
     open.abort();
@@ -85,7 +79,7 @@ async fn a_write_that_fails_with_no_leader_is_not_retried() {
     let fake = FakeServer::start(|_, _| Action::Reject(api::Error::NoLeader)).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(60));
     assert_eq!(
-        client.put(pb::PutRequest::default()).await,
+        client.send(pb::PutRequest::default()).await,
         Err(Error::from_server_error(&api::Error::NoLeader))
     );
     assert_eq!(fake.count("Put"), 1);
@@ -100,9 +94,9 @@ async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
     let client =
         Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
     while learner.count("Put") == 0 {
-        client.put(pb::PutRequest::default()).await.expect("a put");
+        client.send(pb::PutRequest::default()).await.expect("a put");
     }
-    let alone = learner.client().await.put(pb::PutRequest::default()).await;
+    let alone = learner.client().await.send(pb::PutRequest::default()).await;
     assert_eq!(alone, Err(Error::from_server_error(&api::Error::NotSupportedForLearner)));
 }
 
@@ -114,7 +108,7 @@ async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_
         _ => Action::message(&pb::PutResponse::default()),
     })
     .await;
-    fake.client().await.put(pb::PutRequest::default()).await.expect("a put");
+    fake.client().await.send(pb::PutRequest::default()).await.expect("a put");
 }
 
 #[tokio::test]
@@ -125,7 +119,7 @@ async fn new_clients_spread_their_first_call_over_the_endpoints() {
         let endpoints = fakes.iter().map(|fake| fake.address.clone()).collect();
         let client =
             Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
-        client.put(pb::PutRequest::default()).await.expect("a put");
+        client.send(pb::PutRequest::default()).await.expect("a put");
     }
     assert!(fakes.iter().all(|fake| fake.count("Put") > 0));
 }
@@ -137,7 +131,7 @@ async fn first_write_after_server_restart_succeeds() {
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
     let client = Client::connect(config).await.expect("connect to server");
-    let put = || client.put(pb::PutRequest { key: "a".into(), ..Default::default() });
+    let put = || client.send(pb::PutRequest { key: "a".into(), ..Default::default() });
     put().await.expect("a put");
     server.stop();
     let _server = launch.start();
@@ -159,7 +153,7 @@ async fn unresponsive_endpoint_does_not_delay_calls() {
         Client::connect(config).await.expect("create client").with_timeout(Duration::from_secs(5));
     for _ in 0..80 {
         assert_eq!(
-            client.range(pb::RangeRequest::default()).await.map_err(|e: Error| e.to_string()),
+            client.send(pb::RangeRequest::default()).await.map_err(|e: Error| e.to_string()),
             Ok(pb::RangeResponse::default())
         );
     }
@@ -188,7 +182,7 @@ async fn repeated_token_rejection_retries_login() {
         let config = Config { endpoints: vec![fake.address.clone()], user, ..Config::default() };
         let client = Client::new(&config).expect("a client").with_timeout(Duration::from_secs(60));
         let outcome = match method {
-            "Range" => client.range(pb::RangeRequest::default()).await.map(drop),
+            "Range" => client.send(pb::RangeRequest::default()).await.map(drop),
             _ => client.snapshot().await.map(drop),
         };
         let logins = fake.count("Authenticate");

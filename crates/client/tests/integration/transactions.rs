@@ -2,8 +2,8 @@
 
 use crate::fake::{Action, FakeServer};
 use bytes::Bytes;
-use client::pb::etcdserverpb as pb;
-use client::{Client, Config, Error, Isolation};
+use oxetcd_client::pb::etcdserverpb as pb;
+use oxetcd_client::{Client, Config, Error, Isolation};
 use oxetcd_e2e::paths::oxetcd_binary;
 use oxetcd_e2e::process::{Launch, Server};
 use oxetcd_e2e::temp::TempDir;
@@ -24,12 +24,12 @@ async fn put(client: &Client, key: &str, value: &str) -> i64 {
         value: value.to_owned().into(),
         ..Default::default()
     };
-    client.put(request).await.expect("a put").header.expect("a header").revision
+    client.send(request).await.expect("a put").header.expect("a header").revision
 }
 
 async fn get(client: &Client, key: &str) -> Option<Bytes> {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    client.range(request).await.expect("a read").kvs.pop().map(|kv| kv.value)
+    client.send(request).await.expect("a read").kvs.pop().map(|kv| kv.value)
 }
 
 /// Runs a transaction that reads `a` and `b` and writes `c`, with a concurrent write to `key`
@@ -139,7 +139,7 @@ async fn concurrent_reads_use_one_revision() {
     });
     let fake = fake.await;
     let client = fake.client().await;
-    let apply = |stm: client::Stm| async move {
+    let apply = |stm: oxetcd_client::Stm| async move {
         let (a, b) = tokio::join!(stm.get("a"), stm.get("b"));
         a.and(b)
     };
@@ -192,7 +192,7 @@ async fn txn_retries_after_compaction() {
             stm.get("a").await?;
             if compacts.swap(false, Ordering::Relaxed) {
                 let revision = put(client, "b", "2").await;
-                client.compact(pb::CompactionRequest { revision, physical: true }).await?;
+                client.send(pb::CompactionRequest { revision, physical: true }).await?;
             }
             stm.get("b").await
         })
@@ -237,7 +237,7 @@ async fn transfers_preserve_total_balance() {
             for round in 0..40_u64 {
                 let from = (task + round) % ACCOUNTS;
                 let to = (from + 1 + round % (ACCOUNTS - 1)) % ACCOUNTS;
-                let apply = |stm: client::Stm| async move {
+                let apply = |stm: oxetcd_client::Stm| async move {
                     let have = number(stm.get(from.to_string()).await?);
                     let other = number(stm.get(to.to_string()).await?);
                     stm.put(from.to_string(), (have - 7).to_string());

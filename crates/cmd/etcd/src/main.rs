@@ -8,16 +8,19 @@
     )
 )]
 
+mod signals;
+
 use member::Verify;
 use proxy::commands;
 use server::arch;
 use server::config::{self, Config, Invocation, LoadError, LoadedConfig};
 use server::logging::{self, Level, LogRecord, Settings};
-use server::runtime::ExitReason;
-use server::signals;
+use server::runtime::{ExitReason, Host, Lifecycle};
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
+use std::sync::{Arc, OnceLock};
 
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -34,6 +37,9 @@ fn main() -> ExitCode {
     if let Err(e) = signals::install() {
         cli::eprint_line(format!("etcd: cannot set signal handlers: {e}"));
         return ExitCode::FAILURE;
+    }
+    if let Err(e) = platform::raise_file_limit() {
+        cli::eprint_line(format!("etcd: failed to raise the soft limit of file descriptors: {e}"));
     }
     // Skip variables that are not UTF-8, because they cannot be etcd settings.
     let mut env: Vec<(String, String)> = std::env::vars_os()
@@ -113,7 +119,7 @@ fn usage_error(text: &str) -> ExitCode {
 
 /// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
 fn version() -> String {
-    let (os, arch) = (std::env::consts::OS, arch::current());
+    let (os, arch) = (platform::GOOS, arch::current());
     format!(
         "etcd Version: {}\nGit SHA: {}\nGo Version: {}\nGo OS/Arch: {os}/{arch}\noxetcd {}\n",
         api::version::SERVER,
@@ -121,6 +127,32 @@ fn version() -> String {
         "none (this is oxetcd, in Rust)",
         env!("CARGO_PKG_VERSION")
     )
+}
+
+/// Connects the member to signals and to systemd.
+#[derive(Clone, Default)]
+struct Process {
+    lifecycle: Lifecycle,
+    /// The signal that stopped the member.
+    signal: Arc<OnceLock<i32>>,
+}
+
+impl Host for Process {
+    fn before_serving(&self) -> std::io::Result<()> {
+        let (termination, process) = (signals::termination()?, self.clone());
+        tokio::spawn(async move {
+            let signal = termination.await;
+            process.signal.get_or_init(|| signal);
+            process.lifecycle.stop();
+        });
+        Ok(())
+    }
+
+    fn on_ready(&self) {
+        if let Err(e) = server::systemd::ready() {
+            tracing::warn!(error = %e, "failed to notify systemd for readiness");
+        }
+    }
 }
 
 fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
@@ -141,10 +173,13 @@ fn run(loaded: LoadedConfig, verify: Verify) -> ExitCode {
         return report_load_error(failure);
     }
     LogRecord::new(Level::Info, "Running: ").with("args", cli::command_line()).log();
-    match server::runtime::run(config, verify) {
+    let process = Process::default();
+    match server::runtime::run(config, verify, &process.lifecycle, Arc::new(process.clone())) {
         Ok(ExitReason::Failed(_)) => ExitCode::FAILURE,
-        Ok(ExitReason::NeedsRepair) => restart(),
-        Ok(ExitReason::Signal(signal)) => exit_with_signal(signal),
+        Ok(ExitReason::NeedsRepair(_)) => restart(),
+        Ok(ExitReason::Requested) => {
+            process.signal.get().map_or(ExitCode::SUCCESS, |signal| exit_with_signal(*signal))
+        }
         // Exit successfully so that a supervisor does not restart a member that was removed from
         // its cluster.
         Ok(ExitReason::Removed) => ExitCode::SUCCESS,

@@ -70,18 +70,16 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
     let enabled = ctl.block_on(async {
-        match client.auth_enable(pb::AuthEnableRequest {}).await {
+        match client.send(pb::AuthEnableRequest {}).await {
             Err(e) if e.is(&api::Error::RootRoleNotExist) => {}
             response => return response.map(drop),
         }
-        match client.role_add(pb::AuthRoleAddRequest { name: ROOT.into() }).await {
+        match client.send(pb::AuthRoleAddRequest { name: ROOT.into() }).await {
             Err(e) if !e.is(&api::Error::RoleAlreadyExist) => return Err(e),
             _ => {}
         }
-        client
-            .user_grant_role(pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() })
-            .await?;
-        client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)
+        client.send(pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() }).await?;
+        client.send(pb::AuthEnableRequest {}).await.map(drop)
     });
     enabled.map_err(rpc_error)?;
     print_line("Authentication Enabled")
@@ -91,7 +89,7 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
 pub fn disable(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "auth disable command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
-    ctl.block_on(ctl.timed().auth_disable(pb::AuthDisableRequest {})).map_err(rpc_error)?;
+    ctl.block_on(ctl.timed().send(pb::AuthDisableRequest {})).map_err(rpc_error)?;
     print_line("Authentication Disabled")
 }
 
@@ -99,8 +97,7 @@ pub fn disable(call: &mut Call) -> Result<(), Exit> {
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "auth status command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
-    let response =
-        ctl.block_on(ctl.timed().auth_status(pb::AuthStatusRequest {})).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(pb::AuthStatusRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::AuthStatus(&response))
 }
 
@@ -136,7 +133,7 @@ pub fn user_add(call: &mut Call) -> Result<(), Exit> {
         password: password.unwrap_or_default(),
         ..Default::default()
     };
-    let response = ctl.block_on(ctl.timed().user_add(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("User {name} created"), response.header)
 }
 
@@ -145,7 +142,7 @@ pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "user delete command requires user name as its argument")?;
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserDeleteRequest { name: name.clone() };
-    let response = ctl.block_on(ctl.timed().user_delete(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("User {name} deleted"), response.header)
 }
 
@@ -156,7 +153,7 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
     let user = ctl
-        .block_on(client.user_get(pb::AuthUserGetRequest { name: name.clone() }))
+        .block_on(client.send(pb::AuthUserGetRequest { name: name.clone() }))
         .map_err(rpc_error)?;
     if !detail {
         return ctl.display.print(Output::User(&name, &user));
@@ -165,7 +162,7 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     for role in &user.roles {
         print_line("")?;
         let response = ctl
-            .block_on(client.role_get(pb::AuthRoleGetRequest { role: role.clone() }))
+            .block_on(client.send(pb::AuthRoleGetRequest { role: role.clone() }))
             .map_err(rpc_error)?;
         ctl.display.print(Output::Role(role, &response))?;
     }
@@ -176,8 +173,7 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
 pub fn user_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "user list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response =
-        ctl.block_on(ctl.timed().user_list(pb::AuthUserListRequest {})).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(pb::AuthUserListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Users(&response))
 }
 
@@ -187,7 +183,7 @@ pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
     let password = new_password(&call.parsed, &name)?;
     let ctl = Ctl::open(call)?;
     let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    let response = ctl.block_on(ctl.timed().user_change_password(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, "Password updated".into(), response.header)
 }
 
@@ -198,7 +194,7 @@ pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is granted to user {user}");
     let request = pb::AuthUserGrantRoleRequest { user, role };
-    let response = ctl.block_on(ctl.timed().user_grant_role(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }
 
@@ -209,7 +205,7 @@ pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let line = format!("Role {role} is revoked from user {name}");
     let request = pb::AuthUserRevokeRoleRequest { name, role };
-    let response = ctl.block_on(ctl.timed().user_revoke_role(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }
 
@@ -218,7 +214,7 @@ pub fn role_add(call: &mut Call) -> Result<(), Exit> {
     let [name] = exact_args(call, "role add command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleAddRequest { name: name.clone() };
-    let response = ctl.block_on(ctl.timed().role_add(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {name} created"), response.header)
 }
 
@@ -227,7 +223,7 @@ pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
     let [role] = exact_args(call, "role delete command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleDeleteRequest { role: role.clone() };
-    let response = ctl.block_on(ctl.timed().role_delete(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {role} deleted"), response.header)
 }
 
@@ -236,7 +232,7 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
     let [role] = exact_args(call, "role get command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
     let request = pb::AuthRoleGetRequest { role: role.clone() };
-    let response = ctl.block_on(ctl.timed().role_get(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Role(&role, &response))
 }
 
@@ -244,8 +240,7 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
 pub fn role_list(call: &mut Call) -> Result<(), Exit> {
     let [] = exact_args(call, "role list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
-    let response =
-        ctl.block_on(ctl.timed().role_list(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(pb::AuthRoleListRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Roles(&response))
 }
 
@@ -292,7 +287,7 @@ pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let perm = Permission { perm_type: perm_type as i32, key, range_end };
     let request = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(perm) };
-    let response = ctl.block_on(ctl.timed().role_grant_permission(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, format!("Role {role} updated"), response.header)
 }
 
@@ -313,6 +308,6 @@ pub fn role_revoke_permission(call: &mut Call) -> Result<(), Exit> {
     };
     let line = format!("Permission of {target} is revoked from role {role}");
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    let response = ctl.block_on(ctl.timed().role_revoke_permission(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     print_success(&ctl, line, response.header)
 }

@@ -183,7 +183,7 @@ fn ensure_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
         limit: 1,
         ..Default::default()
     };
-    let found = ctl.block_on(ctl.timed().range(range)).map_err(rpc_error)?;
+    let found = ctl.block_on(ctl.timed().send(range)).map_err(rpc_error)?;
     match found.kvs.is_empty() {
         true => Ok(()),
         false => Err(Exit::input(format!(
@@ -250,7 +250,7 @@ fn spawn_writers(
                     }
                 }
                 let sent_at = Instant::now();
-                let outcome = client.put(request(&prefix, n, load)).await;
+                let outcome = client.send(request(&prefix, n, load)).await;
                 if results.send((sent_at.elapsed(), outcome.map(drop))).await.is_err() {
                     return;
                 }
@@ -328,7 +328,7 @@ async fn delete(client: &Client, prefix: &str) -> Result<pb::DeleteRangeResponse
         range_end: prefix_end(prefix.as_bytes()),
         prev_kv: false,
     };
-    client.delete_range(all).await
+    client.send(all).await
 }
 
 /// Runs `--auto-compact` and `--auto-defrag` after the test keys are deleted.
@@ -337,15 +337,14 @@ fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result
         let revision = deleted.header.as_ref().map_or(0, |header| header.revision);
         print_line(format!("Compacting with revision {revision}"))?;
         let request = pb::CompactionRequest { revision, physical: true };
-        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).compact(request))
-            .map_err(rpc_error)?;
+        ctl.block_on(ctl.client.with_timeout(CLEANUP_TIMEOUT).send(request)).map_err(rpc_error)?;
         print_line(format!("Compacted with revision {revision}"))?;
     }
     if call.parsed.is_true("auto-defrag") {
         for endpoint in ctl.client.endpoints() {
             print_line(format!("Defragmenting {endpoint:?}"))?;
             let one = ctl.client.with_endpoint(endpoint).with_timeout(CLEANUP_TIMEOUT);
-            ctl.block_on(one.defragment(pb::DefragmentRequest {})).map_err(rpc_error)?;
+            ctl.block_on(one.send(pb::DefragmentRequest {})).map_err(rpc_error)?;
             print_line(format!("Defragmented {endpoint:?}"))?;
         }
     }

@@ -43,7 +43,7 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
         });
     }
     let response = ctl
-        .block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable: true }))
+        .block_on(ctl.timed().send(pb::MemberListRequest { linearizable: true }))
         .map_err(|e| {
             Exit::error(format!("failed to fetch endpoints from etcd cluster member list: {e}"))
         })?;
@@ -109,7 +109,7 @@ async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Healt
     let start = Instant::now();
     let client = client.with_timeout(timeout);
     let read = client
-        .range(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() })
+        .send(pb::RangeRequest { key: Bytes::from_static(b"health"), ..Default::default() })
         .await;
     let took = start.elapsed();
     let error = match read {
@@ -120,7 +120,7 @@ async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Healt
 }
 
 async fn active_alarms(client: &Client) -> String {
-    match client.alarm(pb::AlarmRequest::default()).await {
+    match client.send(pb::AlarmRequest::default()).await {
         Ok(response) if response.alarms.is_empty() => String::new(),
         Ok(response) => {
             let name = |alarm: &pb::AlarmMember| match alarm.alarm() {
@@ -144,7 +144,7 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
     let mut missing = false;
     for endpoint in endpoints(call, &ctl)? {
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
-        match ctl.block_on(client.status(pb::StatusRequest {})) {
+        match ctl.block_on(client.send(pb::StatusRequest {})) {
             Ok(response) => responses.push((endpoint, response)),
             Err(e) => {
                 eprint_line(format!("Failed to get the status of endpoint {endpoint} ({e})"));
@@ -164,7 +164,7 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     let mut last_error: Option<Error> = None;
     for endpoint in endpoints(call, &ctl)? {
         let client = ctl.client.with_endpoint(&endpoint).with_timeout(ctl.timeout());
-        match ctl.block_on(client.hash_kv(request)) {
+        match ctl.block_on(client.send(request)) {
             Ok(response) => responses.push((endpoint, response)),
             Err(e) => {
                 eprint_line(format!("Failed to get the hash of endpoint {endpoint} ({e})"));
@@ -186,7 +186,7 @@ pub fn defrag(call: &mut Call) -> Result<(), Exit> {
         let start = Instant::now();
         let progress =
             Progress::spinner(format!("defragmenting {endpoint} ({} of {})", n + 1, all.len()));
-        let outcome = ctl.block_on(client.defragment(pb::DefragmentRequest {}));
+        let outcome = ctl.block_on(client.send(pb::DefragmentRequest {}));
         drop(progress);
         let took = gocompat::format_duration(start.elapsed());
         match outcome {
@@ -216,7 +216,7 @@ pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm list")?;
     let ctl = Ctl::open(call)?;
     let response =
-        ctl.block_on(ctl.timed().alarm(pb::AlarmRequest::default())).map_err(rpc_error)?;
+        ctl.block_on(ctl.timed().send(pb::AlarmRequest::default())).map_err(rpc_error)?;
     ctl.display.print(Output::Alarm(&response))
 }
 
@@ -227,13 +227,13 @@ pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
     let client = ctl.timed();
     let disarmed = ctl.block_on(async {
         let mut disarmed = pb::AlarmResponse::default();
-        for alarm in client.alarm(pb::AlarmRequest::default()).await?.alarms {
+        for alarm in client.send(pb::AlarmRequest::default()).await?.alarms {
             let request = pb::AlarmRequest {
                 action: pb::alarm_request::AlarmAction::Deactivate as i32,
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            disarmed.alarms.extend(client.alarm(request).await?.alarms);
+            disarmed.alarms.extend(client.send(request).await?.alarms);
         }
         Ok(disarmed)
     });
@@ -267,7 +267,7 @@ pub fn member_list(call: &mut Call) -> Result<(), Exit> {
     };
     let ctl = Ctl::open(call)?;
     let response = ctl
-        .block_on(ctl.timed().member_list(pb::MemberListRequest { linearizable }))
+        .block_on(ctl.timed().send(pb::MemberListRequest { linearizable }))
         .map_err(rpc_error)?;
     ctl.display.print(Output::Members(&response))
 }
@@ -292,7 +292,7 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     gocompat::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner };
-    let response = ctl.block_on(ctl.timed().member_add(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberAdd(&response))?;
     if ctl.display.format == Format::Simple {
         print(new_member_env(&response, &name, call.parsed.text("peer-urls")))?;
@@ -328,9 +328,8 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl
-        .block_on(ctl.timed().member_remove(pb::MemberRemoveRequest { id }))
-        .map_err(rpc_error)?;
+    let response =
+        ctl.block_on(ctl.timed().send(pb::MemberRemoveRequest { id })).map_err(rpc_error)?;
     ctl.display.print(Output::MemberRemove(id, &response))
 }
 
@@ -344,7 +343,7 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     gocompat::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-    let response = ctl.block_on(ctl.timed().member_update(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::MemberUpdate(id, &response))
 }
 
@@ -355,7 +354,7 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     }
     let id = member_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().member_promote(pb::MemberPromoteRequest { id }));
+    let response = ctl.block_on(ctl.timed().send(pb::MemberPromoteRequest { id }));
     if response.as_ref().is_err_and(|e| e.is(&api::Error::LearnerNotReady))
         && cli::advice::is_enabled()
         && let Some(lag) = ctl.block_on_quietly(crate::learner::describe_lag(&ctl, id))
@@ -377,11 +376,11 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     let timed = ctl.timed();
     for endpoint in timed.endpoints() {
         let client = timed.with_endpoint(endpoint);
-        let status = ctl.block_on(client.status(pb::StatusRequest {})).map_err(rpc_error)?;
+        let status = ctl.block_on(client.send(pb::StatusRequest {})).map_err(rpc_error)?;
         let member = status.header.map_or(0, |header| header.member_id);
         if member == status.leader {
             let response = ctl
-                .block_on(client.move_leader(pb::MoveLeaderRequest { target_id }))
+                .block_on(client.send(pb::MoveLeaderRequest { target_id }))
                 .map_err(rpc_error)?;
             return ctl.display.print(Output::MoveLeader(status.leader, target_id, &response));
         }
@@ -421,6 +420,6 @@ fn downgrade(
     }
     let ctl = Ctl::open(call)?;
     let request = pb::DowngradeRequest { action: action as i32, version };
-    let response = ctl.block_on(ctl.timed().downgrade(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Downgrade(action_name, &response))
 }

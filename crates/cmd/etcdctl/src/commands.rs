@@ -199,12 +199,26 @@ const COMMANDS: &[Command] = &[
         long: "Shows a live overview of the cluster members: role, database size, request rates, \
                and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since \
                the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer \
-               round trips. The first screen shows latencies since each member started. Press q \
+               round trips. The first screen shows latencies since each member started.\n\nFor \
+               oxetcd members, it also lists the busiest clients and prefixes, the largest \
+               prefixes, lagging watchers and slow requests. These need the root role. Press q \
                or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
         is_extension: true,
         run: Some(top::run),
+        ..Command::EMPTY
+    },
+    Command {
+        usage: "ui [options]",
+        short: "Serves a web console for the cluster on this machine",
+        long: "Serves a web console for the cluster on 127.0.0.1, and prints its link. The console \
+               uses the endpoints and credentials of this command.\n\nThe link contains a token \
+               that grants access until the command exits. Press Ctrl-C to quit.",
+        group: UTILITY,
+        flags: crate::ui::FLAGS,
+        is_extension: true,
+        run: Some(crate::ui::run),
         ..Command::EMPTY
     },
     Command {

@@ -108,7 +108,7 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
 
 async fn hold(ctl: &Ctl, mutex: &Mutex<'_>, signals: &mut Signals) -> Result<(), Exit> {
     let request = pb::RangeRequest { key: mutex.key(), ..Default::default() };
-    let response = ctl.client.range(request).await.map_err(rpc_error)?;
+    let response = ctl.client.send(request).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
         return Err(Exit::error("lock lost on init"));
     }
@@ -264,7 +264,7 @@ async fn lead(
         () = signals.recv() => return Err(Exit::error("context canceled")),
     }
     let request = pb::RangeRequest { key: election.key(), ..Default::default() };
-    let response = ctl.client.range(request).await.map_err(rpc_error)?;
+    let response = ctl.client.send(request).await.map_err(rpc_error)?;
     if response.kvs.is_empty() {
         return Err(rpc_error(client::Error::NotLeader));
     }

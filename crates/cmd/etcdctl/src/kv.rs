@@ -180,7 +180,7 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let client = ctl.timed();
     let response = match call.parsed.is_true("stream") {
-        false => ctl.block_on(client.range(request)),
+        false => ctl.block_on(client.send(request)),
         true => ctl.block_on(collect_range_stream(&client, request)),
     }
     .map_err(rpc_error)?;
@@ -264,7 +264,7 @@ fn read_stdin() -> Option<Vec<u8>> {
 pub fn put(call: &mut Call) -> Result<(), Exit> {
     let request = put_request(&call.parsed, read_stdin)?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().put(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Put(&response))
 }
 
@@ -298,7 +298,7 @@ pub fn delete_request(parsed: &Parsed, delay: Duration) -> Result<pb::DeleteRang
 pub fn del(call: &mut Call) -> Result<(), Exit> {
     let request = delete_request(&call.parsed, RANGE_WARNING_WAIT)?;
     let ctl = Ctl::open(call)?;
-    let response = ctl.block_on(ctl.timed().delete_range(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Del(&response))
 }
 
@@ -310,7 +310,7 @@ pub fn compaction(call: &mut Call) -> Result<(), Exit> {
     let revision = gocompat::parse_int(&call.arg(0), 10).map_err(Exit::error)?;
     let physical = call.parsed.is_true("physical");
     let ctl = Ctl::open(call)?;
-    ctl.block_on(ctl.timed().compact(pb::CompactionRequest { revision, physical }))
+    ctl.block_on(ctl.timed().send(pb::CompactionRequest { revision, physical }))
         .map_err(rpc_error)?;
     print_line(format!("compacted revision {revision}"))
 }

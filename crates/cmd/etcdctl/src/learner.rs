@@ -11,8 +11,8 @@ use serde_json::Value;
 pub async fn describe_lag(ctl: &Ctl, id: u64) -> Option<String> {
     let query = async {
         let request = pb::MemberListRequest { linearizable: false };
-        let members = ctl.client.member_list(request).await.ok()?.members;
-        let leader = ctl.client.status(pb::StatusRequest {}).await.ok()?.leader;
+        let members = ctl.client.send(request).await.ok()?.members;
+        let leader = ctl.client.send(pb::StatusRequest {}).await.ok()?.leader;
         let find = |id| members.iter().find(|m| m.id == id);
         let learner = find(id)?;
         for endpoint in find(leader)?.client_ur_ls.iter().chain(ctl.client.endpoints()) {

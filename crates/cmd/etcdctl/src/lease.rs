@@ -34,7 +34,7 @@ pub fn grant(call: &mut Call) -> Result<(), Exit> {
         .map_err(|e| Exit::arguments(format!("bad TTL ({e})")))?;
     let ctl = Ctl::open(call)?;
     let response = ctl
-        .block_on(ctl.timed().lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }))
+        .block_on(ctl.timed().send(pb::LeaseGrantRequest { ttl, id: 0 }))
         .map_err(|e| Exit::error(format!("failed to grant lease ({e})")))?;
     ctl.display.print(Output::Grant(&response))
 }
@@ -47,7 +47,7 @@ pub fn revoke(call: &mut Call) -> Result<(), Exit> {
     let id = lease_id(&call.arg(0))?;
     let ctl = Ctl::open(call)?;
     let response = ctl
-        .block_on(ctl.timed().lease_revoke(pb::LeaseRevokeRequest { id }))
+        .block_on(ctl.timed().send(pb::LeaseRevokeRequest { id }))
         .map_err(|e| Exit::error(format!("failed to revoke lease ({e})")))?;
     ctl.display.print(Output::Revoke(id, &response))
 }
@@ -61,15 +61,14 @@ pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     let keys = call.parsed.is_true("keys");
     let ctl = Ctl::open(call)?;
     let request = pb::LeaseTimeToLiveRequest { id, keys };
-    let response = ctl.block_on(ctl.timed().lease_time_to_live(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::TimeToLive(&response, keys))
 }
 
 /// Runs `lease list`.
 pub fn list(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
-    let response =
-        ctl.block_on(ctl.timed().lease_leases(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(pb::LeaseLeasesRequest {})).map_err(rpc_error)?;
     ctl.display.print(Output::Leases(&response))
 }
 

@@ -3,6 +3,7 @@
 //! * `commands` is the command table. Each command's `run` function is in the module for its topic.
 //! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both
 //!   use `web` and `metrics` to read HTTP endpoints.
+//! * `ui` serves the web console. It shares `usage`, the merged traffic reports, with `top`.
 //! * `backup` has the commands for continuous backups.
 //! * `hints` explains a failure per endpoint and suggests a fix.
 //! * `globals` builds the client from flags and environment variables. `output` prints responses in
@@ -38,6 +39,8 @@ mod replace;
 mod snapshot;
 mod top;
 mod txn;
+mod ui;
+mod usage;
 mod watch;
 mod web;
 
@@ -56,4 +59,5 @@ pub fn run(args: Vec<std::ffi::OsString>) -> u8 {
 pub mod decoders {
     pub use crate::metrics::Metrics;
     pub use crate::txn::{read as read_txn, words};
+    pub use crate::ui::Action as ConsoleAction;
 }

@@ -64,6 +64,32 @@ impl Metrics {
     }
 }
 
+/// Two successive scrapes of one member.
+pub struct Interval<'a> {
+    pub now: &'a Metrics,
+    pub before: Option<&'a Metrics>,
+    pub elapsed: std::time::Duration,
+}
+
+impl Interval<'_> {
+    /// Returns the calls per second of a gRPC method, or of all methods for `None`.
+    pub fn rate(&self, method: Option<&str>) -> Option<f64> {
+        let labels = method.map(|method| format!("grpc_method=\"{method}\"")).unwrap_or_default();
+        let sum =
+            |page: &Metrics| page.sum_where("grpc_server_handled_total", &labels).unwrap_or(0.0);
+        // Clamp to zero, because counters reset when a member restarts.
+        let calls = (sum(self.now) - sum(self.before?)).max(0.0);
+        Some(calls / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE))
+    }
+
+    /// Returns a histogram's p99 in the interval, or since the member started if there is only one
+    /// scrape. It is infinite beyond the highest bucket.
+    pub fn p99(&self, name: &str) -> Option<f64> {
+        let before = self.before.map(|before| before.histogram(name)).unwrap_or_default();
+        self.now.histogram(name).since(&before).quantile(0.99)
+    }
+}
+
 /// Parses a bucket's upper bound from its `le` label.
 fn bound(labels: &str) -> Option<f64> {
     let text = labels.split("le=\"").nth(1)?.split('"').next()?;

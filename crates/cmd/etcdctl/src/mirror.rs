@@ -216,7 +216,7 @@ impl Mirror<'_> {
             for kv in page.kvs {
                 let key = self.prefixes.rename(&kv.key);
                 self.destination
-                    .put(pb::PutRequest { key, value: kv.value, ..Default::default() })
+                    .send(pb::PutRequest { key, value: kv.value, ..Default::default() })
                     .await?;
                 self.copied.update(|n| n + 1);
             }
@@ -235,7 +235,7 @@ impl Mirror<'_> {
             }
             for transaction in self.prefixes.transactions(&response.events, self.ops_max) {
                 let changes = transaction.success.len() as u64;
-                self.destination.txn(transaction).await.map_err(rpc_error)?;
+                self.destination.send(transaction).await.map_err(rpc_error)?;
                 self.copied.update(|n| n + changes);
             }
         }

@@ -125,7 +125,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 }
 
 async fn list(client: &Client) -> Result<Vec<pb::Member>, Error> {
-    Ok(client.member_list(pb::MemberListRequest { linearizable: true }).await?.members)
+    Ok(client.send(pb::MemberListRequest { linearizable: true }).await?.members)
 }
 
 fn is_at(member: &pb::Member, urls: &[String]) -> bool {
@@ -214,13 +214,13 @@ impl Replacement<'_> {
     }
 
     async fn remove(&self, old: &pb::Member) -> Result<(), Blocked> {
-        self.timed().member_remove(pb::MemberRemoveRequest { id: old.id }).await?;
+        self.timed().send(pb::MemberRemoveRequest { id: old.id }).await?;
         Ok(print_line(format!("Member {:x} removed", old.id))?)
     }
 
     async fn add(&self) -> Result<(), Blocked> {
         let request = pb::MemberAddRequest { peer_ur_ls: self.urls.clone(), is_learner: true };
-        let added = self.timed().member_add(request).await?.member.unwrap_or_default();
+        let added = self.timed().send(request).await?.member.unwrap_or_default();
         Ok(print_line(format!("Member {:x} added as a learner", added.id))?)
     }
 
@@ -229,7 +229,7 @@ impl Replacement<'_> {
             self.print_settings(new, members)?;
         } else if self.is_up(new).await {
             // The server checks only the learner's log, which can be current although it is down.
-            match self.timed().member_promote(pb::MemberPromoteRequest { id: new.id }).await {
+            match self.timed().send(pb::MemberPromoteRequest { id: new.id }).await {
                 Ok(_) => return Ok(print_line(format!("Member {:x} promoted", new.id))?),
                 Err(e) if e.is(&api::Error::LearnerNotReady) => {}
                 // With `--join` or `--autopilot`, the learner may just have been promoted.
@@ -266,7 +266,7 @@ impl Replacement<'_> {
         }
         if let Some((client, true)) = self.connect(old).await {
             let request = pb::MoveLeaderRequest { target_id: new.id };
-            client.with_timeout(REQUEST_TIMEOUT).move_leader(request).await?;
+            client.with_timeout(REQUEST_TIMEOUT).send(request).await?;
         }
         Ok(())
     }
@@ -275,8 +275,7 @@ impl Replacement<'_> {
     async fn connect(&self, member: &pb::Member) -> Option<(Client, bool)> {
         for url in &member.client_ur_ls {
             let client = self.ctl.client.with_endpoint(url);
-            if let Ok(status) =
-                client.with_timeout(PROBE_TIMEOUT).status(pb::StatusRequest {}).await
+            if let Ok(status) = client.with_timeout(PROBE_TIMEOUT).send(pb::StatusRequest {}).await
                 && status.header.is_some_and(|header| header.member_id == member.id)
             {
                 return Some((client, status.leader == member.id));

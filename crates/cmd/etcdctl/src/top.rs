@@ -10,9 +10,10 @@ use crate::concurrency::Signals;
 use crate::doctor::{Member, State, members};
 use crate::globals::Ctl;
 use crate::hints;
-use crate::metrics::Metrics;
+use crate::metrics::Interval;
 use crate::output::Format;
-use api::pb::etcdserverpb as pb;
+use crate::usage::{self, Rates, Usage};
+use api::pb::oxetcdpb::{PrefixSize, SizeRequest};
 use cli::terminal::Modes;
 use cli::{Call, Exit, Flag, Kind, print};
 use std::io::{IsTerminal as _, Read as _};
@@ -30,6 +31,12 @@ pub static FLAGS: &[Flag] = &[
 
 /// Minimum refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// Minimum time between scans for the largest prefixes, which visit every key.
+const SIZES_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of rows in each usage table.
+const USAGE_ROWS: usize = 5;
+/// Maximum width of a name or request in a usage table.
+const NAME_WIDTH: usize = 60;
 /// Escape sequence that switches to the terminal's alternate screen and hides the cursor.
 const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 /// Escape sequence that shows the cursor and leaves the terminal's alternate screen.
@@ -60,8 +67,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     // already shows unreachable members.
     hints::suppress();
     if is_once {
-        let sample = ctl.block_on_quietly(take_sample(&ctl));
-        print(frame(&sample, None))?;
+        let (mut sample, mut before) = (ctl.block_on_quietly(take_sample(&ctl)), None);
+        // Members start to count traffic at the first sample.
+        if usage::reports(&sample.members).any(|(_, report)| report.window_ms == 0) {
+            std::thread::sleep(interval.min(Duration::from_secs(2)));
+            before = Some(std::mem::replace(&mut sample, ctl.block_on_quietly(take_sample(&ctl))));
+        }
+        let sizes = ctl.block_on_quietly(largest_prefixes(&ctl, &sample));
+        print(frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes))?;
         return match sample.members.iter().any(|member| member.state.is_ok()) {
             true => Ok(()),
             false => Err(Exit::error("no endpoint is reachable")),
@@ -73,9 +86,83 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 async fn take_sample(ctl: &Ctl) -> Sample {
     let at = Instant::now();
     let leases = ctl.client.with_timeout(ctl.timeout() / 2);
-    let (members, leases) =
-        tokio::join!(members(ctl), leases.lease_leases(pb::LeaseLeasesRequest {}));
+    let (members, leases) = tokio::join!(members(ctl), leases.lease_list());
     Sample { at, members, leases: leases.ok().map(|response| response.leases.len()) }
+}
+
+/// Returns the largest top-level prefixes. One that holds most of the data, such as Kubernetes'
+/// `/registry/`, is replaced with its children.
+async fn largest_prefixes(ctl: &Ctl, sample: &Sample) -> Vec<PrefixSize> {
+    let Some((member, _)) = usage::reports(&sample.members).next() else { return Vec::new() };
+    let client = ctl.timed().with_endpoint(&member.endpoint);
+    let stored = |size: &PrefixSize| size.bytes.saturating_add(size.history_bytes);
+    let top = client.send(SizeRequest::default()).await.unwrap_or_default();
+    let (mut sizes, total) = (top.children, stored(&top.total.unwrap_or_default()));
+    if let Some(first) =
+        sizes.first().filter(|first| first.name.ends_with(b"/") && stored(first) > total / 2)
+        && let Ok(inner) = client.send(SizeRequest { prefix: first.name.clone() }).await
+        && inner.children.iter().any(|child| child.name.ends_with(b"/"))
+    {
+        sizes.splice(..1, inner.children);
+        sizes.sort_by_key(|size| std::cmp::Reverse(stored(size)));
+    }
+    sizes
+}
+
+/// Renders the tables of the Usage service. Empty ones are left out.
+fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
+    fn table<T>(header: &str, rows: &[T], cells: impl Fn(&T) -> Vec<String>) -> String {
+        let mut lines = vec![header.split('|').map(str::to_owned).collect()];
+        lines.extend(rows.iter().take(USAGE_ROWS).map(cells));
+        if rows.is_empty() { String::new() } else { format!("\n{}", aligned(&lines)) }
+    }
+    let Usage { clients, prefixes, watchers, slow } = match usage::merge(&sample.members) {
+        Some(Ok(usage)) => usage,
+        Some(Err(denied)) => return format!("\n{denied}\n"),
+        None => return String::new(),
+    };
+    // Clients choose these names, so they must not reach the terminal as control sequences.
+    let name = |name: &[u8]| -> String {
+        String::from_utf8_lossy(name)
+            .chars()
+            .map(|c| if c.is_control() { '?' } else { c })
+            .take(NAME_WIDTH)
+            .collect()
+    };
+    let size = |bytes: u64| gocompat::format_bytes(bytes).replace(' ', "");
+    let traffic = |(key, rates): &(&bytes::Bytes, Rates)| {
+        vec![
+            name(key),
+            format!("{:.1}", rates.requests),
+            size(rates.received_bytes as u64),
+            size(rates.sent_bytes as u64),
+        ]
+    };
+    [
+        table("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", &clients, traffic),
+        table("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", &prefixes, traffic),
+        table("LARGEST PREFIX|KEYS|CURRENT|HISTORY", sizes, |row| {
+            vec![name(&row.name), row.keys.to_string(), size(row.bytes), size(row.history_bytes)]
+        }),
+        table("LAGGING WATCHER|MEMBER|KEY|REVISIONS BEHIND", &watchers, |(member, row)| {
+            vec![
+                name(row.client.as_bytes()),
+                member.clone(),
+                name(&row.key),
+                row.revisions_behind.to_string(),
+            ]
+        }),
+        table("SLOW REQUEST|MEMBER|CLIENT|DURATION|AGE", &slow, |(member, row)| {
+            vec![
+                name(format!("{} {}", row.method, row.request).as_bytes()),
+                member.clone(),
+                name(row.client.as_bytes()),
+                format!("{}ms", row.duration_ms),
+                format!("{}s", row.age_ms / 1000),
+            ]
+        }),
+    ]
+    .concat()
 }
 
 /// Redraws the overview until the user presses `q` or a signal arrives.
@@ -85,9 +172,14 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let _screen = Screen::open()?;
     let drawing = async {
         let mut before: Option<Sample> = None;
+        let (mut sizes, mut next_scan) = (Vec::new(), Instant::now());
         loop {
             let sample = take_sample(ctl).await;
-            let frame = frame(&sample, before.as_ref());
+            if sample.at >= next_scan {
+                (sizes, next_scan) =
+                    (largest_prefixes(ctl, &sample).await, sample.at + SIZES_INTERVAL);
+            }
+            let frame = frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes);
             print(format!("{CLEAR}{frame}\nq: quit\n").replace('\n', "\r\n"))?;
             before = Some(sample);
             tokio::time::sleep(interval).await;
@@ -156,15 +248,9 @@ const COLUMNS: [&str; 14] = [
 /// Renders a cluster summary line and a table with one row per member.
 fn frame(now: &Sample, before: Option<&Sample>) -> String {
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
-    for member in &now.members {
-        let earlier = before.and_then(|before| {
-            let is_same =
-                |other: &&Member| (other.id, &other.endpoint) == (member.id, &member.endpoint);
-            let same = before.members.iter().find(is_same)?;
-            Some((metrics(same)?, (now.at - before.at).as_secs_f64()))
-        });
-        rows.push(row(member, earlier));
-    }
+    let (earlier, elapsed) =
+        before.map(|before| (&before.members[..], now.at - before.at)).unwrap_or_default();
+    rows.extend(now.members.iter().map(|member| row(member, member.since(earlier, elapsed))));
     summary_line(now) + &aligned(&rows)
 }
 
@@ -185,44 +271,26 @@ fn summary_line(now: &Sample) -> String {
     )
 }
 
-fn metrics(member: &Member) -> Option<&Metrics> {
-    member.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
-}
-
-fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
+fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
     let Ok(state) = &member.state else {
         let mut row = vec![member.display_name(), "unreachable".into()];
         row.resize(COLUMNS.len(), "-".into());
         return row;
     };
-    let role = match (state.leader == member.id, member.is_learner) {
-        (true, _) => "leader",
-        (_, true) => "learner",
-        _ => "follower",
-    };
+
     let size =
         |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0)).replace(' ', "");
     let percent = if state.quota > 0 { state.size.saturating_mul(100) / state.quota } else { 0 };
-    let now = metrics(member);
-    let rate = |labels: &str| {
-        let (now, (earlier, seconds)) = (now?, earlier?);
-        let sum =
-            |page: &Metrics| page.sum_where("grpc_server_handled_total", labels).unwrap_or(0.0);
-        // Clamp to zero, because counters reset when a member restarts.
-        let per_second = (sum(now) - sum(earlier)).max(0.0) / seconds.max(f64::MIN_POSITIVE);
-        Some(format!("{per_second:.0}"))
-    };
+    let now = member.metrics();
+    let rate = |method| Some(format!("{:.0}", interval.as_ref()?.rate(method)?));
     let p99 = |name: &str| {
-        let (now, none) = (now?.histogram(name), Metrics::default());
-        let took = now
-            .since(&earlier.map_or(&none, |(earlier, _)| earlier).histogram(name))
-            .quantile(0.99)?;
+        let took = interval.as_ref()?.p99(name)?;
         Some(if took.is_finite() { format!("{:.0}ms", took * 1000.0) } else { ">8s".into() })
     };
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
     vec![
         member.display_name(),
-        role.into(),
+        member.role().into(),
         state.version.clone(),
         state.revision.to_string(),
         state.index.to_string(),
@@ -233,9 +301,9 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
             now.and_then(|now| now.sum("etcd_debugging_mvcc_watcher_total"))
                 .map(|n| format!("{n:.0}")),
         ),
-        or_dash(rate("")),
-        or_dash(rate("grpc_method=\"Put\"")),
-        or_dash(rate("grpc_method=\"Range\"")),
+        or_dash(rate(None)),
+        or_dash(rate(Some("Put"))),
+        or_dash(rate(Some("Range"))),
         or_dash(p99("etcd_disk_wal_fsync_duration_seconds")),
         or_dash(p99("etcd_network_peer_round_trip_time_seconds")),
     ]
@@ -244,7 +312,7 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
 /// Pads each column to its widest cell and separates columns with two spaces.
 fn aligned(rows: &[Vec<String>]) -> String {
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..COLUMNS.len()).map(width).collect();
+    let widths: Vec<usize> = (0..rows[0].len()).map(width).collect();
     let line = |row: &Vec<String>| {
         let cells: Vec<String> =
             row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
@@ -257,6 +325,7 @@ fn aligned(rows: &[Vec<String>]) -> String {
 mod tests {
     use super::*;
     use crate::doctor::Scrape;
+    use crate::metrics::Metrics;
 
     fn page(puts: u32, quick: u32, slow: u32) -> Scrape {
         let text = format!(

@@ -32,7 +32,7 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
         }
     };
     let request = read(call.program, &mut std::io::stdin().lock(), prompt, kv::RANGE_WARNING_WAIT)?;
-    let response = ctl.block_on(ctl.timed().txn(request)).map_err(rpc_error)?;
+    let response = ctl.block_on(ctl.timed().send(request)).map_err(rpc_error)?;
     ctl.display.print(Output::Txn(&response))
 }
 

@@ -45,7 +45,7 @@ pub fn watch(call: &mut Call) -> Result<(), Exit> {
     let spec = build_spec(&call.parsed, args)?;
     let ctl = Ctl::open(call)?;
     ctl.block_on(async {
-        let watch = ctl.client.with_leader_required().watch(spec.request);
+        let watch = ctl.client.with_leader_required().watch_with(spec.request);
         follow(watch, &spec.command, ctl.display, None).await?;
         Err(Exit::with(5, "watch is canceled by the server"))
     })
@@ -310,7 +310,7 @@ fn start(
     progress: &broadcast::Sender<()>,
     failures: &mpsc::Sender<Exit>,
 ) {
-    let watch = client.watch(spec.request);
+    let watch = client.watch_with(spec.request);
     let (progress, failures) = (progress.subscribe(), failures.clone());
     tokio::spawn(async move {
         if let Err(exit) = follow(watch, &spec.command, display, Some(progress)).await {

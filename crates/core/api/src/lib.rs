@@ -12,12 +12,14 @@
 //! * [`version`]: the versions that this build reports.
 //! * [`wire`]: protobuf decoding by Go's rules, for requests and log entries.
 
+mod accessors;
 pub mod error;
 pub mod identity;
 pub mod pb;
 pub mod raft;
 pub mod recipes;
 pub mod types;
+pub mod usage;
 pub mod version;
 pub mod wire;
 

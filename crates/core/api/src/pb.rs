@@ -18,6 +18,7 @@ packages! {
     leasepb = "leasepb",
     membershippb = "membershippb",
     mvccpb = "mvccpb",
+    oxetcdpb = "oxetcdpb",
     raftpb = "raftpb",
     snappb = "snappb",
     v3electionpb = "v3electionpb",

@@ -17,7 +17,7 @@
 mod real;
 mod sim;
 
-pub use real::{RealDisk, is_only_open_handle};
+pub use real::RealDisk;
 pub use sim::{BAD_SECTOR, Crash, Fault, SimDisk, SimOptions};
 
 /// Returns whether the error means that the disk is full or the user's quota is exceeded.
@@ -124,9 +124,7 @@ pub trait File: Send + Sync {
     /// `set_len` if the file system does not support preallocation. On failure, the file may have
     /// been partially extended.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Deallocates `[offset, offset + len)`, which then reads as zeros. Fails with `Unsupported` if
-    /// the file system cannot punch holes.
-    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()>;
+
     /// Writes zeros to `[offset, offset + len)` in a way that keeps later small writes to the range
     /// cheap.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()>;

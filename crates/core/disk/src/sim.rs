@@ -760,17 +760,6 @@ impl File for SimFile {
         self.resize(len, false)
     }
 
-    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
-        let mut s = self.state()?;
-        s.mutate()?;
-        let inode = self.inode(&mut s)?;
-        let start = (offset as usize).min(inode.current.len());
-        let end = ((offset + len) as usize).min(inode.current.len());
-        inode.current[start..end].fill(0);
-        inode.mark_dirty(start..end);
-        Ok(())
-    }
-
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         self.write_at(&vec![0; len as usize], offset)
     }
@@ -965,9 +954,7 @@ mod tests {
             file.allocate(10_000).unwrap();
             file.write_at(b"abc", 9_999).unwrap();
             assert_eq!(file.len().unwrap(), 10_002);
-            file.punch_hole(0, 4096)
-                .or_else(|e| if e.kind() == io::ErrorKind::Unsupported { Ok(()) } else { Err(e) })
-                .unwrap();
+
             file.sync_data().unwrap();
             let mut buf = [9; 8];
             assert_eq!(file.read_at(&mut buf, 9_998).unwrap(), 4);

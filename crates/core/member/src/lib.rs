@@ -15,6 +15,7 @@
 //! snapshots ([`incoming`]).
 
 pub mod access;
+pub mod activity;
 mod autocompact;
 pub mod backup;
 pub mod call;

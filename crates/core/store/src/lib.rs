@@ -38,6 +38,7 @@ mod published;
 mod records;
 mod restore;
 mod schema;
+mod sizes;
 mod space;
 mod spans;
 mod store;

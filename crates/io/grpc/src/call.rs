@@ -180,7 +180,7 @@ impl<M: MemberApi> ActiveCall<M> {
         }
         match outcome {
             Ok(body) => {
-                call_metrics.recorder.sent(1, body.message_bytes());
+                call_metrics.sent(1, body.message_bytes());
                 call_metrics.end(Code::Ok);
             }
             Err(err) => {
@@ -192,11 +192,17 @@ impl<M: MemberApi> ActiveCall<M> {
                 call_metrics.fail(err);
             }
         }
-        self.log_record.log(
+        let slow = self.log_record.log(
             call_metrics,
             self.server.limits.slow_call,
             outcome.as_ref().ok().map(Body::message_bytes),
         );
+        // Lock and Campaign are expected to wait.
+        if let Some(slow) = slow.filter(|_| !self.method.long_lived)
+            && let Some(usage) = self.server.services.0.usage()
+        {
+            usage.recorder().record_slow(slow);
+        }
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Body, Status>> {
@@ -280,9 +286,19 @@ impl<M: MemberApi> ActiveCall<M> {
             message.len() + decoded_footprint(self.method.name, &message) + caller.token_len(),
         )?;
         self.log_record.set_request(&message);
+        let (bytes, mut meter) =
+            (message.len(), self.call_metrics.as_mut().and_then(CallMetrics::meter));
+        if let Some(meter) = meter.take_if(|_| !matches!(self.method.kind, Kind::Unary(_))) {
+            let range = (self.method.name == "RangeStream")
+                .then(|| api::wire::decode(message.clone()).ok());
+            meter.received(range.flatten().map(member::Request::Range).as_ref(), bytes);
+        }
         self.step = match &self.method.kind {
             Kind::Unary(codec) => {
                 let request = (codec.decode)(message).map_err(|e| malformed(&e))?;
+                if let Some(meter) = meter {
+                    meter.received(Some(&request), bytes);
+                }
                 self.request_kind = kind_of(&request);
                 let reader = matches!(
                     self.request_kind,

@@ -1,6 +1,7 @@
 //! Reports the progress of a call to the metrics and to its tracing span.
 
 use crate::spans::{CallTracer, Span, SpanOrigin};
+use crate::usage::UsageMeter;
 use metrics::CallRecorder;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -9,26 +10,56 @@ use tonic::{Code, Status};
 #[derive(Debug)]
 pub(crate) struct CallMetrics {
     pub recorder: CallRecorder,
-    /// Boxed to keep the call's future small, because most calls have no span.
-    span: Option<Box<Arc<dyn Span>>>,
+    /// Boxed to keep the call's future small, because most calls have none.
+    observers: Option<Box<Observers>>,
+}
+
+#[derive(Debug, Default)]
+struct Observers {
+    span: Option<Arc<dyn Span>>,
+    meter: Option<UsageMeter>,
 }
 
 impl CallMetrics {
     /// Records the start of a call to the method at `index` in the method table. Returns `None` if
     /// the index is out of range.
     pub fn begin(index: usize) -> Option<CallMetrics> {
-        Some(CallMetrics { recorder: CallRecorder::begin(index)?, span: None })
+        Some(CallMetrics { recorder: CallRecorder::begin(index)?, observers: None })
     }
 
     /// Starts the call's span, if `tracer` samples it.
     pub fn start_span(&mut self, tracer: &dyn CallTracer, origin: &SpanOrigin<'_>) {
         let name = self.recorder.method();
-        self.span = tracer.begin(name.service, name.method, origin).map(Box::new);
+        if let Some(span) = tracer.begin(name.service, name.method, origin) {
+            self.observers.get_or_insert_default().span = Some(span);
+        }
+    }
+
+    /// Counts the call's traffic for the Usage service.
+    pub fn set_meter(&mut self, meter: UsageMeter) {
+        self.observers.get_or_insert_default().meter = Some(meter);
+    }
+
+    pub fn meter(&mut self) -> Option<&mut UsageMeter> {
+        self.observers.as_mut()?.meter.as_mut()
+    }
+
+    /// Returns the client's name, if the call has a meter.
+    pub fn client(&self) -> Option<&str> {
+        Some(&self.observers.as_ref()?.meter.as_ref()?.client)
+    }
+
+    /// Records that `messages` messages with a total size of `bytes` were sent.
+    pub fn sent(&mut self, messages: u64, bytes: u64) {
+        self.recorder.sent(messages, bytes);
+        if let Some(meter) = self.meter() {
+            meter.sent(bytes);
+        }
     }
 
     /// Returns the span of the call, if it is sampled.
     pub fn span(&self) -> Option<Arc<dyn Span>> {
-        self.span.as_deref().cloned()
+        self.observers.as_ref()?.span.clone()
     }
 
     /// Counts an error response as a sent message, as Go etcd does.
@@ -48,7 +79,7 @@ impl CallMetrics {
 
     fn finish(&mut self, code: Code, message: &str) {
         self.recorder.end(code);
-        if let Some(span) = self.span.take() {
+        if let Some(span) = self.observers.as_mut().and_then(|observers| observers.span.take()) {
             span.end(code, message);
         }
     }

@@ -237,7 +237,7 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         watches: [pb::WatchCreateRequest; N],
     ) -> Result<WatchStream, Error> {
-        let stream = self.0.watch(caller.clone());
+        let stream = self.0.watch(caller.clone(), "lock or election service".into());
         for create in watches {
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
             stream

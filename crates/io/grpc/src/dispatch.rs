@@ -17,6 +17,7 @@ use crate::serve::{Diagnostics, Limits, Protocols};
 use crate::services::{Services, status};
 use crate::slow_log::LogRecord;
 use crate::spans::SpanOrigin;
+use crate::usage::UsageMeter;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -194,6 +195,16 @@ fn admit<M: MemberApi, B>(
         reads_ranges_in_parts: !gzip,
         ..fields.caller()
     };
+    // A stream always gets a meter, because counting may start while it is open.
+    if let (Some(usage), Some(call_metrics)) = (server.services.0.usage(), &mut call_metrics)
+        && (method.kind.is_stream() || usage.recorder().is_counting())
+    {
+        let mut meter = UsageMeter::new(usage, &caller, conn.remote.as_deref());
+        if let Kind::BidiStreaming(_) = method.kind {
+            meter.received(None, 0);
+        }
+        call_metrics.set_meter(meter);
+    }
     Ok(Admitted { method, call_metrics, caller, timeout: checked?, gzip, requires_leader })
 }
 

@@ -50,6 +50,7 @@ mod services;
 mod slow_log;
 mod spans;
 mod streams;
+mod usage;
 mod watch_ledger;
 
 pub use budget::{Account, Charge, Owner};
@@ -64,3 +65,4 @@ pub use serve::{
 };
 pub use slow_log::{range_text, txn_text};
 pub use spans::{Attribute, CallTracer, Span, SpanOrigin};
+pub use usage::{UsageApi, UsageRecorder};

@@ -97,8 +97,8 @@ pub trait MemberApi: Send + Sync + 'static {
     /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest.
     /// The responses have no header.
     fn snapshot(&self, caller: Caller) -> ChunkStream<pb::SnapshotResponse>;
-    /// Opens a watch stream for `caller`.
-    fn watch(&self, caller: Caller) -> WatchStream;
+    /// Opens a watch stream for `caller`. `client` names it in the list of lagging watchers.
+    fn watch(&self, caller: Caller, client: String) -> WatchStream;
     /// Resolves the caller's credentials to a principal.
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Principal>;
     /// Completes with the reason once `principal` may no longer write `key`.
@@ -126,4 +126,8 @@ pub trait MemberApi: Send + Sync + 'static {
     fn stats(&self) -> MemberStats;
     /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
     fn identity(&self) -> Identity;
+    /// Returns the source of the Usage service, if the member has one.
+    fn usage(&self) -> Option<&dyn crate::UsageApi> {
+        None
+    }
 }

@@ -6,7 +6,7 @@ use crate::messages::MessageReader;
 use crate::response_body::{Body, StreamOptions, frame};
 use crate::services::{Services, unexpected};
 use api::pb::{
-    etcdserverpb as pb, grpc_health_v1 as health, v3electionpb as elect, v3lockpb as lock,
+    etcdserverpb as pb, grpc_health_v1 as health, oxetcdpb, v3electionpb as elect, v3lockpb as lock,
 };
 use api::wire::{self, DecodeError};
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub(crate) enum Access {
     PerWatcher,
     /// Authorized by the internal calls that the method makes with the caller's credentials.
     Delegated,
+    /// The handler requires the root role.
+    Admin,
     /// Needs no authorization, because the method exposes no user data.
     Open,
 }
@@ -146,6 +148,7 @@ impl<M: MemberApi> Service<M> {
         Service { name: "v3lockpb.Lock", methods: Service::<M>::LOCK },
         Service { name: "v3electionpb.Election", methods: Service::<M>::ELECTION },
         Service { name: "grpc.health.v1.Health", methods: Service::<M>::HEALTH },
+        Service { name: "oxetcdpb.Usage", methods: Service::<M>::USAGE },
     ];
 
     const KV: &'static [Method<M>] = &[
@@ -248,6 +251,13 @@ impl<M: MemberApi> Service<M> {
             server_streaming!(elect::LeaderRequest, observe),
         ),
         Method::new("Resign", Access::Delegated, unary_service!(elect::ResignRequest, resign)),
+    ];
+
+    const USAGE: &'static [Method<M>] = &[
+        Method::new("Activity", Access::Admin, unary_service!(oxetcdpb::ActivityRequest, activity))
+            .allow_on_learner(),
+        Method::new("Size", Access::Admin, unary_service!(oxetcdpb::SizeRequest, size))
+            .allow_on_learner(),
     ];
 
     const HEALTH: &'static [Method<M>] = &[

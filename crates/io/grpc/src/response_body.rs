@@ -512,9 +512,9 @@ where
             return Poll::Pending;
         }
         if !self.data.is_empty() {
-            if let Some(call_metrics) = &self.call_metrics {
+            if let Some(call_metrics) = &mut self.call_metrics {
                 let (messages, bytes) = count_messages(&self.data);
-                call_metrics.recorder.sent(messages, bytes);
+                call_metrics.sent(messages, bytes);
             }
             self.last_batch_len = self.data.len().min(BATCH_BYTES);
             match responses::undelayed(self.claim.owner(), std::mem::take(&mut self.data).into()) {

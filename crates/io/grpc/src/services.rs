@@ -85,7 +85,8 @@ impl<M: MemberApi> Services<M> {
             .span
             .clone()
             .map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
-        let stream = self.0.watch(caller);
+        let client = options.call_metrics.as_ref().and_then(|call| call.client());
+        let stream = self.0.watch(caller, client.unwrap_or_default().to_owned());
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
         let responses =

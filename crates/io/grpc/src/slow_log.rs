@@ -3,7 +3,9 @@
 //! etcd's log: with keys, but without values or passwords.
 
 use crate::call_metrics::CallMetrics;
+use crate::usage::client_name;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::SlowRequest;
 use api::wire;
 use bytes::Bytes;
 use member::Response;
@@ -82,12 +84,17 @@ impl LogRecord {
     }
 
     /// Logs a completed call if it took longer than `slow` or debug logging is enabled. `bytes` is
-    /// the response size, or `None` after an error.
-    pub fn log(&self, call_metrics: &CallMetrics, slow: Duration, bytes: Option<u64>) {
+    /// the response size, or `None` after an error. Returns a summary if the call was slow.
+    pub fn log(
+        &self,
+        call_metrics: &CallMetrics,
+        slow: Duration,
+        bytes: Option<u64>,
+    ) -> Option<SlowRequest> {
         let elapsed = call_metrics.recorder.elapsed();
         let slow = elapsed > slow;
         if !slow && !tracing::enabled!(tracing::Level::DEBUG) {
-            return;
+            return None;
         }
         let method = call_metrics.recorder.method().path();
         let stats = request_stats(&method, &self.request, self.summary);
@@ -120,7 +127,21 @@ impl LogRecord {
             };
         }
         // As in Go etcd, even slow calls are logged at debug level when that level is enabled.
-        if tracing::enabled!(tracing::Level::DEBUG) { line!(debug) } else { line!(warn) }
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            line!(debug)
+        } else {
+            line!(warn)
+        }
+        slow.then(|| SlowRequest {
+            client: call_metrics
+                .client()
+                .map_or_else(|| client_name(None, self.remote.as_deref()), str::to_owned),
+            method: call_metrics.recorder.method().method.to_owned(),
+            request: stats.content,
+            duration_ms: elapsed.as_millis() as u64,
+            age_ms: 0,
+            sent_bytes: bytes.unwrap_or(0),
+        })
     }
 }
 

@@ -125,7 +125,8 @@ async fn serve_http<M: MemberApi>(
         Source::Http(request.into_body()).drain().await;
         response
     } else {
-        let anonymous = ConnectionInfo { owner: conn.owner, ..ConnectionInfo::default() };
+        let anonymous =
+            ConnectionInfo { owner: conn.owner, remote: conn.remote, ..ConnectionInfo::default() };
         route(&config, server, anonymous, path, request).await
     };
     if let Some(origin) = origin {

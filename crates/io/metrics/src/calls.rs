@@ -104,9 +104,9 @@ impl MethodLabels {
     }
 
     /// Returns whether the method's series appear only after its first call. In Go etcd, this
-    /// applies to Lock and Election, which are registered late.
+    /// applies to Lock and Election, which are registered late. Go has no Usage service.
     fn is_lazily_exported(&self) -> bool {
-        self.service.starts_with("v3")
+        self.service.starts_with("v3") || self.service.starts_with("oxetcd")
     }
 
     fn labels(&self) -> [(&'static str, &'static str); 3] {
@@ -167,6 +167,7 @@ meters! {
     in "v3electionpb.Election":
         "Campaign" "unary", "Proclaim" "unary", "Leader" "unary", "Observe" "server_stream", "Resign" "unary",
     in "grpc.health.v1.Health": "Check" "unary", "List" "unary", "Watch" "server_stream",
+    in "oxetcdpb.Usage": "Activity" "unary", "Size" "unary",
 }
 
 /// Records the metrics of one call. The call counts as started on creation, as handled when it

@@ -1,14 +1,14 @@
 //! Per-thread counters for gRPC calls. Each thread updates only its own shard, which avoids cache
 //! line contention between CPUs. A scrape sums all shards.
 //!
-//! Shards are never freed. This is acceptable because the few threads that serve calls live as long
-//! as the process. See docs/decisions/0013-per-thread-call-counters.md for measurements.
+//! Shards are never freed, so an embedded member leaves about 9 KiB behind for each network thread.
+//! See docs/decisions/0013-per-thread-call-counters.md for measurements.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Total number of methods in all gRPC services.
-pub(crate) const METHODS: usize = 52;
+pub(crate) const METHODS: usize = 54;
 /// Number of gRPC status codes.
 pub(crate) const CODES: usize = 17;
 

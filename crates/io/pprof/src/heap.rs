@@ -4,18 +4,12 @@
 
 use crate::format::Profile;
 use crate::symbols::Symbols;
-use rustix::fs::{MemfdFlags, memfd_create};
-use std::collections::BTreeMap;
-use std::ffi::CString;
-use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{Read as _, Seek as _};
-use std::os::fd::AsRawFd as _;
-use tikv_jemalloc_ctl::{profiling, raw};
 
-/// The error message for a jemalloc without profiling support.
-const NOT_BUILT: &str =
-    "heap profiling is unavailable: jemalloc was built or started without prof:true";
+use std::collections::BTreeMap;
+
+use std::fmt::Write as _;
+
+pub use crate::allocator::start;
 
 /// Name prefixes of jemalloc's internal functions, which are trimmed from allocation stacks.
 const ALLOCATOR_PREFIXES: [&str; 3] = ["_rjem_", "prof_", "imalloc"];
@@ -53,48 +47,13 @@ pub enum DefaultSampleType {
     Allocated,
 }
 
-/// Starts sampling allocations. The overhead is low.
-///
-/// # Errors
-/// Fails if jemalloc was built or started without profiling support.
-pub fn start() -> Result<(), String> {
-    if !is_available() {
-        return Err(NOT_BUILT.to_owned());
-    }
-    // SAFETY: `prof.active` has type `bool` ("prof.active (bool) rw" in the jemalloc manual).
-    unsafe { raw::write(b"prof.active\0", true) }
-        .map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
-}
-
-fn is_available() -> bool {
-    // Reading jemalloc's `prof` option succeeds even if jemalloc is not the global allocator. Heap
-    // profiles are then empty.
-    profiling::prof::read().unwrap_or(false)
-}
-
 impl Heap {
     /// Captures the current heap samples.
     ///
     /// # Errors
     /// Fails if profiling is unavailable or jemalloc's dump cannot be produced or parsed.
     pub fn now() -> Result<Heap, String> {
-        if !is_available() {
-            return Err(NOT_BUILT.to_owned());
-        }
-        let failed =
-            |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
-        // Use a memfd, because jemalloc can only dump a profile to a file.
-        let memory = memfd_create("heap", MemfdFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
-        let path = CString::new(format!("/proc/self/fd/{}", memory.as_raw_fd()))
-            .map_err(|e| e.to_string())?;
-        // SAFETY: `prof.dump` takes a pointer to a C string ("prof.dump (const char *) -w" in the
-        // jemalloc manual). `path` is a valid C string that outlives the call.
-        let dumped = unsafe { raw::write(b"prof.dump\0", path.as_ptr()) };
-        dumped.map_err(|e| format!("failed to dump the jemalloc heap profile: {e}"))?;
-        let mut text = String::new();
-        let mut file = File::from(memory);
-        file.rewind().and_then(|()| file.read_to_string(&mut text)).map_err(failed)?;
-        Heap::parse(&text)
+        Heap::parse(&crate::allocator::dump()?)
             .ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
     }
 

@@ -8,6 +8,8 @@
 //!   to capture one.
 //! * [`symbols`]: resolves addresses to function names.
 
+#[cfg_attr(feature = "jemalloc", path = "jemalloc.rs")]
+mod allocator;
 pub mod cpu;
 mod format;
 pub mod heap;
@@ -15,4 +17,5 @@ pub mod memory;
 pub mod symbols;
 pub mod threads;
 
+pub use allocator::create_thread_arena;
 pub use format::Profile;

@@ -1,7 +1,5 @@
 //! Memory statistics reported by the allocator.
 
-use tikv_jemalloc_ctl::{epoch, stats};
-
 /// jemalloc's memory statistics, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
@@ -16,12 +14,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Returns the current statistics, or `None` if jemalloc was built without statistics.
+    /// Returns the current statistics, or `None` without jemalloc.
     pub fn now() -> Option<Memory> {
-        // jemalloc caches its statistics and refreshes them only when the epoch advances.
-        epoch::advance().ok()?;
-        let (active, metadata) = (stats::active::read().ok()?, stats::metadata::read().ok()?);
-        let idle = stats::resident::read().ok()?.saturating_sub(active + metadata);
-        Some(Memory { allocated: stats::allocated::read().ok()?, active, idle, metadata })
+        crate::allocator::memory()
     }
 }

@@ -141,7 +141,7 @@ impl HttpClient {
         request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
         if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
             *request.uri_mut() = format!("http://{host}{}", request.uri()).parse()?;
-            if let Some(credentials) = tls::proxy_authorization(proxy) {
+            if let Some(credentials) = oxetcd_dial::proxy_authorization(proxy) {
                 request
                     .headers_mut()
                     .insert(PROXY_AUTHORIZATION, HeaderValue::from_str(&credentials)?);

@@ -89,9 +89,9 @@ impl ConnectorState {
             let (host, port) = url
                 .address()
                 .ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
-            tls::socks5_connect(&mut stream, proxy, host, port).await?;
+            oxetcd_dial::socks5_connect(&mut stream, proxy, host, port).await?;
         } else if url.scheme.is_tls() {
-            tls::http_connect(&mut stream, proxy, &url.host).await?;
+            oxetcd_dial::http_connect(&mut stream, proxy, &url.host).await?;
         }
         Ok(stream)
     }

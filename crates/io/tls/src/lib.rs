@@ -13,8 +13,6 @@
 //! | `x509` | certificate parsing and chain verification, compatible with Go's `crypto/x509` |
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
 //! | `server` · `client` · `limiter` | handshakes, and per-thread limits on them |
-//! | `dial` | TCP connections with fallback between addresses |
-//! | `tunnel` | tunnels through HTTP and SOCKS5 proxies |
 //! | `cork` | coalescing writes into fewer system calls and TLS records |
 //! | `address` | checking a peer's certificate against its source address |
 //! | `self_signed` | certificates for `--auto-tls` |
@@ -29,7 +27,6 @@ mod client;
 mod cork;
 #[doc(hidden)]
 pub mod decoders;
-mod dial;
 mod errors;
 mod files;
 pub mod keys;
@@ -41,14 +38,12 @@ mod self_signed;
 mod server;
 mod settings;
 mod store;
-mod tunnel;
 mod verify;
 mod x509;
 
 pub use address::{ReverseLookup, check_address};
 pub use client::{Client, ClientStream, HandshakeError, HandshakeErrorKind};
 pub use cork::{Cork, Corked, cork};
-pub use dial::dial;
 pub use errors::{alert, format_error, format_time};
 pub use files::{Stamp, read_file, stamp};
 pub use limiter::{Evicted, HandshakeLimiter};
@@ -58,5 +53,4 @@ pub use server::{Rejected, Server, ServerStream, peer_cert_names};
 pub use settings::{Settings, Version};
 pub use store::{CertStore, Expiry};
 pub use tokio_rustls::rustls::pki_types::ServerName;
-pub use tunnel::{http_connect, proxy_authorization, socks5_connect};
 pub use x509::{CertNames, CertSummary};

@@ -104,12 +104,25 @@ impl LogRecord {
         self
     }
 
-    /// Writes the record to the log. Does nothing if the logger is not initialized.
+    /// Writes the record to the log. Without [`init`], as in an embedded member, the record becomes
+    /// a `tracing` event.
     #[track_caller]
     pub fn log(self) {
         let at = std::panic::Location::caller();
         if let Some(log) = LOGGER.get() {
-            log.write(self.level, &caller(at.file(), at.line()), &self.message, self.fields);
+            return log.write(
+                self.level,
+                &caller(at.file(), at.line()),
+                &self.message,
+                self.fields,
+            );
+        }
+        let (message, fields) = (self.message, Value::Object(self.fields));
+        match self.level {
+            Level::Debug => tracing::debug!(%fields, "{message}"),
+            Level::Info => tracing::info!(%fields, "{message}"),
+            Level::Warn => tracing::warn!(%fields, "{message}"),
+            _ => tracing::error!(%fields, "{message}"),
         }
     }
 }

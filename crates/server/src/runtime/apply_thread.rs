@@ -1,7 +1,7 @@
 //! The apply thread, which applies committed entries while the core thread keeps running raft.
 
-use super::fatal::FatalSender;
 use super::inbox::{Inbox, Message};
+use super::lifecycle::Lifecycle;
 use super::queue::{Sender, queue};
 use super::threads::spawn;
 use member::{ApplyJob, Fatal};
@@ -11,14 +11,14 @@ use std::time::Instant;
 ///
 /// # Errors
 /// The thread could not be spawned.
-pub fn start(inbox: Inbox, fatal: FatalSender) -> Result<Sender<Box<ApplyJob>>, Fatal> {
+pub fn start(inbox: Inbox, lifecycle: Lifecycle) -> Result<Sender<Box<ApplyJob>>, Fatal> {
     let (sender, jobs) = queue::<Box<ApplyJob>>(1);
     spawn("apply", move || {
         for job in jobs.iter() {
             let started = Instant::now();
             match job.run() {
                 Ok(done) => drop(inbox.send(Message::Applied(Box::new(done), started.elapsed()))),
-                Err(e) => fatal.raise(e),
+                Err(e) => return drop(lifecycle.fail(e)),
             }
         }
     })?;

@@ -5,6 +5,7 @@
 use super::clock::Clock;
 use super::forward::Forwarder;
 use super::inbox::{Inbox, Message};
+use super::lifecycle::{Host, Phase};
 use super::peers::{PeerEvent, Peers};
 use super::queue;
 use super::readers::{Job, Readers};
@@ -43,6 +44,7 @@ pub struct Core {
     /// The uploader of `--backup-url`.
     pub backup: Option<backup::upload::Service>,
     pub clock: Clock,
+    pub host: Arc<dyn Host>,
     pub recorder: MetricsRecorder,
     /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that
     /// load balancers avoid this member.
@@ -52,11 +54,23 @@ pub struct Core {
 }
 
 impl Core {
-    /// Runs the member until a shutdown completes. No response is sent after a fatal error.
+    /// Runs the member until a shutdown completes. After a fatal error, it exits without flushing.
     pub fn run(mut self) {
-        let fatal = self.shared.fatal.clone();
-        self.event_loop().unwrap_or_else(|e| fatal.raise(e));
-        self.close().unwrap_or_else(|e| fatal.raise(e));
+        let shared = self.shared.clone();
+        let lifecycle = &shared.lifecycle;
+        if let Err(e) = self.event_loop() {
+            lifecycle.fail(e);
+        }
+        let backup = self.backup.take();
+        if lifecycle.phase() == Phase::Failed {
+            drop(self);
+        } else if let Err(e) = self.close() {
+            lifecycle.fail(e);
+        }
+        if let Some(backup) = backup {
+            backup.stop();
+        }
+        shared.status.set_leader(MemberId::NONE);
     }
 
     fn event_loop(&mut self) -> Result<(), Fatal> {
@@ -67,6 +81,9 @@ impl Core {
         self.dispatch(self.clock.now_ms(), startup)?;
         while !self.member.is_stopped() {
             let now = self.receive_inputs()?;
+            if self.shared.lifecycle.phase() == Phase::Failed {
+                break;
+            }
             while self.step(now)? {}
             self.publish_status();
         }
@@ -75,9 +92,9 @@ impl Core {
 
     /// Stops the transport, flushes the backend, closes the WAL and fails the pending requests.
     fn close(self) -> Result<(), Fatal> {
-        self.peers.stop();
+        let Core { member, wal, peers, inbox, verify, .. } = self;
+        drop(peers);
         // Drop the inbox, so that further requests fail immediately.
-        let Core { member, wal, shared, readers, inbox, verify, backup, .. } = self;
         drop(inbox);
         let mut outputs = Vec::new();
         member.stop_and_verify(wal.into_writer()?, verify, &mut outputs)?;
@@ -89,11 +106,6 @@ impl Core {
         if verify.any() {
             info!("verification of state and data files successful at shutdown");
         }
-        drop(readers);
-        if let Some(backup) = backup {
-            backup.stop();
-        }
-        shared.status.set_leader(MemberId::NONE);
         Ok(())
     }
 
@@ -164,20 +176,13 @@ impl Core {
         }
         warn!(error = "the member has been permanently removed from the cluster", "server error");
         warn!("data-dir used by this member must be removed");
-        let fatal = self.shared.fatal.clone();
+        let lifecycle = self.shared.lifecycle.clone();
         let stop = move || {
-            std::thread::sleep(REMOVED_WAIT);
-            if let Err(e) = rustix::process::kill_process(
-                rustix::process::getpid(),
-                rustix::process::Signal::TERM,
-            ) {
-                fatal.raise(Fatal::Io(format!(
-                    "failed to send SIGTERM to stop the removed member: {e}"
-                )));
-            }
+            lifecycle.sleep(REMOVED_WAIT);
+            lifecycle.stop();
         };
         if let Err(e) = super::threads::spawn("removed", stop) {
-            self.shared.fatal.raise(e);
+            self.shared.lifecycle.fail(e);
         }
     }
 
@@ -187,10 +192,11 @@ impl Core {
         let applied = self.member.applied().clone();
         self.peers.sync_members(&applied);
         self.shared.status.set_learner(self.member.is_learner());
+        self.host.on_role(self.member.is_learner());
         if self.member.has_peers()
-            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.fatal)
+            && let Err(e) = self.wal.spawn_thread(&self.inbox_sender, &self.shared.lifecycle)
         {
-            self.shared.fatal.raise(e);
+            self.shared.lifecycle.fail(e);
         }
     }
 
@@ -259,8 +265,8 @@ impl Core {
                 Output::Apply(job) => {
                     if self.apply_jobs.send(job).is_err() {
                         self.shared
-                            .fatal
-                            .raise(Fatal::Internal("the apply thread exited unexpectedly".into()));
+                            .lifecycle
+                            .fail(Fatal::Internal("the apply thread exited unexpectedly".into()));
                     }
                 }
                 Output::Snapshot { responder: Responder::Snapshot(out) } => {
@@ -290,14 +296,16 @@ impl Core {
                 }
                 Output::Flush(job) => {
                     if self.flush_jobs.send(job).is_err() {
-                        self.shared.fatal.raise(Fatal::Internal(
+                        self.shared.lifecycle.fail(Fatal::Internal(
                             "the backend flush thread exited unexpectedly".into(),
                         ));
                     }
                 }
                 Output::Serving => {
                     if self.shared.status.mark_caught_up() {
-                        super::events::notify_ready();
+                        info!("ready to serve client requests");
+                        self.host.on_role(self.member.is_learner());
+                        self.host.on_ready();
                     }
                 }
                 Output::Note(text) => info!("{text}"),

@@ -9,7 +9,7 @@
 use super::inbox::Inbox;
 use super::responder::Responder;
 use super::shared::Shared;
-use super::threads::thread;
+use super::threads::spawn;
 use crate::config::Config;
 use crate::config::gates::Gate;
 use api::pb::etcdserverpb as pb;
@@ -25,7 +25,7 @@ use std::time::Duration;
 use store::{Applied, KvHash};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 /// Fetches the peers' KV hashes for corruption checks.
@@ -245,11 +245,7 @@ pub fn start(
     let run = move || {
         Monitor { checker, shared, core, checked: Revision(0) }.run(data, compactions);
     };
-    // The thread is detached and runs until the process exits.
-    thread("corruption".into())
-        .spawn(run)
-        .map(drop)
-        .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))
+    spawn("corruption", run).map(drop)
 }
 
 impl Monitor {
@@ -260,7 +256,14 @@ impl Monitor {
             |interval: Option<Duration>| interval.map(|interval| Instant::now() + interval);
         let (mut data_at, mut compactions_at) = (from_now(data), from_now(compactions));
         while let Some(next) = data_at.into_iter().chain(compactions_at).min() {
-            self.checker.runtime.block_on(async { sleep_until(next).await });
+            let is_stopping = self.checker.runtime.block_on(async {
+                tokio::time::timeout_at(next, self.shared.lifecycle.reached(super::Phase::Draining))
+                    .await
+                    .is_ok()
+            });
+            if is_stopping {
+                return;
+            }
             if Some(next) == data_at {
                 self.run_if_leader(Monitor::check_data);
                 data_at = from_now(data);

@@ -106,10 +106,11 @@ impl fmt::Display for ReadError {
     }
 }
 
-/// Runs the spooler thread for the life of the process. It copies database snapshots with slow
+/// Runs the spooler thread until the member closes. It copies database snapshots with slow
 /// receivers to temporary files, or aborts them, so that they do not make the backend grow.
 pub fn run_spooler(snapshots: &DbSnapshots, quota: i64, db_in_use: impl Fn() -> i64) {
-    loop {
+    let lifecycle = super::threads::lifecycle();
+    while lifecycle.phase() < super::Phase::Closing {
         let timeout = if snapshots.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
         // A timeout leads to the same check as a wake-up.
         let _ = snapshots.woken.recv_timeout(timeout);
@@ -155,6 +156,11 @@ impl DbSnapshots {
         if !self.open.lock().is_empty() {
             wake(&self.wake);
         }
+    }
+
+    /// Wakes the spooler, so that it notices that the member is closing.
+    pub fn wake_spooler(&self) {
+        wake(&self.wake);
     }
 
     fn enforce(&self, limits: Limits, now: Instant) {

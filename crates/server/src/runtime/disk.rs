@@ -202,10 +202,6 @@ impl File for MeasuredFile {
         self.file.allocate(len)
     }
 
-    fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.file.punch_hole(offset, len)
-    }
-
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         timed((self.kind == FileKind::Wal).then_some(&metrics::WAL_WRITE), || {
             self.file.write_zeros(offset, len)

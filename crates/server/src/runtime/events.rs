@@ -1,11 +1,11 @@
 //! Log lines for the runtime's events, with the messages, levels and field names of Go etcd.
 
 use crate::config::{Config, Url};
-use crate::logging::LogRecord;
+
 use api::version::Version;
 use api::{Identity, MemberId};
 use member::{Layout, Member};
-use std::sync::OnceLock;
+
 use std::time::{Duration, Instant};
 use tracing::{error, info, warn};
 
@@ -13,10 +13,6 @@ use tracing::{error, info, warn};
 const RECOMMENDED_QUOTA_MAX: i64 = 8 << 30;
 /// Bytes of the SHA-256 checksum that follows a database snapshot.
 const CHECKSUM_BYTES: u64 = 32;
-
-/// Path of the backend file, for fatal log lines. It is global because page read errors can occur
-/// on many threads and do not carry the path.
-static BACKEND_PATH: OnceLock<String> = OnceLock::new();
 
 fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
@@ -28,14 +24,6 @@ fn urls(urls: &[Url]) -> Vec<String> {
 
 pub fn size_text(bytes: i64) -> String {
     gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0))
-}
-
-/// Adds the path of the backend file to a fatal log line, once the backend has been opened.
-pub fn with_backend_path(note: LogRecord) -> LogRecord {
-    match BACKEND_PATH.get() {
-        Some(path) => note.with_str("backend-path", path),
-        None => note,
-    }
 }
 
 /// Logs the first steps of a start. `initialized` is whether the member already has a WAL.
@@ -52,7 +40,7 @@ pub fn starting(config: &Config, initialized: bool) {
 /// Logs that the member has opened its files, which took `took`.
 pub fn booted<T>(config: &Config, member: &Member<T>, took: Duration) {
     let layout = Layout::new(&config.data_path(), config.wal_path().as_deref());
-    let path = BACKEND_PATH.get_or_init(|| layout.db.display().to_string());
+    let path = layout.db.display().to_string();
     info!(path, took = gocompat::format_duration(took), "opened backend db");
     quota(config);
     let Identity { member_id, cluster_id } = member.identity();
@@ -209,13 +197,5 @@ impl Drop for SnapshotSave {
                 warn!(total_bytes, size, took, "failed to send database snapshot to client")
             }
         }
-    }
-}
-
-/// Announces readiness to systemd and with the log line that scripts wait for.
-pub fn notify_ready() {
-    tracing::info!("ready to serve client requests");
-    if let Err(e) = crate::systemd::ready() {
-        tracing::warn!(error = %e, "failed to notify systemd for readiness");
     }
 }

@@ -37,7 +37,7 @@ pub fn run(
                     return;
                 }
             }
-            Err(e) => shared.fatal.raise(e),
+            Err(e) => return drop(shared.lifecycle.fail(e)),
         }
     }
 }

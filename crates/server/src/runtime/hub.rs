@@ -9,6 +9,7 @@ use super::clock::Clock;
 use super::queue::{Receiver, Sender, queue};
 use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::LaggingWatcher;
 use grpc::{Caller, WatchOutput};
 use member::Principal;
 use member::watch::{self, Effects, StreamRequest, Update, WatchService};
@@ -70,13 +71,10 @@ pub struct Hooks {
 /// A message to the watch hub thread.
 #[derive(Debug)]
 pub enum Message {
-    Open {
-        stream: StreamId,
-        responses: mpsc::Sender<WatchOutput>,
-        taken: Arc<AtomicUsize>,
-        alive: oneshot::Sender<()>,
-    },
+    Open(StreamId, Box<Outbox>),
     Input(Input),
+    /// Asks for the streams that are furthest behind.
+    Lagging(oneshot::Sender<Vec<LaggingWatcher>>),
 }
 
 /// The handle through which the applier sends changes to the watch hub.
@@ -125,19 +123,32 @@ pub struct Streams {
 }
 
 impl Streams {
+    /// Wakes the hub, so that it notices that the member is closing.
+    pub fn wake_hub(&self) {
+        drop(self.inbox.send(Message::Input(Input::Tick)));
+    }
+
+    /// Returns the streams that are furthest behind.
+    pub async fn lagging(&self) -> Result<Vec<LaggingWatcher>, api::Error> {
+        let (out, response) = oneshot::channel();
+        send_to_hub(&self.inbox, Message::Lagging(out)).await;
+        response.await.map_err(|_| api::Error::Stopped)
+    }
+
     /// Opens a stream. The task that forwards its requests runs on the caller's runtime and ends
     /// with the stream.
     pub fn open(
         &self,
         runtime: &tokio::runtime::Handle,
         caller: Caller,
+        name: String,
         shared: Arc<Shared>,
     ) -> grpc::WatchStream {
         let stream = StreamId(self.next.fetch_add(1, Ordering::Relaxed));
         let (requests, inputs) = mpsc::channel(16);
         let (outputs, responses) = mpsc::channel(STREAM_CHANNEL);
         let taken = Arc::<AtomicUsize>::default();
-        let client = Client { caller, shared };
+        let client = Client { caller, name, shared };
         runtime.spawn(forward(self.inbox.clone(), stream, client, inputs, outputs, taken.clone()));
         grpc::WatchStream { requests, responses, taken }
     }
@@ -145,6 +156,7 @@ impl Streams {
 
 /// The credentials of a watch stream's client.
 struct Client {
+    name: String,
     caller: Caller,
     shared: Arc<Shared>,
 }
@@ -180,7 +192,15 @@ async fn forward(
     // would keep the response channel open.
     let (alive, mut dropped) = oneshot::channel();
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
-    if !send_to_hub(&inbox, Message::Open { stream, responses, taken, alive }).await {
+    let outbox = Outbox {
+        client: client.name.clone(),
+        responses,
+        taken,
+        outstanding: 0,
+        overflow: VecDeque::new(),
+        _alive: alive,
+    };
+    if !send_to_hub(&inbox, Message::Open(stream, Box::new(outbox))).await {
         return;
     }
     loop {
@@ -238,7 +258,11 @@ async fn send_to_hub(inbox: &Sender<Message>, mut message: Message) -> bool {
     }
 }
 
-struct Outbox {
+/// The hub's end of a watch stream.
+#[derive(Debug)]
+pub struct Outbox {
+    /// The client's name in the list of lagging watchers.
+    client: String,
     responses: mpsc::Sender<WatchOutput>,
     /// Number of responses that the transport has consumed since the hub last checked.
     taken: Arc<AtomicUsize>,
@@ -253,14 +277,6 @@ struct Outbox {
 }
 
 impl Outbox {
-    fn new(
-        responses: mpsc::Sender<WatchOutput>,
-        taken: Arc<AtomicUsize>,
-        alive: oneshot::Sender<()>,
-    ) -> Outbox {
-        Outbox { responses, taken, outstanding: 0, overflow: VecDeque::new(), _alive: alive }
-    }
-
     /// Sends one item that counts as `count` responses for flow control.
     fn send(&mut self, output: WatchOutput, count: usize) {
         self.outstanding += count;
@@ -331,10 +347,10 @@ impl Runner {
         }
     }
 
-    /// Runs the watch hub's event loop until the process exits.
+    /// Runs the watch hub's event loop until the member closes.
     pub fn run(mut self) {
         let mut effects = Effects::default();
-        loop {
+        while self.shared.lifecycle.phase() < super::Phase::Closing {
             let message = self.inputs.try_iter().next().or_else(|| self.wait_for_message());
             // Account for consumed responses first. An outbox that only appears full would make its
             // watchers unsynced.
@@ -397,8 +413,18 @@ impl Runner {
 
     fn handle(&mut self, message: Message, effects: &mut Effects) {
         let input = match message {
-            Message::Open { stream, responses, taken, alive } => {
-                self.outboxes.insert(stream.0, Outbox::new(responses, taken, alive));
+            Message::Lagging(out) => {
+                let named =
+                    self.service.hub().lagging().into_iter().filter_map(|(stream, watcher)| {
+                        Some(LaggingWatcher {
+                            client: self.outboxes.get(&stream.0)?.client.clone(),
+                            ..watcher
+                        })
+                    });
+                return drop(out.send(named.collect()));
+            }
+            Message::Open(stream, outbox) => {
+                self.outboxes.insert(stream.0, *outbox);
                 Input::Open(stream)
             }
             Message::Input(input) => input,

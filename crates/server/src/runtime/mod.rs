@@ -17,7 +17,6 @@ mod corruption;
 pub mod db_snapshot;
 mod disk;
 mod events;
-mod fatal;
 mod flusher;
 mod forward;
 pub mod handler;
@@ -26,6 +25,7 @@ pub mod hub;
 mod inbox;
 mod incoming;
 pub(crate) mod join;
+mod lifecycle;
 mod memory;
 pub mod net;
 mod peers;
@@ -55,6 +55,7 @@ pub mod decoders {
     pub use super::auth::decoders::*;
     pub use super::join::decoders::*;
 }
-pub use fatal::ExitReason;
+pub(crate) use lifecycle::Phase;
+pub use lifecycle::{ExitReason, Host, Lifecycle};
 pub use start::run;
 pub use threads::thread;

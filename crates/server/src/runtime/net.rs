@@ -1,16 +1,16 @@
-//! The member's listening sockets, network threads and shutdown signal handling.
+//! The member's listening sockets and network threads.
 
 use super::handler::Handler;
+use super::lifecycle::{Host, Phase};
 use super::reply_batcher::{self, Deliveries};
 use super::responder::WorkerId;
 use super::security::Credentials;
 use crate::config::{Config, Url};
 use crate::listen::{self, BACKLOG};
-use crate::signals;
 use grpc::{CallTracer, Diagnostics, Limits, Listener, Protocols, Security};
 use member::Fatal;
 use oxetcd_http::HttpConfig;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::FileTypeExt as _;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpSocket, UnixListener};
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
+
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
@@ -37,20 +37,16 @@ pub struct Listeners {
     runtime: Runtime,
     listeners: Vec<(String, Protocols, Security, Listener)>,
     sockets: Vec<PathBuf>,
+    /// The ports that the OS chose for the `--listen-client-urls` with port 0, in order.
+    pub chosen_ports: Vec<u16>,
 }
 
-/// Returns how many client connections the file descriptor limit allows. First raises the soft
-/// limit to the hard limit, as Go's runtime does.
+/// Returns how many client connections the file descriptor limit allows.
 ///
 /// # Errors
 /// The limit is too low for any client connection.
 pub fn connections_allowed() -> Result<usize, Fatal> {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(e) = setrlimit(Resource::Nofile, raised) {
-        warn!(error = %e, "failed to raise the soft limit of file descriptors");
-    }
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let descriptors = platform::file_limit();
     match descriptors.checked_sub(RESERVED_DESCRIPTORS) {
         None | Some(0) => Err(Fatal::Config(format!(
             "file descriptor limit of etcd process is too low; please set higher (it is \
@@ -80,7 +76,7 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
         )));
     }
     let mut listeners = Vec::new();
-    let mut sockets = Vec::new();
+    let (mut sockets, mut chosen_ports) = (Vec::new(), Vec::new());
     let addresses = client_addresses(config);
     for (urls, url, services) in addresses
         .iter()
@@ -95,10 +91,15 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
             }
             None => bind_tcp(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?,
         };
+        if let (Listener::Tcp(listener), 0, Protocols::All | Protocols::Grpc) =
+            (&listener, url.port, services)
+        {
+            chosen_ports.extend(listener.local_addr().map(|address| address.port()));
+        }
         listeners.push((address, services, security, listener));
     }
     drop(_entered);
-    Ok(Listeners { runtime, listeners, sockets })
+    Ok(Listeners { runtime, listeners, sockets, chosen_ports })
 }
 
 /// Returns whether two URLs have the same listen address.
@@ -160,6 +161,16 @@ fn client_addresses(config: &Config) -> [(&[Url], Protocols); 3] {
 pub struct PeerListener<'a> {
     url: &'a Url,
     socket: PeerSocket,
+}
+
+impl PeerListener<'_> {
+    /// Returns the port that the OS chose, if the URL has port 0.
+    pub fn chosen_port(&self) -> Option<u16> {
+        match &self.socket {
+            PeerSocket::Tcp(socket) if self.url.port == 0 => Some(socket.local_addr().ok()?.port()),
+            _ => None,
+        }
+    }
 }
 
 enum PeerSocket {
@@ -402,18 +413,20 @@ fn init_profiling(config: &Config) -> bool {
     served
 }
 
-/// Serves clients until SIGINT or SIGTERM, with one network thread and handler per reply receiver.
-/// Returns the signal number once open requests have finished.
+/// Serves clients until the member stops, with one network thread and handler per reply receiver.
+/// Returns once open requests have finished.
 ///
 /// # Errors
-/// A thread or signal handler could not be set up.
+/// A thread could not be spawned, or [`Host::before_serving`] failed.
 pub fn serve(
     config: &Config,
+    host: &dyn Host,
     listeners: Listeners,
     connections: usize,
     handler: impl Fn(WorkerId) -> Handler,
     (reply_receivers, spans): (Vec<Deliveries>, Option<Arc<dyn CallTracer>>),
-) -> Result<i32, Fatal> {
+) -> Result<(), Fatal> {
+    let lifecycle = super::threads::lifecycle();
     let failed = |e: io::Error| Fatal::Io(format!("cannot serve clients: {e}"));
     let limits = Limits {
         max_request_bytes: usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX),
@@ -447,7 +460,7 @@ pub fn serve(
         let diagnostics = diagnostics.clone();
         let (stopped, web, runtime) =
             (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
-        let thread = super::threads::thread(format!("network-{}", worker.0));
+        let lifecycle = lifecycle.clone();
         let work = move || {
             runtime.spawn(reply_batcher::deliver(
                 deliveries,
@@ -455,24 +468,21 @@ pub fn serve(
                 handler.readers.clone(),
             ));
             runtime.spawn(handler.clone().wake_core());
-            runtime.block_on(grpc::serve(
-                conn_receiver,
-                handler,
-                limits,
-                diagnostics,
-                web,
-                stopped,
-            ));
+            let serving = grpc::serve(conn_receiver, handler, limits, diagnostics, web, stopped);
+            runtime.block_on(async {
+                tokio::select! {
+                    biased;
+                    () = lifecycle.reached(Phase::Closing) => {}
+                    () = serving => {}
+                }
+            });
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         };
-        threads.push(thread.spawn(work).map_err(failed)?);
+        threads.push(super::threads::spawn(&format!("network-{}", worker.0), work)?);
     }
-    let Listeners { runtime, listeners, sockets } = listeners;
-    let signal = runtime.block_on(async {
-        // Install the signal handlers before announcing that clients are served.
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        signals::enable_graceful_shutdown();
+    let Listeners { runtime, listeners, sockets, .. } = listeners;
+    let result = runtime.block_on(async {
+        host.before_serving()?;
         let conn_senders: Arc<[_]> = conn_senders.into();
         // All listeners share one file descriptor budget.
         let slots = grpc::ConnectionLimit::shared(connections, listeners.len());
@@ -492,21 +502,19 @@ pub fn serve(
                 }
             });
         }
-        let (number, name) = tokio::select! {
-            _ = interrupt.recv() => (SignalKind::interrupt(), "interrupt"),
-            _ = terminate.recv() => (SignalKind::terminate(), "terminated"),
-        };
-        info!(signal = name, "received signal; shutting down");
-        super::events::closing(config);
-        io::Result::Ok(number.as_raw_value())
+        lifecycle.reached(Phase::Draining).await;
+        Ok(())
     });
-    stop.send_replace(true);
+    if lifecycle.phase() != Phase::Failed {
+        super::events::closing(config);
+        stop.send_replace(true);
+    }
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     sockets.iter().for_each(|path| remove_socket(path));
     for thread in threads {
         thread.join().map_err(|_| Fatal::Internal("a network thread panicked".into()))?;
     }
-    signal.map_err(failed)
+    result.map_err(failed)
 }
 
 #[cfg(test)]

@@ -126,7 +126,8 @@ pub fn channel(
         snap_dir,
         remotes: remotes.into(),
     };
-    let validator = handler.clone();
+    // The thread must not hold a sender to its own queue, or it would never exit.
+    let validator = PeerHandler { to_validate: unbounded().0, ..handler.clone() };
     super::threads::spawn("peer-validate", move || {
         for (message, ack) in unvalidated {
             validator.validate_and_send(message, ack);
@@ -146,6 +147,15 @@ pub fn channel(
             heartbeats,
         },
     ))
+}
+
+impl Drop for Peers {
+    /// Stops the transport, which closes the peer listeners.
+    fn drop(&mut self) {
+        if let Some(transport) = &self.transport {
+            transport.stop();
+        }
+    }
 }
 
 impl Peers {
@@ -232,13 +242,6 @@ impl Peers {
         };
         self.known.keys().filter_map(since).collect()
     }
-
-    /// Stops the peer transport.
-    pub fn stop(&self) {
-        if let Some(transport) = &self.transport {
-            transport.stop();
-        }
-    }
 }
 
 impl PeerHandler {
@@ -291,7 +294,7 @@ impl PeerHandler {
     }
 
     /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it
-    /// would be fatal.
+    /// would be lifecycle.
     fn is_missing_db_snapshot(&self, message: &Message) -> bool {
         let index =
             message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);
@@ -538,7 +541,9 @@ impl rafthttp::DbSnapshotSource for ScheduledSnapshot {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()> {
         self.1.scheduler.step(buffer.len());
         self.0.read(offset, buffer).map_err(|e| match e {
-            ReadError::Disk(e @ store::Error::Damaged(_)) => self.1.fatal.raise(e.into()),
+            ReadError::Disk(e @ store::Error::Damaged(_)) => {
+                io::Error::other(self.1.lifecycle.fail(e.into()).to_string())
+            }
             e => io::Error::other(e.to_string()),
         })
     }

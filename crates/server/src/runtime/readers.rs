@@ -12,7 +12,7 @@ use super::queue::{Sender, queue};
 use super::responder::Responder;
 use super::shared::Shared;
 use super::slow;
-use super::threads::thread;
+use super::threads::spawn;
 use api::pb::etcdserverpb as pb;
 use member::Responder as _;
 use member::coalesce::{self, RangeCoalescer};
@@ -105,7 +105,7 @@ impl Readers {
     ///
     /// # Errors
     /// A thread could not be spawned.
-    pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
+    pub fn start(threads: usize, shared: &Arc<Shared>) -> Result<Readers, member::Fatal> {
         let coalescer = Arc::new(Mutex::new(RangeCoalescer::new(2 * QUEUE_MAX)));
         let pool =
             |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &coalescer);
@@ -177,6 +177,17 @@ impl Readers {
         run_step(&self.lists, flow, step).await
     }
 
+    /// Runs `scan`, which may visit every key, on the thread that computes hashes.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(YieldHook<'_>) -> Result<T, api::Error> + Send + 'static,
+    ) -> Result<T, api::Error> {
+        if self.hashes.is_full(Flow::default()) {
+            return Err(api::Error::RequestTooManyRequests);
+        }
+        run_step(&self.hashes, Flow::default(), scan).await
+    }
+
     /// Runs `step`, which reads the next part of a database snapshot for a Snapshot RPC. Snapshots
     /// have their own threads, so that range reads cannot delay a backup.
     pub async fn snapshot_step<T: Send + 'static>(
@@ -219,13 +230,13 @@ fn pool(
     waiting_max: usize,
     shared: &Arc<Shared>,
     coalescer: &Arc<Mutex<RangeCoalescer<Waiter>>>,
-) -> std::io::Result<Pool> {
+) -> Result<Pool, member::Fatal> {
     let (wakeups, waiting) = queue(usize::MAX);
     let tasks = Arc::new(Mutex::new(FairQueue::new(1)));
     for n in 0..threads {
         let (shared, waiting, coalescer) = (shared.clone(), waiting.clone(), coalescer.clone());
         let tasks = tasks.clone();
-        thread(format!("{name}-{n}")).spawn(move || {
+        spawn(&format!("{name}-{n}"), move || {
             super::memory::use_background_arena();
             for task in waiting.iter().filter_map(|()| tasks.lock().pop()) {
                 track_open_read(|| match task {
@@ -260,7 +271,7 @@ fn run_job(shared: &Shared, job: Job) {
             let applied = shared.applied.load_full();
             let result: HistoryResult = match job.run_throttled(&*applied, yield_hook) {
                 Ok(result) => result,
-                Err(e) => shared.fatal.raise(e.into()),
+                Err(e) => return drop(shared.lifecycle.fail(e.into())),
             };
             reply(result);
             applied.drop_throttled(yield_hook);
@@ -298,7 +309,7 @@ fn serve_read(shared: &Shared, applied: Arc<Applied>, mut waiters: Vec<Waiter>, 
         let outcome = read::run_encoded(&applied, request.clone(), window_bytes, keep_going)
             .map_err(|e| match e {
                 Error::Refused(e) => e,
-                e => shared.fatal.raise(e.into()),
+                e => shared.lifecycle.fail(e.into()),
             });
         if let Ok(Response::LargeRange(range)) = &outcome
             && let Some(rest) = &range.rest

@@ -43,7 +43,8 @@ impl Reclaimer {
     /// The thread could not be spawned.
     pub fn start() -> io::Result<Reclaimer> {
         let (thread, files) = channel();
-        super::threads::thread("release".into()).spawn(move || run(&files))?;
+        super::threads::spawn("release", move || run(&files))
+            .map_err(|e| io::Error::other(e.to_string()))?;
         Ok(Reclaimer { thread, unsynced: Mutex::default() })
     }
 
@@ -108,7 +109,7 @@ fn try_reclaim(file: &File) -> bool {
     if file.metadata().map_or(true, |m| m.nlink() > 0) {
         return true;
     }
-    match disk::is_only_open_handle(file) {
+    match platform::is_only_open_handle(file) {
         Ok(true) => truncate_gradually(file),
         Ok(false) => return false,
         // The file system does not support file leases, so other handles cannot be detected. Just
@@ -132,7 +133,9 @@ fn truncate_gradually(file: &File) {
         if file.set_len(remaining).is_err() {
             return;
         }
-        std::thread::sleep(MIN_PAUSE.max(2 * started.elapsed()));
+        if !super::threads::lifecycle().sleep(MIN_PAUSE.max(2 * started.elapsed())) {
+            return;
+        }
     }
 }
 
@@ -156,7 +159,7 @@ mod tests {
     /// Returns whether the file system supports file leases. Some network file systems do not, and
     /// their files are freed all at once.
     fn has_leases(file: &File) -> bool {
-        let result = disk::is_only_open_handle(file);
+        let result = platform::is_only_open_handle(file);
         println!("{result:?}");
         result.is_ok()
     }

@@ -159,7 +159,7 @@ pub fn run_read(
     let outcome = match read::try_inline(&applied, &request) {
         Some(Ok(response)) => Ok(response),
         Some(Err(store::Error::Refused(e))) => Err(e),
-        Some(Err(e)) => shared.fatal.raise(e.into()),
+        Some(Err(e)) => Err(shared.lifecycle.fail(e.into())),
         None => return readers.run(Job::Read { responder, principal, request }),
     };
     observe(&request, &outcome, (responder.started(), started), shared.limits.slow_apply);

@@ -49,7 +49,9 @@ pub fn run(
             Ok(database) => break database,
             Err(errors) => errors.join("; "),
         };
-        if Instant::now() >= deadline {
+        if Instant::now() >= deadline
+            || super::threads::lifecycle().phase() != super::Phase::Running
+        {
             return Err(Fatal::Corrupt(format!(
                 "cannot repair this member because no healthy leader provided its database \
                  ({errors}). Start the other members and then this one. If the majority is lost, \

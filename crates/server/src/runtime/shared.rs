@@ -1,7 +1,7 @@
 //! The state that the threads of a member share.
 
 use super::clock::Clock;
-use super::fatal::FatalSender;
+use super::lifecycle::Lifecycle;
 use super::scheduler::Scheduler;
 use super::status::Status;
 use super::{auth, db_snapshot, security, stats};
@@ -19,7 +19,7 @@ pub struct Shared {
     pub applied: AppliedState,
     pub status: Status,
     pub limits: Limits,
-    pub fatal: FatalSender,
+    pub lifecycle: Lifecycle,
     /// Shares the CPU between requests and background work.
     pub scheduler: Scheduler,
     /// The token provider and the password hashing pool.
@@ -32,6 +32,7 @@ pub struct Shared {
     pub stats: Mutex<stats::MemberStatus>,
     /// The state of continuous backup, if it is enabled.
     pub backup: Mutex<Option<metrics::BackupStats>>,
+    pub usage: Arc<grpc::UsageRecorder>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
 }

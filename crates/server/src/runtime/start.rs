@@ -4,10 +4,10 @@ use super::auth::Auth;
 use super::clock::Clock;
 use super::corruption::{self, Checker};
 use super::disk::measured;
-use super::fatal::{ExitReason, FatalSender};
 use super::forward::Forwarder;
 use super::handler::Handler;
 use super::heartbeats::HeartbeatMonitor;
+use super::lifecycle::{ExitReason, Host, Lifecycle, Phase};
 use super::queue::queue;
 use super::readers::{Job, Readers};
 use super::scheduler::Scheduler;
@@ -16,7 +16,7 @@ use super::shared::{AppliedState, Limits, Shared};
 use super::spans::Collector;
 use super::stats::MetricsRecorder;
 use super::status::Status;
-use super::threads::spawn;
+use super::threads::{spawn, spawn_in};
 use super::wal_thread::WalHandle;
 use super::{core, db_snapshot, events, hub, join, net, peers, reply_batcher};
 use crate::config::gates::Gate;
@@ -62,42 +62,68 @@ const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 /// The state of a member that has started and is not shutting down.
 type Running = Mutex<Option<Arc<Shared>>>;
 
-/// Runs the member until SIGINT or SIGTERM, until it is removed from its cluster, or until it hits
-/// a fatal error.
+/// Ends the threads that wait for input indefinitely, however [`serve`] returns. The others exit
+/// when the senders of their queues are dropped.
+struct StopThreads {
+    shared: Arc<Shared>,
+    streams: hub::Streams,
+    inbox: super::inbox::Inbox,
+}
+
+impl Drop for StopThreads {
+    fn drop(&mut self) {
+        self.shared.lifecycle.advance(Phase::Closing);
+        self.shared.db_snapshots.wake_spooler();
+        self.streams.wake_hub();
+        // The core thread may have exited already.
+        drop(self.inbox.send(member::Input::Shutdown.into()));
+    }
+}
+
+/// Runs the member until it is stopped through `lifecycle`, is removed from its cluster, or hits a
+/// fatal error.
 ///
 /// # Errors
 /// The member failed to start or to stop cleanly, or a check enabled in `verify` failed.
-pub fn run(config: Config, verify: Verify) -> Result<ExitReason, Fatal> {
-    let (sender, exits) = std::sync::mpsc::channel();
-    let fatal = FatalSender(sender.clone());
+pub fn run(
+    config: Config,
+    verify: Verify,
+    lifecycle: &Lifecycle,
+    host: Arc<dyn Host>,
+) -> Result<ExitReason, Fatal> {
     let (layout, autopilot) = (Layout::new(&config.data_path(), None), config.autopilot);
     let running = Arc::<Running>::default();
-    let serving = running.clone();
+    let (serving, own) = (running.clone(), lifecycle.clone());
     // Run the server on another thread and only wait on this one, so that a fatal error is noticed
     // even during a shutdown.
-    spawn("acceptor", move || drop(sender.send(serve(&config, verify, fatal, &serving))))?;
-    let exit =
-        exits.recv().map_err(|_| Fatal::Internal("the acceptor thread panicked".into()))??;
-    if let ExitReason::Failed(e) = &exit {
-        let record = LogRecord::new(Level::Fatal, "stopping member after a fatal error");
-        events::with_backend_path(record.with_str("error", &e.to_string())).log();
-        if let Some(shared) = running.lock().take() {
-            let applied = shared.applied.load_full();
-            match member::quarantine(&disk::RealDisk::shared(), &layout, e, &applied, autopilot) {
-                Ok(true) => return Ok(ExitReason::NeedsRepair),
-                Ok(false) => {}
-                Err(error) => warn!(%error, "failed to quarantine the member"),
-            }
+    spawn_in(lifecycle, "acceptor", move || {
+        own.report_exit(serve(&config, verify, &own, host, &serving))
+    })?;
+    let e = match lifecycle.take_exit()? {
+        ExitReason::Failed(e) => e,
+        exit => return Ok(exit),
+    };
+    LogRecord::new(Level::Fatal, "stopping member after a fatal error")
+        .with_str("error", &e.to_string())
+        .with_str("backend-path", &layout.db.display().to_string())
+        .log();
+    if let Some(shared) = running.lock().take() {
+        let applied = shared.applied.load_full();
+        match member::quarantine(&disk::RealDisk::shared(), &layout, &e, &applied, autopilot) {
+            Ok(true) => return Ok(ExitReason::NeedsRepair(e)),
+            Ok(false) => {}
+            Err(error) => warn!(%error, "failed to quarantine the member"),
         }
     }
-    Ok(exit)
+    Ok(ExitReason::Failed(e))
 }
 
-/// Starts all threads, accepts clients until a signal arrives, and stops the threads again.
+/// Starts all threads, accepts clients until the member stops, and stops the threads again.
 fn serve(
     config: &Config,
     verify: Verify,
-    fatal: FatalSender,
+    lifecycle: &Lifecycle,
+    host: Arc<dyn Host>,
     running: &Running,
 ) -> Result<ExitReason, Fatal> {
     let clock = Clock::start();
@@ -112,10 +138,18 @@ fn serve(
     events::starting(config, had_wal);
     let listeners = net::bind_all(config, &credentials)?;
     let peer_listeners = net::listen_to_peers(config)?;
+    let mut bound = config.clone();
+    let peer_ports: Vec<u16> =
+        peer_listeners.iter().filter_map(net::PeerListener::chosen_port).collect();
+    host.on_bound(&mut bound, &listeners.chosen_ports, &peer_ports);
+    let config = &bound;
     let joining = (!had_wal && join::is_automatic(config)).then(Arc::default);
     let resolve = || join::resolve(config, connector, joining.as_deref());
     let resolved =
         net::reject_peers_during(config, &credentials, &peer_listeners, joining.as_ref(), resolve)?;
+    if lifecycle.phase() != Phase::Running {
+        return Ok(ExitReason::Requested);
+    }
     let (initial, remotes, changes) = match resolved {
         Ok(start) => (Ok(start.initial), start.remotes, start.changes),
         // Fail before the boot creates any directory.
@@ -158,7 +192,7 @@ fn serve(
     let shared = Arc::new(Shared {
         applied: AppliedState::new(member.applied().clone(), config.quota_bytes(), clock),
         status: Status::new(&member, timeout),
-        fatal,
+        lifecycle: lifecycle.clone(),
         scheduler: Scheduler::new(config.background_cpu_percent, cpus),
         auth: Auth::new(config, clock, timeout)?,
 
@@ -166,6 +200,7 @@ fn serve(
         credentials: credentials.clone(),
         stats: Mutex::default(),
         backup: Mutex::default(),
+        usage: Arc::default(),
         features: config.feature_gates.all().collect(),
         limits: Limits {
             timeout,
@@ -180,9 +215,10 @@ fn serve(
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
+    let stop_threads =
+        StopThreads { shared: shared.clone(), streams: streams.clone(), inbox: inbox.clone() };
     let threads = cpus.clamp(*READER_THREADS.start(), *READER_THREADS.end());
-    let readers = Readers::start(threads, &shared)
-        .map_err(|e| Fatal::Io(format!("cannot start a thread: {e}")))?;
+    let readers = Readers::start(threads, &shared)?;
     let hub_config = store::watch::Config {
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
@@ -234,7 +270,7 @@ fn serve(
     peers.attach(transport.clone(), member.applied());
     let mut wal = WalHandle::new(wal);
     if member.has_peers() {
-        wal.spawn_thread(&inbox, &shared.fatal)?;
+        wal.spawn_thread(&inbox, &shared.lifecycle)?;
     }
     corruption::start(config, checker, &shared, &inbox)?;
     let core = core::Core {
@@ -244,7 +280,7 @@ fn serve(
         wal,
         peers,
         forwarder: Forwarder::start(shared.clone(), connector.clone(), inbox.clone())?,
-        apply_jobs: super::apply_thread::start(inbox.clone(), shared.fatal.clone())?,
+        apply_jobs: super::apply_thread::start(inbox.clone(), shared.lifecycle.clone())?,
         inbox_sender: inbox.clone(),
         inbox: messages,
         shared: shared.clone(),
@@ -253,6 +289,7 @@ fn serve(
         hub: feed,
         flush_jobs: jobs,
         clock,
+        host: host.clone(),
         recorder: MetricsRecorder::default(),
         stop_grpc_on_defrag: config.enabled(Gate::StopGRPCServiceOnDefrag),
         verify,
@@ -271,16 +308,18 @@ fn serve(
         worker,
     };
     let spans = collector.as_ref().map(Collector::spans);
-    let signal = net::serve(config, listeners, connections, handler, (deliveries, spans))?;
-    *running.lock() = None;
-    drop(collector);
-    // The core may be gone already; then there is nothing left to stop.
-    drop(inbox.send(member::Input::Shutdown.into()));
+    net::serve(config, &*host, listeners, connections, handler, (deliveries, spans))?;
+    if lifecycle.phase() != Phase::Failed {
+        *running.lock() = None;
+    }
+    drop((collector, stop_threads));
     core.join().map_err(|_| Fatal::Internal("the core thread panicked".into()))?;
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
-    events::closed(config);
-    Ok(if shared.status.is_removed() { ExitReason::Removed } else { ExitReason::Signal(signal) })
+    if lifecycle.phase() != Phase::Failed {
+        events::closed(config);
+    }
+    Ok(if shared.status.is_removed() { ExitReason::Removed } else { ExitReason::Requested })
 }
 
 fn log_socket_options(config: &Config) {

@@ -196,7 +196,7 @@ pub fn range_rest(
 fn client_error(shared: &Shared, error: store::Error) -> api::Error {
     match error {
         store::Error::Refused(error) => error,
-        e => shared.fatal.raise(e.into()),
+        e => shared.lifecycle.fail(e.into()),
     }
 }
 

@@ -23,9 +23,9 @@ fn platform(note: LogRecord, _: &Config) -> LogRecord {
     // Like Go etcd, report both the number of CPUs that the cgroup quota allows (`max-cpu-set`) and
     // the number in the process's affinity mask (`max-cpu-available`).
     let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
-    let available = rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count());
+    let available = platform::affinity_cpus();
     note.with_str("etcd-version", api::version::SERVER)
-        .with_str("go-os", std::env::consts::OS)
+        .with_str("go-os", platform::GOOS)
         .with_str("go-arch", crate::arch::current())
         .with("max-cpu-set", within_quota)
         .with("max-cpu-available", available)

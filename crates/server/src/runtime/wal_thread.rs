@@ -2,8 +2,8 @@
 //! there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them,
 //! a thread hop would only add latency.
 
-use super::fatal::FatalSender;
 use super::inbox::Inbox;
+use super::lifecycle::Lifecycle;
 use super::queue::{Receiver, Sender, queue};
 use super::threads::spawn;
 use member::{Fatal, Input, WalSynced, WalTask, WalWriter};
@@ -20,7 +20,7 @@ pub struct WalThread {
     /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member
     /// rejects proposals beyond that.
     tasks: Sender<Vec<WalTask>>,
-    thread: JoinHandle<WalWriter>,
+    thread: JoinHandle<Option<WalWriter>>,
 }
 
 impl WalHandle {
@@ -33,11 +33,11 @@ impl WalHandle {
     ///
     /// # Errors
     /// The thread could not be spawned.
-    pub fn spawn_thread(&mut self, inbox: &Inbox, fatal: &FatalSender) -> Result<(), Fatal> {
+    pub fn spawn_thread(&mut self, inbox: &Inbox, lifecycle: &Lifecycle) -> Result<(), Fatal> {
         let Some(writer) = self.inline.take() else { return Ok(()) };
         let (tasks, queue) = queue(usize::MAX);
-        let (inbox, fatal) = (inbox.clone(), fatal.clone());
-        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox, &fatal))?;
+        let (inbox, lifecycle) = (inbox.clone(), lifecycle.clone());
+        let thread = spawn("wal-writer", move || run(*writer, &queue, &inbox, &lifecycle))?;
         self.thread = Some(WalThread { tasks, thread });
         Ok(())
     }
@@ -72,13 +72,17 @@ impl WalHandle {
     /// Waits for pending writes and returns the WAL writer.
     ///
     /// # Errors
-    /// The WAL thread panicked.
+    /// The WAL thread failed.
     pub fn into_writer(self) -> Result<WalWriter, Fatal> {
         match (self.inline, self.thread) {
             (Some(writer), _) => Ok(*writer),
             (None, Some(WalThread { tasks, thread })) => {
                 drop(tasks);
-                thread.join().map_err(|_| Fatal::Internal("the WAL thread panicked".into()))
+                thread
+                    .join()
+                    .ok()
+                    .flatten()
+                    .ok_or_else(|| Fatal::Internal("the WAL thread exited unexpectedly".into()))
             }
             (None, None) => Err(Fatal::Internal("the WAL writer is not running".into())),
         }
@@ -90,16 +94,19 @@ fn run(
     mut writer: WalWriter,
     tasks: &Receiver<Vec<WalTask>>,
     inbox: &Inbox,
-    fatal: &FatalSender,
-) -> WalWriter {
+    lifecycle: &Lifecycle,
+) -> Option<WalWriter> {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
         let done = batch.try_for_each(|task| writer.execute(task)).and_then(|()| writer.sync());
         match done {
             // If the core has stopped, discard the result but keep writing the queued tasks.
             Ok(done) => drop(inbox.send(Input::WalSynced(Box::new(done)).into())),
-            Err(e) => fatal.raise(e),
+            Err(e) => {
+                lifecycle.fail(e);
+                return None;
+            }
         }
     }
-    writer
+    Some(writer)
 }

@@ -381,7 +381,7 @@ fn top_prints_one_plain_frame_without_terminal() {
             !shown.out.contains('\x1b'),
             "the output should have no escape sequences: {shown:?}"
         );
-        let lines: Vec<&str> = shown.out.lines().collect();
+        let lines: Vec<&str> = shown.out.lines().take_while(|line| !line.is_empty()).collect();
         assert_eq!(lines.len(), 5, "{shown:?}");
         assert!(lines[1].starts_with("MEMBER") && lines[1].contains("WATCHERS"), "{shown:?}");
         assert_eq!(

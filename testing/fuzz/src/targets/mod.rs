@@ -43,6 +43,7 @@ pub static TARGETS: &[Target] = &[
     tools::MEMBER_DIRECTORY,
     tools::TOOL_FLAGS,
     tools::METRICS,
+    tools::CONSOLE,
     bench_responses::FRAMES,
     bench_responses::FIELDS,
     peers::RAFT_TYPES,

@@ -104,7 +104,7 @@ impl MemberApi for StubMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn watch(&self, _: Caller) -> WatchStream {
+    fn watch(&self, _: Caller, _: String) -> WatchStream {
         let (requests, mut incoming) = mpsc::channel(1);
         let (sender, responses) = mpsc::channel(1);
         tokio::spawn(async move {

@@ -424,3 +424,17 @@ pub const METRICS: Target = Target {
     },
     ..EMPTY
 };
+
+pub const CONSOLE: Target = Target {
+    name: "console-action",
+    covers: &["etcdctl/ui/action.rs::parse"],
+    shape: Shape::Text(&["[", "{\"from\":", "null", "\"-9223372036854775808\"", "=="]),
+    corpus: || {
+        texts(&[
+            r#"{"action":"export","prefix":"YQ==","revision":"7","reveal":true}"#,
+            r#"{"action":"import","pairs":[["YQ==",""]],"overwrite":false}"#,
+        ])
+    },
+    run: |input| etcdctl::decoders::ConsoleAction::parse(input).is_ok(),
+    ..EMPTY
+};

@@ -87,7 +87,7 @@ fn run(call: &mut Call) -> Result<(), Exit> {
         ));
     }
     let probe = pb::RangeRequest { count_only: true, ..range(&prefixes[0]) };
-    let header = ctl.block_on(ctl.timed().range(probe)).map_err(rpc_error)?.header;
+    let header = ctl.block_on(ctl.timed().send(probe)).map_err(rpc_error)?.header;
     let cluster_id = api::ClusterId(header.unwrap_or_default().cluster_id);
 
     let steps = Steps::cancelable()?;
@@ -217,7 +217,7 @@ impl Restore<'_> {
             let id = self.stored(&difference.key)?.map_or(0, |kv| kv.lease);
             if let std::collections::btree_map::Entry::Vacant(entry) = is_expired.entry(id) {
                 let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-                let lease = self.ctl.block_on(self.ctl.timed().lease_time_to_live(request));
+                let lease = self.ctl.block_on(self.ctl.timed().send(request));
                 entry.insert(lease.map_err(rpc_error)?.granted_ttl == 0);
             }
             if is_expired[&id] && !regrant {
@@ -235,7 +235,7 @@ impl Restore<'_> {
         grants: Vec<pb::LeaseGrantRequest>,
     ) -> Result<(), Exit> {
         for grant in grants {
-            self.ctl.block_on(self.ctl.timed().lease_grant(grant)).map_err(rpc_error)?;
+            self.ctl.block_on(self.ctl.timed().send(grant)).map_err(rpc_error)?;
         }
         let mut pending: Vec<_> =
             differences.iter_mut().filter(|d| d.action != Action::Skip).collect();
@@ -273,7 +273,7 @@ impl Restore<'_> {
             let is_too_large = |e: &client::Error| {
                 e.is(&api::Error::TooManyOps) || e.is(&api::Error::RequestTooLarge)
             };
-            let obstacle = match self.ctl.block_on(self.ctl.timed().txn(txn)) {
+            let obstacle = match self.ctl.block_on(self.ctl.timed().send(txn)) {
                 Ok(response) if response.succeeded => return Ok(()),
                 Ok(_) => Some(Action::Conflict),
                 Err(e) if e.is(&api::Error::LeaseNotFound) => Some(Action::Skip),

@@ -367,7 +367,7 @@ fn check_quorum(diagnostics: &Diagnostics, findings: &mut Vec<Finding>) {
 
 /// Parses an entry of the Status errors into the alarm type and the ID of the member that raised
 /// it.
-fn parse_alarm(error: &str) -> Option<(String, u64)> {
+pub fn parse_alarm(error: &str) -> Option<(String, u64)> {
     let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
     Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
 }
@@ -449,8 +449,9 @@ fn size(bytes: i64) -> String {
 }
 
 /// Returns whether the member's metrics show that it runs oxetcd.
-fn is_oxetcd(member: &Member) -> bool {
-    member.scrape.as_ref().is_ok_and(|scrape| scrape.metrics.sum("oxetcd_scrubs_total").is_some())
+pub fn is_oxetcd(member: &Member) -> bool {
+    member.activity.is_some()
+        || member.metrics().is_some_and(|metrics| metrics.sum("oxetcd_scrubs_total").is_some())
 }
 
 fn check_db_size(member: &Member, state: &State, findings: &mut Vec<Finding>) {

@@ -108,7 +108,7 @@ fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Ve
 }
 
 async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
-    let response = client.alarm(pb::AlarmRequest::default()).await.ok()?;
+    let response = client.send(pb::AlarmRequest::default()).await.ok()?;
     Some(
         response
             .alarms
@@ -240,7 +240,20 @@ async fn query_member(
             Err(explained.unwrap_or_else(|_| "request timed out; check the etcd process".into()));
         return Member { state, scrape, ..member };
     };
-    with_status(member, response, scrape)
+    let mut member = with_status(member, response, scrape);
+    if member.state.is_ok() {
+        member.activity = match client
+            .with_timeout(share * 2)
+            .send(api::pb::oxetcdpb::ActivityRequest {})
+            .await
+        {
+            Ok(activity) => Some(Ok(activity)),
+            Err(e) => e.is(&api::Error::PermissionDenied).then(|| Err(e.to_string())),
+        };
+        // A refusal of this extension is not a failure of the endpoint.
+        context.config.failures.clear(&endpoint);
+    }
+    member
 }
 
 /// Adds a Status response to `member`. Records an error if a different member responded, as happens
@@ -290,12 +303,12 @@ async fn unless_failed<T>(
 /// Returns the member's ID, whether it is a learner, and its state.
 async fn status(client: &Client) -> Option<(u64, bool, State)> {
     let mut round_trip = Duration::MAX;
-    let mut last = client.status(pb::StatusRequest {}).await.ok()?;
+    let mut last = client.send(pb::StatusRequest {}).await.ok()?;
     let applied_before = last.raft_applied_index;
     let revision_before = last.header.unwrap_or_default().revision;
     for _ in 0..ROUND_TRIPS {
         let start = Instant::now();
-        last = client.status(pb::StatusRequest {}).await.ok()?;
+        last = client.send(pb::StatusRequest {}).await.ok()?;
         round_trip = round_trip.min(start.elapsed());
     }
     let mut members = match last.is_learner {
@@ -303,7 +316,7 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         true => Vec::new(),
         false => {
             client
-                .member_list(pb::MemberListRequest { linearizable: false })
+                .send(pb::MemberListRequest { linearizable: false })
                 .await
                 .unwrap_or_default()
                 .members
@@ -415,7 +428,7 @@ async fn fetch_hashes(ctl: &Ctl, diagnostics: &mut Diagnostics, left: Duration) 
         let timeout = hash_timeout(left, ctl.is_timeout_given(), state.size);
         let client =
             ctl.client.with_endpoint(&diagnostics.members[n].endpoint).with_timeout(timeout);
-        tasks.spawn(async move { (n, client.hash_kv(pb::HashKvRequest { revision }).await) });
+        tasks.spawn(async move { (n, client.send(pb::HashKvRequest { revision }).await) });
     }
     let mut responses = tasks.join_all().await;
     responses.sort_by_key(|(n, _)| *n);

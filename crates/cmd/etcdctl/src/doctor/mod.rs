@@ -13,11 +13,12 @@ mod diagnose;
 mod gather;
 mod report;
 
-pub use gather::members;
+pub use diagnose::{diagnose, is_oxetcd, parse_alarm};
+pub use gather::{examine, members};
 
 use crate::globals::Ctl;
 use crate::hints;
-use crate::metrics::Metrics;
+use crate::metrics::{Interval, Metrics};
 use crate::output::Format;
 use api::pb::etcdserverpb as pb;
 use cli::{Call, Exit, print};
@@ -37,6 +38,33 @@ pub struct Member {
     pub state: Result<State, String>,
     pub hash: Option<Hash>,
     pub scrape: Result<Scrape, String>,
+    /// The report of the Usage service, or the reason why access to it was denied. `None` if the
+    /// member is unreachable or runs Go etcd.
+    pub activity: Option<Result<api::pb::oxetcdpb::ActivityResponse, String>>,
+}
+
+impl Member {
+    /// Returns `leader`, `follower`, `learner` or `unreachable`.
+    pub fn role(&self) -> &'static str {
+        match &self.state {
+            Err(_) => "unreachable",
+            Ok(state) if state.leader == self.id => "leader",
+            Ok(_) if self.is_learner => "learner",
+            Ok(_) => "follower",
+        }
+    }
+
+    pub fn metrics(&self) -> Option<&Metrics> {
+        self.scrape.as_ref().ok().map(|scrape| &scrape.metrics)
+    }
+
+    /// Returns the change of this member's metrics since `earlier`, which was sampled `elapsed`
+    /// ago.
+    pub fn since<'a>(&'a self, earlier: &'a [Member], elapsed: Duration) -> Option<Interval<'a>> {
+        let same =
+            earlier.iter().find(|other| (other.id, &other.endpoint) == (self.id, &self.endpoint));
+        Some(Interval { now: self.metrics()?, before: same.and_then(Member::metrics), elapsed })
+    }
 }
 
 impl Default for Member {
@@ -49,6 +77,7 @@ impl Default for Member {
             is_learner: false,
             state: Err(String::new()),
             hash: None,
+            activity: None,
             scrape: Err(String::new()),
         }
     }
@@ -125,6 +154,16 @@ pub enum Severity {
     Critical,
     Warning,
     Note,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Critical => "critical",
+            Severity::Warning => "warning",
+            Severity::Note => "note",
+        }
+    }
 }
 
 /// A problem or observation to report to the operator, with its remedy.

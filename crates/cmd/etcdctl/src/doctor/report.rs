@@ -49,11 +49,7 @@ fn member_summaries(diagnostics: &Diagnostics) -> String {
 }
 
 fn summary(member: &Member, state: &State) -> String {
-    let role = match (state.leader == member.id, member.is_learner) {
-        (true, _) => "leader",
-        (_, true) => "learner",
-        _ => "follower",
-    };
+    let role = member.role();
     let size = |bytes: i64| gocompat::format_bytes(u64::try_from(bytes).unwrap_or(0));
     format!(
         "{} ({}): {role}, version {}, revision {}, raft index {}, database {} of {} quota, {} in \
@@ -82,13 +78,8 @@ fn json(diagnostics: &Diagnostics, findings: &[Finding]) -> String {
 }
 
 fn finding_json(finding: &Finding) -> String {
-    let severity = match finding.severity {
-        Severity::Critical => "critical",
-        Severity::Warning => "warning",
-        Severity::Note => "note",
-    };
     Object::default()
-        .text("severity", severity)
+        .text("severity", finding.severity.name())
         .text("check", finding.check)
         .text("member", &finding.member)
         .text("problem", &finding.problem)

@@ -277,7 +277,7 @@ async fn status(
         failures: Failures::default(),
         ..context.config.clone()
     };
-    let request = async { Client::connect(config).await?.status(pb::StatusRequest {}).await };
+    let request = async { Client::connect(config).await?.send(pb::StatusRequest {}).await };
     tokio::time::timeout(PROBE_TIMEOUT, request)
         .await
         .unwrap_or(Err(client::Error::DeadlineExceeded))

@@ -14,7 +14,7 @@ pub fn version(_: &mut Call) -> Result<(), Exit> {
     let release = env!("CARGO_PKG_VERSION");
     print([
         format!("bbolt Version: oxetcd {release}"),
-        format!("OS/Arch: {}/{arch}", std::env::consts::OS),
+        format!("OS/Arch: {}/{arch}", platform::GOOS),
     ])
 }
 

@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::member_state::MemberState;
 use crate::restore::RestorePlan;
 use cli::{Call, Exit, eprint_line};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -60,7 +60,7 @@ pub fn run(old: &MemberState) -> Result<(), Exit> {
 
 fn exchange(old: &Path, new: &Path) -> io::Result<()> {
     set_owner(new, &old.join("member").metadata()?)?;
-    renameat_with(CWD, old.join("member"), CWD, new.join("member"), RenameFlags::EXCHANGE)?;
+    platform::exchange(&old.join("member"), &new.join("member"))?;
     [old, new].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
 }
 

@@ -4,7 +4,7 @@
 use super::remotes::Remotes;
 use cli::Exit;
 use rustix::net::sockopt;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -55,16 +55,9 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
     }
 }
 
-/// Raises the file descriptor limit and returns the maximum number of connections, each of which
-/// uses two descriptors.
+/// Returns the maximum number of connections, each of which uses two file descriptors.
 fn max_connections() -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(e) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(error = %e, "failed to raise the soft limit of file descriptors");
-    }
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let pairs = descriptors.saturating_sub(RESERVED_DESCRIPTORS) / 2;
+    let pairs = platform::file_limit().saturating_sub(RESERVED_DESCRIPTORS) / 2;
     usize::try_from(pairs).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 

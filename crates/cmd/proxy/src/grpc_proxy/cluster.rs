@@ -47,11 +47,6 @@ pub struct Registration {
     pub ttl: i64,
 }
 
-fn host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim_end().to_owned()
-}
-
 impl ClusterView {
     pub fn new(address: String) -> Arc<ClusterView> {
         Arc::new(ClusterView { address, registered: Mutex::default() })
@@ -67,7 +62,7 @@ impl ClusterView {
             return Some(registered);
         }
         let own = pb::Member {
-            name: host_name(),
+            name: platform::host_name(),
             client_ur_ls: vec![self.address.clone()],
             ..Default::default()
         };
@@ -144,7 +139,7 @@ impl Registration {
     }
 
     fn endpoint(&self) -> Endpoint {
-        let metadata = serde_json::json!({ "name": host_name() }).to_string();
+        let metadata = serde_json::json!({ "name": platform::host_name() }).to_string();
         Endpoint { addr: self.address.clone(), metadata: Value::String(metadata) }
     }
 

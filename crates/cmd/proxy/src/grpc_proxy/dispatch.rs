@@ -89,11 +89,11 @@ async fn members(
 ) -> Result<pb::MemberListResponse, client::Error> {
     if !request.linearizable {
         let newest = pb::MemberListRequest { linearizable: true };
-        if let Ok(list) = client.with_timeout(QUORUM_TIMEOUT).member_list(newest).await {
+        if let Ok(list) = client.with_timeout(QUORUM_TIMEOUT).send(newest).await {
             return Ok(list);
         }
     }
-    client.member_list(request).await
+    client.send(request).await
 }
 
 /// Forwards MoveLeader, retrying on the leader. Only the leader accepts it, and proxy clients
@@ -102,18 +102,18 @@ async fn move_leader(
     client: &Client,
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, client::Error> {
-    let not_leader = match client.move_leader(request).await {
+    let not_leader = match client.send(request).await {
         Err(e) if e.is(&api::Error::NotLeader) => e,
         result => return result,
     };
-    let leader = client.status(pb::StatusRequest {}).await?.leader;
-    let members = client.member_list(pb::MemberListRequest { linearizable: false }).await?.members;
+    let leader = client.send(pb::StatusRequest {}).await?.leader;
+    let members = client.send(pb::MemberListRequest { linearizable: false }).await?.members;
     match members
         .iter()
         .find(|member| member.id == leader)
         .and_then(|member| member.client_ur_ls.first())
     {
-        Some(url) => client.with_endpoint(url).move_leader(request).await,
+        Some(url) => client.with_endpoint(url).send(request).await,
         None => Err(not_leader),
     }
 }
@@ -241,8 +241,7 @@ impl Services {
         context: CallContext,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-        let mut response =
-            context.upstream_client(&self.client).lease_time_to_live(request).await?;
+        let mut response = context.upstream_client(&self.client).send(request).await?;
         if let Some(namespace) = &self.kv.namespace {
             namespace.unprefix_lease_keys(&mut response);
         }

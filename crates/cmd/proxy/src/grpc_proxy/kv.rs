@@ -77,7 +77,7 @@ impl Kv {
             count_only: true,
             ..Default::default()
         };
-        context.upstream_client(&self.client).range(probe).await?;
+        context.upstream_client(&self.client).send(probe).await?;
         *self.auth_disabled_at.lock() = Some(sent);
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Kv {
             }
             (_, Some(ordered)) => ordered.with_client(client).range(inner).await?,
             (Some(leasing), None) => leasing.with_client(client).range(inner).await?,
-            (None, None) => client.range(inner).await?,
+            (None, None) => client.send(inner).await?,
         };
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_range(&mut response);
@@ -169,7 +169,7 @@ impl Kv {
         let client = context.upstream_client(&self.client);
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).put(request).await?,
-            None => client.put(request).await?,
+            None => client.send(request).await?,
         };
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_put(&mut response);
@@ -191,7 +191,7 @@ impl Kv {
         let client = context.upstream_client(&self.client);
         let mut response = match &self.leasing {
             Some(leasing) => leasing.with_client(client).delete_range(request).await?,
-            None => client.delete_range(request).await?,
+            None => client.send(request).await?,
         };
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_delete_range(&mut response);
@@ -216,7 +216,7 @@ impl Kv {
         let mut response = match (&self.leasing, &self.ordered) {
             (Some(leasing), _) => leasing.with_client(client).txn(request).await?,
             (None, Some(ordered)) => ordered.with_client(client).txn(request).await?,
-            (None, None) => client.txn(request).await?,
+            (None, None) => client.send(request).await?,
         };
         if let Some(namespace) = &self.namespace {
             namespace.unprefix_txn(&mut response);
@@ -231,7 +231,7 @@ impl Kv {
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Status> {
         let revision = request.revision;
-        let response = context.upstream_client(&self.client).compact(request).await?;
+        let response = context.upstream_client(&self.client).send(request).await?;
         self.cache.compact(revision);
         Ok(response)
     }

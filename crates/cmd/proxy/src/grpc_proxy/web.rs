@@ -65,7 +65,7 @@ impl HttpService {
             return Some(reason);
         }
         let request = pb::WatchCreateRequest { key: Bytes::from_static(KEY), ..Default::default() };
-        let mut watch = self_client.watch(request);
+        let mut watch = self_client.watch_with(request);
         match tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await {
             Ok(_) => None,
             Err(_) => Some("WATCH TIMEOUT".into()),
@@ -99,7 +99,7 @@ impl HttpService {
 /// cluster responded.
 async fn check_health(client: &Client) -> Option<String> {
     let request = pb::RangeRequest { key: Bytes::from_static(KEY), ..Default::default() };
-    match client.with_timeout(READ_TIMEOUT).range(request).await {
+    match client.with_timeout(READ_TIMEOUT).send(request).await {
         Ok(_) => None,
         Err(e) if e.is(&api::Error::PermissionDenied) || e.is(&api::Error::UserEmpty) => None,
         Err(e) => Some(format!("GET ERROR:{e}")),

@@ -7,6 +7,7 @@ use super::stream::{Stream, WatchFilter, Watcher};
 use super::unsynced::Unsynced;
 use crate::Change;
 use api::pb::etcdserverpb as pb;
+use api::pb::oxetcdpb::LaggingWatcher;
 use api::{ClusterId, MemberId, Revision, Term};
 use bytes::Bytes;
 use pb::watch_request::RequestUnion;
@@ -202,6 +203,28 @@ impl Hub {
             events: self.events,
             visits: self.visits,
         }
+    }
+
+    /// Returns the streams that are furthest behind, each with its slowest watcher. The caller
+    /// fills in the client.
+    pub fn lagging(&self) -> Vec<(StreamId, LaggingWatcher)> {
+        let mut slowest: Vec<_> = self.unsynced.slowest().collect();
+        slowest.sort_unstable();
+        slowest.truncate(api::usage::ROWS_MAX);
+        slowest
+            .into_iter()
+            .filter_map(|((next, (stream, id)), watchers, is_blocked)| {
+                let key = &self.streams.get(&stream)?.watchers.get(&id)?.filter.key;
+                let watcher = LaggingWatcher {
+                    client: String::new(),
+                    key: key.slice_ref(api::usage::shorten(key)),
+                    revisions_behind: self.revision.0.saturating_sub(next.0).saturating_add(1),
+                    watchers: watchers as u64,
+                    is_blocked,
+                };
+                Some((stream, watcher))
+            })
+            .collect()
     }
 
     /// Handles one input and appends the resulting effects to `out`, in order.

@@ -49,6 +49,15 @@ impl Unsynced {
         self.len
     }
 
+    /// Returns the slowest watcher of each stream, the number of unsynced watchers on that stream,
+    /// and whether its outbox is full.
+    pub fn slowest(&self) -> impl Iterator<Item = (UnsyncedWatcher, usize, bool)> {
+        self.queues.iter().filter_map(|(stream, queue)| {
+            let (next, id) = *queue.by_next.keys().next()?;
+            Some(((next, (*stream, id)), queue.by_next.len(), self.full.contains(stream)))
+        })
+    }
+
     /// Adds a watcher to the back of the queue, when it becomes unsynced or is still unsynced after
     /// a read.
     pub fn insert(&mut self, (next, (stream, id)): UnsyncedWatcher) {

@@ -78,7 +78,7 @@ impl MemberApi for FakeMember {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
-    fn watch(&self, _: Caller) -> WatchStream {
+    fn watch(&self, _: Caller, _: String) -> WatchStream {
         let (requests, mut incoming) = mpsc::channel::<pb::WatchRequest>(1);
         let (out, responses) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -540,6 +540,7 @@ fn every_method_except_health_requires_authorization() {
             let expected = match service.name {
                 "grpc.health.v1.Health" => Access::Open,
                 "v3lockpb.Lock" | "v3electionpb.Election" => Access::Delegated,
+                "oxetcdpb.Usage" => Access::Admin,
                 "etcdserverpb.Watch" => Access::PerWatcher,
                 _ => Access::Table,
             };

@@ -2,6 +2,7 @@
 //! member.
 
 mod login;
+mod usage;
 
 use super::auth::{self, AuthOutcome};
 use super::inbox::Inbox;
@@ -304,8 +305,12 @@ impl grpc::MemberApi for Handler {
         })
     }
 
-    fn watch(&self, caller: Caller) -> WatchStream {
-        self.streams.open(&tokio::runtime::Handle::current(), caller, self.shared.clone())
+    fn usage(&self) -> Option<&dyn grpc::UsageApi> {
+        Some(self)
+    }
+
+    fn watch(&self, caller: Caller, client: String) -> WatchStream {
+        self.streams.open(&tokio::runtime::Handle::current(), caller, client, self.shared.clone())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {

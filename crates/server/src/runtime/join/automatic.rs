@@ -102,7 +102,9 @@ pub fn join(
             }
             Step::Wait(obstacle) => log.update(obstacle.to_string()),
         }
-        std::thread::sleep(RETRY_INTERVAL);
+        if !crate::runtime::threads::lifecycle().sleep(RETRY_INTERVAL) {
+            return Err(api::Error::Stopped.to_string());
+        }
     }
 }
 

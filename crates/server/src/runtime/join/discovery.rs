@@ -7,6 +7,7 @@
 //! ```
 
 use crate::config::Config;
+use crate::runtime::Phase;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::pb::mvccpb::event::EventType;
@@ -67,7 +68,12 @@ pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
                 own_key: member_key(&config.discovery_token, id),
                 failures: 0,
             };
-            discovery.join(local).await
+            let lifecycle = crate::runtime::threads::lifecycle();
+            let stopped = client::Error::from_server_error(&api::Error::Stopped);
+            tokio::select! {
+                result = discovery.join(local) => result,
+                () = lifecycle.reached(Phase::Draining) => Err(DiscoveryError::Client(stopped)),
+            }
         })
         .map_err(|error: DiscoveryError| failed(&error))
 }
@@ -177,7 +183,7 @@ impl Discovery {
             key: prefix.clone().into(),
             ..pb::RangeRequest::default()
         };
-        let response = self.client().range(request).await.map_err(DiscoveryError::Client)?;
+        let response = self.client().send(request).await.map_err(DiscoveryError::Client)?;
         let mut registry = Registry::default();
         response.kvs.iter().for_each(|kv| registry.add(kv));
         if !registry.can_join(&self.own_key, size) {
@@ -189,7 +195,7 @@ impl Discovery {
     async fn size(&self) -> Result<usize, DiscoveryError> {
         let key = format!("{PREFIX}/{}/_config/size", self.token);
         let request = pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() };
-        let response = self.client().range(request).await.map_err(DiscoveryError::Client)?;
+        let response = self.client().send(request).await.map_err(DiscoveryError::Client)?;
         let Some(kv) = response.kvs.first() else {
             return Err(DiscoveryError::Permanent("discovery: size key not found"));
         };
@@ -203,7 +209,7 @@ impl Discovery {
             value: local.to_owned().into(),
             ..pb::PutRequest::default()
         };
-        while let Err(e) = self.client().put(request.clone()).await {
+        while let Err(e) = self.client().send(request.clone()).await {
             self.back_off("register member itself", &e).await;
         }
         self.failures = 0;
@@ -223,7 +229,7 @@ impl Discovery {
             start_revision: revision + 1,
             ..pb::WatchCreateRequest::default()
         };
-        let mut watch = self.client.watch(request);
+        let mut watch = self.client.watch_with(request);
         info!(
             "clusterSize" = size,
             "found-peers" = registry.members.len(),

@@ -150,7 +150,7 @@ impl WatchProxy {
         if let Some(namespace) = &self.namespace {
             namespace.prefix_watch(&mut request);
         }
-        client.watch(request)
+        client.watch_with(request)
     }
 
     /// Removes a client's watcher, and cancels its watch on the cluster if no other watcher shares

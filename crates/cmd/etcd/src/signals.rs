@@ -1,34 +1,29 @@
-//! Signal handling that matches that of a Go program. Once the member is serving, this crate's
-//! `runtime` module handles SIGTERM and SIGINT with a graceful shutdown.
+//! Signal handling that matches that of a Go program. Once the member is serving, SIGTERM and
+//! SIGINT start a graceful shutdown.
 
 use rustix::process::Signal;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The Go runtime's exit code on SIGQUIT, and when another fatal signal fails to terminate the
 /// process.
 const EXIT_QUIT: i32 = 2;
 /// Signals that terminate a process by default, but that the Go runtime ignores.
-const IGNORED: [Signal; 9] = [
+const IGNORED: [Signal; 8] = [
     Signal::USR1,
     Signal::USR2,
     Signal::ALARM,
     Signal::VTALARM,
     Signal::PROF,
     Signal::IO,
-    Signal::POWER,
     Signal::XCPU,
     Signal::XFSZ,
 ];
-/// Real-time signals, which the Go runtime also ignores. The C library reserves 32 to 34.
-const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
-/// The highest real-time signal. valgrind and qemu reserve it, so a failure to handle it is
-/// ignored, as in Go's runtime (`sysSigaction`).
-const LAST: i32 = 64;
 
 /// Whether SIGTERM and SIGINT make a process that runs as PID 1 exit immediately. True until
-/// `enable_graceful_shutdown` is called.
+/// [`termination`] is called.
 static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
     LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
@@ -37,10 +32,12 @@ static EXIT_ON_SIGNAL: LazyLock<Arc<AtomicBool>> =
 /// # Errors
 /// Fails if the OS rejects a handler.
 pub fn install() -> io::Result<()> {
-    for signal in IGNORED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
+    for signal in IGNORED.into_iter().map(Signal::as_raw).chain(platform::extra_signals()) {
         // Ignore the signal by installing a handler that only sets a flag that is never read.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
-            Err(e) if signal == LAST && e.kind() == io::ErrorKind::InvalidInput => {}
+            // valgrind and qemu reserve some real-time signals. Go's runtime ignores this error
+            // too.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
             outcome => outcome.map(drop)?,
         }
     }
@@ -63,7 +60,18 @@ pub fn install() -> io::Result<()> {
     Ok(())
 }
 
-/// Disables the immediate exit on SIGTERM and SIGINT, so that the caller can shut down gracefully.
-pub fn enable_graceful_shutdown() {
+/// Makes SIGINT and SIGTERM complete the returned future, with their number, instead of ending the
+/// process. Must be called inside a tokio runtime.
+pub fn termination() -> io::Result<impl Future<Output = i32>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     EXIT_ON_SIGNAL.store(false, Ordering::Release);
+    Ok(async move {
+        let (received, name) = tokio::select! {
+            _ = interrupt.recv() => (Signal::INT, "interrupt"),
+            _ = terminate.recv() => (Signal::TERM, "terminated"),
+        };
+        tracing::info!(signal = name, "received signal; shutting down");
+        received.as_raw()
+    })
 }

@@ -1,0 +1,252 @@
+//! The console's actions on keys. They use only etcd's standard API.
+
+use super::action::{Base64, Decimal, Read, Scan, base64};
+use super::{Console, Failure};
+use api::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use api::usage::directory;
+use client::{Branch, Client, Compare, Event, EventType, KeyValue, Op, Ops, Request, prefix_end};
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use http::StatusCode;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// Number of keys per read, and of rows after which a response ends.
+const PAGE: usize = 200;
+/// Number of key names that one step of a search reads.
+const SEARCH_KEYS: i64 = 20_000;
+/// Time after which a listing returns what it has, because Go etcd visits every remaining key of
+/// the range in each read.
+const LIST_TIME: Duration = Duration::from_secs(1);
+/// Number of revisions in a page of history.
+const HISTORY_PAGE: usize = 10;
+/// How long a watch collects events before it sends them, so that a busy prefix cannot flood the
+/// page.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of events in one update. Older ones are only counted.
+const EVENTS_MAX: usize = 100;
+
+/// Words in a key that mark its value as a secret.
+const SECRET_WORDS: [&str; 10] = [
+    "secret",
+    "password",
+    "passwd",
+    "token",
+    "credential",
+    "private",
+    "apikey",
+    "api_key",
+    "api-key",
+    ".key",
+];
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    part.is_empty() || bytes.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
+}
+
+fn may_be_secret(kv: &KeyValue) -> bool {
+    SECRET_WORDS.iter().any(|word| contains(&kv.key, word.as_bytes()))
+        || contains(&kv.value, b"PRIVATE KEY-----")
+}
+
+/// Converts a key-value pair for the page. No value reaches the page in any other way.
+fn key_value(kv: &KeyValue, read: Read) -> Value {
+    json!({
+        "key": base64(&kv.key),
+        "value": (read.reveal || !may_be_secret(kv)).then(|| base64(&kv.value)),
+        "size": kv.value.len(),
+        "version": kv.version.to_string(),
+        "createRevision": kv.create_revision.to_string(),
+        "modRevision": kv.mod_revision.to_string(),
+        "lease": (kv.lease != 0).then(|| format!("{:016x}", kv.lease)),
+    })
+}
+
+fn read_page(console: &Console, scan: &Scan) -> Request<RangeRequest> {
+    let from = &scan.from.as_ref().unwrap_or(&scan.prefix).0;
+    console.read(from.max(&scan.prefix.0)).until(prefix_end(&scan.prefix.0)).limit(PAGE as i64)
+}
+
+/// Returns the key at which the page after `page` starts, if there is one.
+fn next_key(page: &RangeResponse) -> Option<Vec<u8>> {
+    page.kvs.last().filter(|_| page.more).map(|kv| [&kv.key[..], b"\0"].concat())
+}
+
+/// Lists the keys and directories directly under a prefix.
+///
+/// A directory that extends beyond a page is counted by the server and then skipped, so it costs
+/// two reads however many keys it has.
+pub async fn children(console: &Console, mut scan: Scan) -> Result<Value, Failure> {
+    let (started, prefix_len, mut items) = (Instant::now(), scan.prefix.0.len(), Vec::new());
+    loop {
+        let page = read_page(console, &scan).keys_only().await?;
+        let (mut next, mut remaining) = (next_key(&page), page.count);
+        let in_same_directory = |a: &KeyValue, b: &KeyValue| {
+            directory(&a.key, prefix_len).is_some_and(|name| b.key.starts_with(name))
+        };
+        let mut groups = page.kvs.chunk_by(in_same_directory).peekable();
+        while let Some(group) = groups.next() {
+            let mut keys = group.len() as i64;
+            items.push(match directory(&group[0].key, prefix_len) {
+                Some(name) => {
+                    if page.more && groups.peek().is_none() {
+                        keys = console
+                            .read(name)
+                            .prefix()
+                            .count_only()
+                            .revision(page.revision())
+                            .await?
+                            .count;
+                        next = (remaining > keys).then(|| prefix_end(name).into());
+                    }
+                    json!({"name": base64(name), "keys": keys})
+                }
+                None => json!({"name": base64(&group[0].key)}),
+            });
+            remaining -= keys;
+        }
+        match next {
+            Some(next) if items.len() < PAGE && started.elapsed() < LIST_TIME => {
+                scan.from = Some(Base64(next.into()))
+            }
+            _ => return Ok(json!({"items": items, "next": next.map(base64)})),
+        }
+    }
+}
+
+/// Searches the next key names for `text`, ignoring ASCII case.
+pub async fn search(console: &Console, scan: Scan, text: &[u8]) -> Result<Value, Failure> {
+    let page = read_page(console, &scan).keys_only().limit(SEARCH_KEYS).await?;
+    let mut matches =
+        page.kvs.iter().filter(|kv| contains(&kv.key, text)).map(|kv| base64(&kv.key));
+    let items: Vec<Value> = matches.by_ref().take(PAGE).map(|name| json!({"name": name})).collect();
+    let next = matches.next().or_else(|| next_key(&page).map(base64));
+    Ok(json!({"items": items, "next": next, "remaining": page.count - page.kvs.len() as i64}))
+}
+
+fn revision_of(response: &RangeResponse, read: Read) -> String {
+    if read.revision.0 > 0 { read.revision.0 } else { response.revision() }.to_string()
+}
+
+pub async fn export(console: &Console, scan: Scan, read: Read) -> Result<Value, Failure> {
+    let page = read_page(console, &scan).revision(read.revision.0).await?;
+    let items: Vec<Value> = page.kvs.iter().map(|kv| key_value(kv, read)).collect();
+    Ok(
+        json!({"items": items, "next": next_key(&page).map(base64), "revision": revision_of(&page, read)}),
+    )
+}
+
+pub async fn get(console: &Console, key: &[u8], read: Read) -> Result<Value, Failure> {
+    let found = console.read(key).revision(read.revision.0).await?;
+    Ok(
+        json!({"kv": found.kvs.first().map(|kv| key_value(kv, read)), "revision": revision_of(&found, read)}),
+    )
+}
+
+/// Lists the revisions of a key, newest first, back to its creation or the last compaction.
+pub async fn history(
+    console: &Console,
+    key: &[u8],
+    read: Read,
+    from: Option<Decimal>,
+) -> Result<Value, Failure> {
+    let (mut next, mut items) = (Some(from.unwrap_or(read.revision).0), Vec::new());
+    while let Some(revision) = next.filter(|_| items.len() < HISTORY_PAGE) {
+        let found = match console.read(key).revision(revision).await {
+            Err(e) if e.is(&api::Error::Compacted) => {
+                return Ok(json!({"items": items, "compacted": true}));
+            }
+            found => found?.kvs.pop(),
+        };
+        items.extend(found.iter().map(|kv| key_value(kv, read)));
+        next = found.filter(|kv| kv.version > 1).map(|kv| kv.mod_revision - 1);
+    }
+    Ok(json!({"items": items, "next": next.map(|revision| revision.to_string())}))
+}
+
+/// Streams the changes of a key or prefix, newest first in each update, without values.
+pub async fn watch(
+    console: &Console,
+    key: &[u8],
+    is_prefix: bool,
+) -> Result<BoxStream<'static, Value>, Failure> {
+    let request = console.client.with_leader_required().watch(key).timeout(console.ctl.timeout());
+    let watch = if is_prefix { request.prefix() } else { request }.await?;
+    let updates = stream::unfold(Some(watch), |watch| async move {
+        let mut watch = watch?;
+        Some(match next_update(&mut watch).await {
+            Ok(update) => (update, Some(watch)),
+            Err(e) => (json!({"error": e.to_string()}), None),
+        })
+    });
+    Ok(stream::iter([json!({"events": [], "count": 0})]).chain(updates).boxed())
+}
+
+async fn next_update(watch: &mut client::Watch) -> Result<Value, client::Error> {
+    let mut events = watch.next_events().await?;
+    let (mut count, deadline) = (events.len(), tokio::time::Instant::now() + WATCH_INTERVAL);
+    while tokio::time::Instant::now() < deadline
+        && let Ok(more) = tokio::time::timeout_at(deadline, watch.next_events()).await
+    {
+        let more = more?;
+        count += more.len();
+        events.drain(..events.len().saturating_sub(EVENTS_MAX));
+        events.extend(more);
+    }
+    let summary = |event: &Event| {
+        let kv = event.kv.as_ref()?;
+        Some(json!({
+            "key": base64(&kv.key),
+            "revision": kv.mod_revision.to_string(),
+            "size": kv.value.len(),
+            "isDelete": event.r#type() == EventType::Delete,
+        }))
+    };
+    let events: Vec<Value> = events.iter().rev().take(EVENTS_MAX).filter_map(summary).collect();
+    Ok(json!({"events": events, "count": count}))
+}
+
+/// Replaces a value and keeps its lease, or creates the key if `mod_revision` is 0.
+pub async fn put(
+    client: &Client,
+    key: &[u8],
+    value: &[u8],
+    mod_revision: i64,
+) -> Result<Value, Failure> {
+    let put = Op::put(key, value);
+    if_unchanged(client, key, mod_revision, if mod_revision == 0 { put } else { put.keep_lease() })
+        .await
+}
+
+/// Runs `write` only if the key is still at `mod_revision`.
+pub async fn if_unchanged(
+    client: &Client,
+    key: &[u8],
+    mod_revision: i64,
+    write: impl Ops,
+) -> Result<Value, Failure> {
+    let txn = client.txn().when(Compare::mod_revision(key).equals(mod_revision));
+    let reason = match txn.then(write).otherwise(Op::get(key).count_only()).await?.branch {
+        Branch::Then(_) => return Ok(json!({})),
+        Branch::Otherwise(_) if mod_revision == 0 => "This key already exists",
+        Branch::Otherwise(found) if found.count == 0 => "Another client has deleted this key",
+        Branch::Otherwise(_) => "Another client has changed this key",
+    };
+    Err(Failure(StatusCode::CONFLICT, format!("{reason}. Nothing was written.")))
+}
+
+/// Writes one batch of an import atomically.
+pub async fn import(
+    client: &Client,
+    pairs: &[(Base64, Base64)],
+    overwrite: bool,
+) -> Result<Value, Failure> {
+    let write = |(key, value): &(Base64, Base64)| {
+        let put = Op::txn().then(Op::put(&key.0, &value.0));
+        if overwrite { put } else { put.when(Compare::version(&key.0).equals(0)) }
+    };
+    let written = match client.txn().then(Vec::from_iter(pairs.iter().map(write))).await?.branch {
+        Branch::Then(results) => results.iter().filter(|result| result.succeeded()).count(),
+        Branch::Otherwise(()) => 0,
+    };
+    Ok(json!({"written": written}))
+}

@@ -1,0 +1,137 @@
+// The page frame: navigation, theme, keyboard shortcuts, and the periodic cluster sample.
+import { Access, Leases } from "./access.js";
+import { call, takeToken } from "./api.js";
+import { Keys } from "./keys.js";
+import { Overview } from "./overview.js";
+import { Usage } from "./usage.js";
+import {
+  html,
+  render,
+  useEffect,
+  useErrorBoundary,
+  useLayoutEffect,
+  useState,
+} from "./vendor/libraries.js";
+import { Badge, Empty, Failure } from "./widgets.js";
+
+const SAMPLE_INTERVAL_MS = 2000;
+const CHART_SECONDS = 300;
+const PAGES = {
+  overview: ["Overview", Overview],
+  keys: ["Keys", Keys],
+  usage: ["Usage", Usage],
+  leases: ["Leases", Leases],
+  access: ["Users and roles", Access],
+};
+
+/** Samples the cluster while the tab is visible. */
+function useCluster() {
+  const [state, setState] = useState({ samples: [] });
+  const poll = async () => {
+    try {
+      if (document.hidden) return;
+      const cluster = await call("overview");
+      const time = Date.now() / 1000;
+      const recent = (sample) => sample.time > time - CHART_SECONDS;
+      setState(({ samples }) => ({
+        cluster,
+        samples: [...samples.filter(recent), { time, ...cluster.load }],
+      }));
+    } catch (error) {
+      setState((old) => ({ ...old, error }));
+    } finally {
+      setTimeout(poll, SAMPLE_INTERVAL_MS);
+    }
+  };
+  useEffect(() => void poll(), []);
+  return state;
+}
+
+function useRoute() {
+  const [hash, setHash] = useState(location.hash);
+  useLayoutEffect(() => {
+    addEventListener("hashchange", () => {
+      takeToken();
+      setHash(location.hash);
+    });
+  }, []);
+  const [page, query] = hash.slice(2).split("?");
+  return [
+    Object.hasOwn(PAGES, page) ? page : "overview",
+    Object.fromEntries(new URLSearchParams(query)),
+  ];
+}
+
+function toggleTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme
+    ? dataset.theme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.setItem("theme", (dataset.theme = isDark ? "light" : "dark"));
+}
+
+function onShortcut(event) {
+  if (
+    event.ctrlKey ||
+    event.metaKey ||
+    event.altKey ||
+    event.target.closest("input, textarea, dialog")
+  )
+    return;
+  const target = document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`);
+  if (!target) return;
+  event.preventDefault();
+  target.focus();
+  target.click();
+}
+
+function Boundary({ children }) {
+  const [error, reset] = useErrorBoundary();
+  useEffect(() => addEventListener("hashchange", reset, { once: true }), [error]);
+  return error ? html`<${Failure} error=${error} retry=${reset} />` : children;
+}
+
+function App() {
+  const { cluster, samples, error } = useCluster();
+  const [page, parameters] = useRoute();
+  const [title, Page] = PAGES[page];
+  document.title = `${title} · oxetcd console`;
+  const pages = Object.keys(PAGES).filter((name) => name !== "usage" || cluster?.usage);
+  const tab = (name, n) =>
+    html` <a
+      href="#/${name}"
+      aria-current=${name === page ? "page" : null}
+      aria-keyshortcuts=${n + 1}
+      >${PAGES[name][0]}<kbd aria-hidden="true">${n + 1}</kbd></a
+    >`;
+  const isReachable = cluster?.members.some((member) => member.status);
+  const outage = isReachable
+    ? "No leader is reachable. Writes may fail, and the keys shown here may be out of date."
+    : "No member is reachable. The findings on the overview give the reasons.";
+  return html` <aside>
+      <div class="brand"><img src="icon.svg" alt="" />oxetcd</div>
+      <nav>${pages.map(tab)}</nav>
+      <button onClick=${toggleTheme} aria-keyshortcuts="t">
+        Switch theme<kbd aria-hidden="true">t</kbd>
+      </button>
+    </aside>
+    <main class=${error ? "stale" : ""}>
+      <header>
+        <h1 class="grow">${title}</h1>
+        ${cluster?.id && html`<span class="muted">Cluster ${cluster.id}</span>`}
+        ${cluster && html`<${Badge} tone=${cluster.writable ? "warning" : ""}>${cluster.writable ? "Writes enabled" : "Read-only"}<//>`}
+      </header>
+      <${Failure} error=${error} />
+      ${cluster && !cluster.leader && html`<div class="notice critical" role="alert">${outage}</div>`}
+      ${
+        cluster
+          ? html`<${Boundary} key=${page}><${Page} ...${{ cluster, samples, parameters }} /><//>`
+          : !error && html`<${Empty}>Connecting to the cluster…<//>`
+      }
+    </main>`;
+}
+
+takeToken();
+document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "";
+addEventListener("keydown", onShortcut);
+render(html`<${App} />`, document.getElementById("app"));

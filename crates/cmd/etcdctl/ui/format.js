@@ -1,0 +1,66 @@
+// Text forms of bytes, sizes and durations.
+
+export const toBytes = (base64) => Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
+const toBinary = (bytes) => Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
+export const toBase64 = (bytes) => btoa(toBinary(bytes));
+const utf8 = (text) => new TextEncoder().encode(text);
+export const fromText = (text) => toBase64(utf8(text));
+const hex = (number, digits = 2) => number.toString(16).padStart(digits, "0");
+
+/** Returns `bytes` as a string, or `undefined` if they are not UTF-8. */
+export function toText(bytes) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * Returns a key for display, without the prefix `parent`. Backslashes, invalid UTF-8 and invisible
+ * characters become `\xNN`, so that a key cannot hide or reorder text.
+ */
+export function showKey(key, parent = "") {
+  const bytes = toBytes(key).subarray(atob(parent).length);
+  const escape = (bytes) => Array.from(bytes, (byte) => `\\x${hex(byte)}`).join("");
+  return (
+    toText(bytes)?.replace(/[\p{C}\\]/gu, (c) => escape(utf8(c))) ??
+    toBinary(bytes).replace(/[^ -~]|\\/g, (c) => escape([c.charCodeAt(0)]))
+  );
+}
+
+/** The inverse of `showKey`. */
+export const parseKey = (text) =>
+  btoa(
+    toBinary(utf8(text)).replace(/\\x([0-9a-f]{2})/gi, (_, byte) =>
+      String.fromCharCode(parseInt(byte, 16)),
+    ),
+  );
+
+export function hexDump(bytes) {
+  const lines = [];
+  for (let offset = 0; offset < bytes.length; offset += 16) {
+    const row = bytes.subarray(offset, offset + 16);
+    const digits = Array.from(row, (byte) => hex(byte)).join(" ");
+    lines.push(`${hex(offset, 6)}  ${digits.padEnd(47)}  ${toBinary(row).replace(/[^ -~]/g, ".")}`);
+  }
+  return lines.join("\n");
+}
+
+const rounded = (number) => Number(number.toPrecision(3));
+export const count = (number) =>
+  number.toLocaleString("en", { maximumFractionDigits: number < 10 ? 1 : 0 });
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
+
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, rounded(bytes))) / 3));
+  return `${rounded(Math.round(bytes) / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+
+export function duration(seconds) {
+  if (seconds === 0) return "0 s";
+  if (seconds < 1) return `${rounded(seconds * 1000)} ms`;
+  if (seconds < 120) return `${count(seconds)} s`;
+  if (seconds < 7200) return `${count(seconds / 60)} min`;
+  return seconds < 172800 ? `${count(seconds / 3600)} h` : `${count(seconds / 86400)} days`;
+}

@@ -1,0 +1,451 @@
+// Drives `etcdctl ui` in headless Chromium against real clusters.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { request } from "node:http";
+import { after, test as baseTest } from "node:test";
+import { parseKey, showKey, toBytes } from "../format.js";
+import { decodeKubernetes, isKubernetes } from "../kubernetes.js";
+import {
+  HOST,
+  PROGRAMS,
+  REFERENCE,
+  ROOT,
+  SERVICES,
+  browser,
+  dir,
+  eventually,
+  incidents,
+  openPage,
+  run,
+  start,
+  startCluster,
+  startConsole,
+  startKubernetes,
+  stopAll,
+} from "./harness.js";
+
+after(() => browser.close());
+
+function test(name, body, missing) {
+  baseTest(name, { skip: missing && `SKIPPED: needs ${missing}` }, async () => {
+    try {
+      await body();
+    } finally {
+      await Promise.all(browser.contexts().map((context) => context.close()));
+      stopAll();
+      assert.deepEqual(incidents.splice(0), []);
+    }
+  });
+}
+
+/** Starts one member and a writable console, writes `pairs`, and opens the page. */
+async function setUp(pairs = {}, programs = PROGRAMS) {
+  const cluster = await startCluster([programs], { flags: ["--max-txn-ops=20000"] });
+  const ui = await startConsole(cluster, "--write");
+  await ui.api("import", {
+    pairs: Object.entries(pairs).map((pair) => pair.map(btoa)),
+    overwrite: true,
+  });
+  return { ...cluster, ...ui, ...(await openPage(ui.url)) };
+}
+
+test("requests need the token, a loopback host, the same origin and --write", async () => {
+  const cluster = await startCluster([PROGRAMS]);
+  const [ui, other] = [await startConsole(cluster), await startConsole(cluster)];
+  for (const [headers, status] of [
+    [ui.headers, 200],
+    [{}, 401],
+    [other.headers, 401],
+    [{ ...ui.headers, Host: "localhost:9", Origin: "http://localhost:9" }, 200],
+    [{ ...ui.headers, Host: `localhost.example.com:${ui.url.port}` }, 403],
+    [{ ...ui.headers, Origin: other.url.origin }, 403],
+    [{ ...ui.headers, Origin: "null" }, 403],
+  ]) {
+    const sent = request(`${ui.url.origin}/api`, { method: "POST", headers, agent: false }).end(
+      '{"action":"leases"}',
+    );
+    const [response] = await once(sent, "response");
+    assert.equal(response.resume().statusCode, status, JSON.stringify(headers));
+    assert.match(response.headers["content-security-policy"], /^default-src 'none'/);
+  }
+  await assert.rejects(fetch(`http://${HOST}:${ui.url.port}/`));
+  const [key, value] = ["k", "v"].map(btoa);
+  for (const action of ["put", "delete", "import"]) {
+    const response = await ui.post(action, {
+      key,
+      value,
+      modRevision: "0",
+      pairs: [[key, value]],
+      overwrite: true,
+    });
+    assert.equal(response.status, 403);
+  }
+  assert.equal(cluster.ctl("get", "k"), "");
+
+  const { page, see, go } = await openPage(new URL(ui.url.origin));
+  await see("no valid token");
+  await page.goto(ui.url.href);
+  await see("Read-only");
+  assert.doesNotMatch(page.url(), /token/);
+  await go("keys");
+  await see("There are no keys here.");
+  assert.equal(await page.getByText("New key").count(), 0);
+  ui.child.kill("SIGINT");
+  await see("Cannot reach etcdctl");
+});
+
+test("the overview follows a dead member, a lost quorum and a dead cluster", async () => {
+  const cluster = await startCluster([PROGRAMS, PROGRAMS, PROGRAMS], {
+    flags: [`--backup-url=file://${dir}/backup`],
+  });
+  cluster.ctl("put", "k", "still readable");
+  const { see, press, openKey } = await openPage((await startConsole(cluster)).url);
+  await see("Can lose 1", "Fault tolerance");
+  await see("Continuous backup");
+  await see("of 2.15 GB quota");
+  await see(/^[\d.]+$/, "Requests");
+  await press("Run full check");
+  await see(/./, "Full check");
+  cluster.members[0].process.kill("SIGKILL");
+  await see("Can lose 0", "Fault tolerance");
+  await see("unreachable", "Members");
+  await see(/^m1:/, "Findings");
+  cluster.members[1].process.kill("SIGKILL");
+  await see("No quorum", "Fault tolerance");
+  await openKey("k");
+  await see("still readable");
+  cluster.members[2].process.kill("SIGKILL");
+  await see("No member is reachable");
+});
+
+test("an alarm is shown", async () => {
+  const cluster = await startCluster([PROGRAMS], { flags: ["--quota-backend-bytes=1000"] });
+  assert.throws(() => cluster.ctl("put", "k", "v"));
+  await (await openPage((await startConsole(cluster)).url)).see("NOSPACE", "Alarms");
+});
+
+test("markup in keys, values and names is only text", async () => {
+  const attack = '"><img src=x onerror=alert(1)><script>alert(1)</script>';
+  const { ctl, page, see, press, go, openKey } = await setUp({
+    [attack]: "first",
+    "\xff\0\\": "\0\x01",
+    broken: "k8s\0\x0a\xff",
+  });
+  ctl("put", attack, attack, `--lease=${ctl("lease", "grant", "600").split(" ")[1]}`);
+  ctl("user", "add", attack, "--no-password");
+  ctl("role", "add", attack);
+  const check = async (card) => {
+    await see("<img src=x onerror=alert(1)><script>", card);
+    assert.equal(await page.locator("main img, main script").count(), 0);
+  };
+  for (const [route, card] of [
+    ["usage", "Storage by prefix"],
+    ["leases", "Active leases"],
+    ["access", "Users"],
+    ["access", "Roles"],
+    ["keys", "Key tree"],
+  ]) {
+    await go(route);
+    await check(card);
+  }
+  await openKey(attack);
+  assert.equal(await page.locator("pre").textContent(), attack);
+  await press("History");
+  await see(`+${attack}`);
+  await press("\\xff\\x00\\x5c");
+  await see("000000 00 01");
+  assert.ok(await page.getByText("Edit").isDisabled());
+  await openKey("broken");
+  await see("Cannot decode");
+  for (const key of ["\xff\0\\x41", "\xe2\x80\xaeabc", "\xc3\xa9/"].map(btoa))
+    assert.equal(parseKey(showKey(key)), key);
+});
+
+test("secrets do not reach the browser until they are revealed", async () => {
+  const { api, see, press, openKey } = await setUp({
+    "db/PASSWORD": "hunter2",
+    pem: "-----BEGIN EC PRIVATE KEY-----",
+  });
+  for (const key of ["db/PASSWORD", "pem"].map(btoa)) {
+    assert.equal((await api("get", { key })).kv.value, null);
+    assert.equal((await api("history", { key })).items[0].value, null);
+    assert.equal((await api("export", { prefix: key })).items[0].value, null);
+  }
+  await openKey("db/PASSWORD");
+  await press("Reveal");
+  await see("hunter2");
+  await openKey("pem");
+  await see("may be a secret");
+});
+
+for (const [server, programs] of [
+  ["oxetcd", PROGRAMS],
+  ["Go etcd", REFERENCE],
+]) {
+  const missing = !programs && "OXETCD_REFERENCE";
+
+  test(
+    `${server}: the tree counts large prefixes without reading them`,
+    async () => {
+      const names = (prefix, length) => Array.from({ length }, (_, n) => `${prefix}${n}`);
+      const keys = [
+        "/",
+        "a",
+        "a/",
+        "a0",
+        ...names("a/", 199),
+        ...names("big/x/", 5000),
+        ...names("flat", 450),
+        ...names("z/", 201),
+      ];
+      const { api, members, page, see, go } = await setUp(
+        Object.fromEntries(keys.map((key) => [key, `value of ${key}`])),
+        programs,
+      );
+      const reads = async () =>
+        Number(
+          (await (await fetch(`${members[0].url}/metrics`)).text()).match(
+            /started_total.*"Range".* (\d+)/,
+          )[1],
+        );
+      const [before, rows] = [await reads(), []];
+      for (let next = ""; next !== null;) {
+        const listed = await api("children", { prefix: "", from: next });
+        rows.push(...listed.items.map(({ name, keys = "" }) => atob(name) + keys));
+        next = listed.next;
+      }
+      assert.deepEqual(rows, [
+        "/",
+        "a",
+        "a/200",
+        "a0",
+        "big/5000",
+        ...names("flat", 450).sort(),
+        "z/201",
+      ]);
+      assert.ok((await reads()) - before <= 8);
+      await see(programs === PROGRAMS ? /^oxetcd \d/ : /^etcd 3/, "Members");
+      assert.equal(
+        await page.getByText(/^(Usage|Backup age)/).count(),
+        programs === PROGRAMS ? 2 : 0,
+      );
+
+      // The rest uses only the keyboard.
+      const type = async (...keys) => {
+        for (const key of keys) await page.keyboard.press(key);
+      };
+      await type("2");
+      await see("5,000");
+      await type("/", "ArrowDown", "ArrowDown", "ArrowDown", "ArrowRight");
+      await see(/^10$/, "Key tree");
+      await type("ArrowDown", "ArrowDown", "Enter");
+      await see("value of a/0");
+      await type("/", ..."X/4999", "Enter");
+      await see("big/x/4999");
+      const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+      const light = await background();
+      await type("ArrowDown", "t");
+      assert.notEqual(await background(), light);
+      await go("leases");
+      await see("There are no leases.");
+    },
+    missing,
+  );
+
+  test(
+    `${server}: edit, history, watch and delete`,
+    async () => {
+      const { ctl, page, see, press, go, openKey } = await setUp(
+        { "app/k": '{"id":12345678901234567890,"on":[1]}' },
+        programs,
+      );
+      await openKey("app/k");
+      await see('"id": 12345678901234567890,');
+      await press("YAML");
+      await see("id: 12345678901234567890 on: - 1");
+      await press("Edit");
+      await page.locator("textarea").fill("mine é");
+      const lease = ctl("lease", "grant", "600").split(" ")[1];
+      ctl("put", "app/k", "theirs", `--lease=${lease}`);
+      await press("Save");
+      await see("Another client has changed this key");
+      await see("+theirs");
+      assert.equal(ctl("get", "app/k"), "app/k\ntheirs");
+      await press("Save anyway");
+      await see(lease, "Selection");
+      assert.equal(ctl("get", "app/k"), "app/k\nmine é");
+      ctl("compact", "3");
+      await press("History");
+      await see("+mine é");
+      await see("have been compacted");
+      await press("Delete");
+      await page.getByRole("dialog").getByRole("button", { name: "Delete" }).click();
+      await see("This key does not exist.");
+
+      await go("keys");
+      await press("Watch changes");
+      await see("Watching: 0 events");
+      ctl("put", "brief", "last value");
+      ctl("del", "brief");
+      await see("Watching: 2 events");
+      await page.getByRole("link", { name: "brief" }).first().click();
+      await see("last value");
+      await press("New key");
+      await page.locator("[name=key]").fill("created");
+      await press("Save");
+      await see("The value is empty.");
+    },
+    missing,
+  );
+
+  test(
+    `${server}: an import restores an export`,
+    async () => {
+      const pairs = Object.fromEntries(
+        Array.from({ length: 450 }, (_, n) => [`\xff/${n}`, "\0\xfe".repeat(n)]),
+      );
+      const { ctl, page, see, press, go } = await setUp(
+        { ...pairs, token: "secret", kept: "old" },
+        programs,
+      );
+      await go("keys");
+      await press("Export");
+      const download = page.waitForEvent("download");
+      await page.getByRole("dialog").getByRole("button", { name: "Export" }).click();
+      await see("Exported 451 keys. Left out 1 secret.");
+      await press("Close");
+      ctl("del", "--prefix", "");
+      ctl("put", "kept", "new");
+      await press("Import");
+      await page.getByLabel("File").setInputFiles({
+        name: "bad",
+        mimeType: "text/plain",
+        buffer: Buffer.from('{"kvs":[{}]}'),
+      });
+      await press("Import");
+      await see("Nothing was imported.");
+      await page.getByLabel("File").setInputFiles(await (await download).path());
+      await press("Import");
+      await see("Imported 450 keys. Skipped 1 existing key.");
+      const { kvs } = JSON.parse(ctl("get", "--prefix", "", "-w", "json"));
+      assert.deepEqual(
+        Object.fromEntries(kvs.map(({ key, value = "" }) => [atob(key), atob(value)])),
+        { ...pairs, kept: "new" },
+      );
+    },
+    missing,
+  );
+}
+
+test(
+  "usage appears in the console and in top, also beside a Go member",
+  async () => {
+    const cluster = await startCluster([PROGRAMS, REFERENCE], {
+      flags: ["--warning-unary-request-duration=1ns"],
+    });
+    const { see, go } = await openPage((await startConsole(cluster)).url);
+    await go("usage");
+    await see("Traffic is not available from m2.");
+    const first = `--endpoints=${cluster.members[0].url}`;
+    await fetch(`${cluster.members[0].url}/v3/kv/range`, {
+      method: "POST",
+      body: JSON.stringify({ key: btoa("gateway") }),
+    });
+    assert.doesNotMatch(cluster.ctl("top", "--interval=200ms"), /unix socket/);
+    // Nothing reads this watcher's output.
+    start(`${PROGRAMS}/etcdctl`, [first, "watch", "--prefix", "hot", "--rev=1"]);
+    await eventually(() => {
+      for (let n = 0; n < 8; n++)
+        run(`${PROGRAMS}/etcdctl`, [first, "put", "hot\x1b[2J/k"], "x".repeat(1e6));
+      const top = cluster.ctl("top", "--interval=200ms");
+      assert.match(
+        top,
+        /CLIENT .*\n127\.[^]*BUSIEST PREFIX .*\nhot\?\[2J\/ [^]*LARGEST PREFIX .*\nhot.* 1 +1.0MB[^]*LAGGING.*\n127.* m1 +hot [^]*SLOW/,
+      );
+    });
+    await see("hot\\x1b[2J/", "Busiest prefixes");
+    await see(/^127\./, "Busiest clients");
+    await see("Waiting for the client", "Lagging watchers");
+    await see("Status", "Slow requests");
+  },
+  !REFERENCE && "OXETCD_REFERENCE",
+);
+
+test("mutual TLS works, and a user sees only what its roles allow", async () => {
+  run(`${ROOT}contrib/tls-setup/tls-setup`, ["--out", "tls", HOST]);
+  const cluster = await startCluster([PROGRAMS], {
+    scheme: "https",
+    flags: [
+      "--cert-file=tls/server.crt",
+      "--key-file=tls/server.key",
+      "--trusted-ca-file=tls/ca.crt",
+    ],
+    clientFlags: ["--cacert=tls/ca.crt", "--cert=tls/client.crt", "--key=tls/client.key"],
+  });
+  for (const line of [
+    "put app/mine v",
+    "user add root:pw",
+    "user add alice:pw",
+    "role add app",
+    "role grant-permission app read app/ --prefix",
+    "user grant-role alice app",
+    "auth enable",
+  ]) {
+    cluster.ctl(...line.split(" "));
+  }
+  const alice = await openPage((await startConsole(cluster, "--user=alice:pw")).url);
+  await alice.go("usage");
+  await alice.see("need the root role");
+  await alice.go("keys");
+  await alice.see("permission denied");
+  await alice.page.getByLabel("Prefix").pressSequentially("app/\n");
+  await alice.see("mine");
+  const root = await openPage((await startConsole(cluster, "--user=root:pw")).url);
+  await root.go("access");
+  await root.see("Authentication is enabled");
+  await root.see("prefix app/", "Roles");
+});
+
+test(
+  "Kubernetes objects decode to what kube-apiserver serves",
+  async () => {
+    const ui = await setUp();
+    const kubectl = await startKubernetes(ui);
+    kubectl(
+      "create -f -",
+      run(`${SERVICES}/helm`, ["template", "etcd", `${ROOT}contrib/helm/oxetcd`]),
+    );
+    kubectl("create secret generic login --from-literal=password=hunter2");
+    kubectl("create cronjob nightly --image=a --schedule=@daily");
+    const kinds =
+      "statefulsets,services,secrets,configmaps,cronjobs,poddisruptionbudgets,namespaces,priorityclasses,flowschemas,leases";
+    const schema = JSON.parse(readFileSync(new URL("../vendor/kubernetes.json", import.meta.url)));
+    const served = JSON.parse(
+      kubectl(`get ${kinds} --all-namespaces --show-managed-fields -o json`),
+    ).items;
+    const decode = ({ value }) =>
+      isKubernetes(toBytes(value)) && decodeKubernetes(schema, toBytes(value));
+    const { kvs } = JSON.parse(ui.ctl("get", "--prefix", "/registry/", "-w", "json"));
+    const keys = new Map(kvs.map((kv) => [decode(kv).metadata?.uid, kv.key]));
+    // kube-apiserver adds the resource version, and the type of embedded objects, when it reads.
+    const comparable = (object) =>
+      JSON.parse(JSON.stringify(object), (name, value) =>
+        ["resourceVersion", "apiVersion", "kind"].includes(name) ? undefined : (value ?? undefined),
+      );
+    assert.ok(served.length > 10);
+    for (const object of served) {
+      const { kv } = await ui.api("get", {
+        key: keys.get(object.metadata.uid),
+        revision: object.metadata.resourceVersion,
+        reveal: true,
+      });
+      assert.deepEqual(comparable(decode(kv)), comparable(object));
+    }
+    await ui.openKey("/registry/secrets/default/login");
+    await ui.press("Reveal");
+    await ui.see(`password: ${btoa("hunter2")}`);
+    await ui.see("apiVersion: v1 kind: Secret");
+  },
+  !SERVICES && "OXETCD_SERVICES",
+);

@@ -1,0 +1,97 @@
+// The Usage page, which shows the reports of the oxetcdpb.Usage service.
+import { useCall } from "./api.js";
+import { count, duration, plural, showKey, size } from "./format.js";
+import { html } from "./vendor/libraries.js";
+import { Bar, Card, Empty, Failure, KeyLink, Loaded, Table, link } from "./widgets.js";
+
+const isPrefix = (name) => atob(name).endsWith("/");
+
+function Storage({ prefix }) {
+  const sizes = useCall("sizes", { prefix });
+  const total = sizes.data?.total;
+  const stored = total?.bytes + total?.historyBytes;
+  const parent = btoa(
+    atob(prefix)
+      .replace(/[^/]*\/?$/, "")
+      .replace(/^\/$/, ""),
+  );
+  const columns = {
+    Name: ({ name }) =>
+      isPrefix(name) && name !== prefix
+        ? html`<a class="key" href=${link("usage", { prefix: name })}>${showKey(name)}</a>`
+        : html`<${KeyLink} name=${name} />`,
+    Share: (row) => html`<${Bar} solid=${row.bytes / stored} pale=${row.historyBytes / stored} />`,
+    ">Keys": (row) => count(row.keys),
+    ">Current": (row) => size(row.bytes),
+    ">History": (row) => size(row.historyBytes),
+  };
+  const actions = html` ${prefix && html`<a href=${link("usage", { prefix: parent })}>Up one level</a>`}
+    <button onClick=${sizes.reload}>Refresh</button>`;
+  return html` <${Card}
+    title="Storage by prefix"
+    note=${total && `${plural(total.keys, "key")}, ${size(stored)} with history`}
+    actions=${actions}
+  >
+    <${Loaded} from=${sizes}
+      >${({ children }) => html`<${Table} rows=${children} columns=${columns} empty="There are no keys." />`}<//
+    >
+  <//>`;
+}
+
+const TRAFFIC = {
+  ">Requests/s": (row) => count(row.requests),
+  ">Received/s": (row) => size(row.receivedBytes),
+  ">Sent/s": (row) => size(row.sentBytes),
+};
+const CLIENTS = {
+  Client: ({ name }) => html`<span class="key">${showKey(name)}</span>`,
+  ...TRAFFIC,
+};
+const PREFIXES = {
+  Prefix: ({ name }) => html`<${KeyLink} name=${name} isPrefix=${isPrefix(name)} />`,
+  ...TRAFFIC,
+};
+const WATCHERS = {
+  Client: (row) => row.client,
+  Member: (row) => row.member,
+  Key: (row) => html`<span class="key">${showKey(row.key)}</span>`,
+  State: (row) => (row.isBlocked ? "Waiting for the client to read" : "Catching up"),
+  ">Watchers": (row) => count(row.watchers),
+  ">Revisions behind": (row) => count(row.revisionsBehind),
+};
+const SLOW = {
+  Client: (row) => row.client,
+  Member: (row) => row.member,
+  Method: (row) => row.method,
+  Request: (row) => html`<span class="key">${row.request}</span>`,
+  ">Response": (row) => size(row.sentBytes),
+  ">Duration": (row) => duration(row.durationMs / 1000),
+  ">Age": (row) => duration(Math.round(row.ageMs / 1000)),
+};
+
+export function Usage({ cluster: { usage }, parameters: { prefix = "" } }) {
+  if (!usage) return html`<${Empty}>Usage reports need a reachable oxetcd member.<//>`;
+  if (usage.error) return html`<${Failure} error=${{ message: usage.error }} />`;
+  const idle = "No requests yet. Members count traffic only while a console is open.";
+  return html` ${usage.missing.length > 0 && html`<div class="notice">Traffic is not available from ${usage.missing.join(", ")}.</div>`}
+    <div class="limited">
+      <${Storage} prefix=${prefix} />
+      <div class="columns">
+        <${Card} title="Busiest clients"
+          ><${Table} rows=${usage.clients} columns=${CLIENTS} empty=${idle}
+        /><//>
+        <${Card} title="Busiest prefixes"
+          ><${Table} rows=${usage.prefixes} columns=${PREFIXES} empty=${idle}
+        /><//>
+      </div>
+      <${Card} title="Lagging watchers"
+        ><${Table} rows=${usage.watchers} columns=${WATCHERS} empty="All watchers are up to date."
+      /><//>
+      <${Card} title="Slow requests"
+        ><${Table}
+          rows=${usage.slow}
+          columns=${SLOW}
+          empty="No request has exceeded --warning-unary-request-duration."
+      /><//>
+    </div>`;
+}

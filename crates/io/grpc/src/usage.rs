@@ -1,0 +1,157 @@
+//! The `oxetcdpb.Usage` service, and the meters that count the traffic of calls for it.
+
+use crate::member_api::{Caller, MemberApi};
+use crate::services::{Services, status};
+use api::pb::oxetcdpb as pb;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use member::activity::{Activity, prefix_of};
+use member::{Principal, Request};
+use parking_lot::Mutex;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+use tonic::Status;
+
+/// What the Usage service needs from the member.
+pub trait UsageApi: Sync {
+    /// Returns the recorder that all network threads of the member share.
+    fn recorder(&self) -> &Arc<UsageRecorder>;
+    /// Returns the caller's user name or certificate name, if it is known without waiting.
+    fn user(&self, caller: &Caller) -> Option<String>;
+    /// Checks that `principal` has the root role, and returns the header for the response.
+    fn check_admin(
+        &self,
+        principal: Principal,
+    ) -> BoxFuture<'_, Result<api::pb::etcdserverpb::ResponseHeader, api::Error>>;
+    /// Returns the watch streams that are furthest behind.
+    fn lagging_watchers(&self) -> BoxFuture<'_, Result<Vec<pb::LaggingWatcher>, api::Error>>;
+    /// Returns the stored bytes under `prefix`.
+    fn prefix_sizes(&self, prefix: Bytes) -> BoxFuture<'_, Result<pb::SizeResponse, api::Error>>;
+}
+
+/// Shares a member's [`Activity`] between threads.
+#[derive(Debug)]
+pub struct UsageRecorder {
+    /// Whether `activity` is counting. It is written under the lock, and lets calls skip the lock.
+    is_counting: AtomicBool,
+    activity: Mutex<Activity>,
+    started: Instant,
+}
+
+impl Default for UsageRecorder {
+    fn default() -> UsageRecorder {
+        UsageRecorder {
+            is_counting: AtomicBool::new(false),
+            activity: Mutex::default(),
+            started: Instant::now(),
+        }
+    }
+}
+
+impl UsageRecorder {
+    pub(crate) fn is_counting(&self) -> bool {
+        self.is_counting.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_slow(&self, slow: pb::SlowRequest) {
+        self.activity.lock().record_slow(self.now_ms(), slow);
+    }
+
+    fn report(&self) -> pb::ActivityResponse {
+        let mut activity = self.activity.lock();
+        self.is_counting.store(true, Ordering::Relaxed);
+        activity.report(self.now_ms())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+}
+
+/// Returns `ADDRESS` or `USER@ADDRESS`. The port is left out, because one client can have many
+/// connections.
+pub(crate) fn client_name(user: Option<String>, remote: Option<&SocketAddr>) -> String {
+    let address =
+        remote.map_or("unix socket".into(), |remote| remote.ip().to_canonical().to_string());
+    match user {
+        Some(user) => format!("{user:.128}@{address}"),
+        None => address,
+    }
+}
+
+/// Counts the traffic of one call.
+#[derive(Debug)]
+pub(crate) struct UsageMeter {
+    recorder: Arc<UsageRecorder>,
+    pub client: String,
+    prefix: Vec<u8>,
+}
+
+impl UsageMeter {
+    pub fn new(usage: &dyn UsageApi, caller: &Caller, remote: Option<&SocketAddr>) -> UsageMeter {
+        UsageMeter {
+            recorder: usage.recorder().clone(),
+            client: client_name(usage.user(caller), remote),
+            prefix: Vec::new(),
+        }
+    }
+
+    /// Counts the call, whose request has a size of `bytes`. `request` selects the key prefix.
+    pub fn received(&mut self, request: Option<&Request>, bytes: usize) {
+        self.prefix = request.map(prefix_of).unwrap_or_default().to_vec();
+        self.record(&pb::Traffic {
+            requests: 1,
+            received_bytes: bytes as u64,
+            ..Default::default()
+        });
+    }
+
+    pub fn sent(&self, sent_bytes: u64) {
+        self.record(&pb::Traffic { sent_bytes, ..Default::default() });
+    }
+
+    fn record(&self, traffic: &pb::Traffic) {
+        if self.recorder.is_counting() {
+            let mut activity = self.recorder.activity.lock();
+            if !activity.record(self.recorder.now_ms(), &self.client, &self.prefix, traffic) {
+                self.recorder.is_counting.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl<M: MemberApi> Services<M> {
+    async fn usage_for(
+        &self,
+        caller: &Caller,
+    ) -> Result<(&dyn UsageApi, api::pb::etcdserverpb::ResponseHeader), Status> {
+        let usage =
+            self.0.usage().ok_or(Status::unimplemented("unknown service oxetcdpb.Usage"))?;
+        let principal = self.0.authenticate(caller.clone()).await;
+        Ok((usage, usage.check_admin(principal).await.map_err(|e| status(&e))?))
+    }
+
+    pub(crate) async fn activity(
+        &self,
+        caller: &Caller,
+        _: pb::ActivityRequest,
+    ) -> Result<pb::ActivityResponse, Status> {
+        let (usage, header) = self.usage_for(caller).await?;
+        Ok(pb::ActivityResponse {
+            header: Some(header),
+            version: env!("CARGO_PKG_VERSION").into(),
+            lagging_watchers: usage.lagging_watchers().await.map_err(|e| status(&e))?,
+            ..usage.recorder().report()
+        })
+    }
+
+    pub(crate) async fn size(
+        &self,
+        caller: &Caller,
+        request: pb::SizeRequest,
+    ) -> Result<pb::SizeResponse, Status> {
+        self.usage_for(caller).await?.0.prefix_sizes(request.prefix).await.map_err(|e| status(&e))
+    }
+}

@@ -1,0 +1,390 @@
+//! Runs a member inside another program.
+#![warn(missing_docs)]
+
+use crate::config::{self, Config, Invocation, LoadError, Url};
+use crate::logging::LogRecord;
+use crate::runtime::{self, ExitReason, Host, Lifecycle, Phase};
+use client::Client;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use tempfile::TempDir;
+use tokio::sync::watch;
+
+/// The default client and peer URL: a free port on the loopback interface.
+const ANY_PORT: &str = "http://127.0.0.1:0";
+
+/// The reason why a member did not start, or stopped by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// A setting is unknown or invalid, or does not fit the data directory.
+    Config(String),
+    /// A port or file is unavailable, the disk failed, the data is corrupt, or a thread panicked.
+    Failed(String),
+    /// The member's data is damaged. It runs with `autopilot`, so its next start repairs the data.
+    NeedsRepair(String),
+    /// The member was removed from its cluster. Its data directory cannot be used again.
+    Removed,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Config(reason) => write!(f, "invalid etcd configuration: {reason}"),
+            Error::Failed(reason) => write!(f, "etcd member failed: {reason}"),
+            Error::NeedsRepair(reason) => {
+                write!(f, "start the etcd member again to repair it: {reason}")
+            }
+            Error::Removed => f.write_str("the etcd member was removed from its cluster"),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// The configuration of a [`Server`].
+///
+/// The defaults are those of the `etcd` program, except that the member listens on free loopback
+/// ports and advertises the URLs that it listens on. `ETCD_*` variables are not read.
+#[derive(Clone)]
+#[must_use]
+pub struct Builder {
+    /// `None` selects a temporary directory.
+    data_dir: Option<PathBuf>,
+    flags: BTreeMap<String, String>,
+}
+
+impl fmt::Debug for Builder {
+    /// Omits the values of the flags, because some are passwords.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("data_dir", &self.data_dir)
+            .field("flags", &self.flags.keys())
+            .finish()
+    }
+}
+
+impl Builder {
+    /// Configures a member that keeps its data in `data_dir`, which is created if necessary.
+    pub fn new(data_dir: impl Into<PathBuf>) -> Builder {
+        Builder { data_dir: Some(data_dir.into()), flags: BTreeMap::new() }
+    }
+
+    /// Configures a member for tests. It does not sync its files, and they are deleted when the
+    /// [`Server`] is dropped.
+    pub fn temporary() -> Builder {
+        Builder { data_dir: None, flags: BTreeMap::new() }.flag("unsafe-no-fsync", true)
+    }
+
+    /// Configures a member entirely from a YAML file, like `etcd --config-file`. The defaults are
+    /// then those of the `etcd` program, and no other setting may be given.
+    pub fn from_file(path: impl AsRef<Path>) -> Builder {
+        Builder::new("").flag("config-file", path.as_ref().display())
+    }
+
+    /// Sets the member's name, which must be unique in its cluster.
+    pub fn name(self, name: &str) -> Builder {
+        self.flag("name", name)
+    }
+
+    /// Sets the URL on which clients are served. Port 0 selects a free port.
+    pub fn client_url(self, url: &str) -> Builder {
+        self.flag("listen-client-urls", url)
+    }
+
+    /// Sets the URL on which peers are served. Port 0 selects a free port. A member that has peers
+    /// must use the same URL at every start.
+    pub fn peer_url(self, url: &str) -> Builder {
+        self.flag("listen-peer-urls", url)
+    }
+
+    /// Makes a new member add itself to the running cluster that has a member at `peer_url`. It
+    /// starts as a learner, and becomes a voter when it has caught up.
+    pub fn join(self, peer_url: &str) -> Builder {
+        self.flag("join", peer_url)
+    }
+
+    /// Sets any flag of the `etcd` program, as in `flag("quota-backend-bytes", 1 << 30)`. The last
+    /// value of a flag wins. [`Builder::start`] rejects unknown flags and invalid values.
+    pub fn flag(mut self, name: &str, value: impl fmt::Display) -> Builder {
+        self.flags.insert(name.trim_start_matches('-').to_owned(), value.to_string());
+        self
+    }
+
+    /// Starts the member on its own threads, and returns once its ports are bound. Follow this with
+    /// [`Server::ready`], after starting any other members that it needs for a quorum.
+    ///
+    /// # Errors
+    /// The configuration is invalid, or a port is in use.
+    pub async fn start(self) -> Result<Server, Error> {
+        let temp_dir = self
+            .data_dir
+            .is_none()
+            .then(|| TempDir::with_prefix("oxetcd-"))
+            .transpose()
+            .map_err(|e| Error::Failed(format!("cannot create a temporary directory: {e}")))?;
+        let data_dir = temp_dir.as_ref().map(|dir| dir.path().join("data")).or(self.data_dir);
+        let config = load(self.flags, &data_dir.unwrap_or_default())?;
+        let (sender, state) = watch::channel(State::default());
+        let lifecycle = Lifecycle::default();
+        let (own, span) = (lifecycle.clone(), tracing::info_span!("etcd", name = config.name));
+        let thread = runtime::thread("etcd".into())
+            .spawn(move || span.in_scope(|| supervise(config, &own, sender)))
+            .map_err(|e| Error::Failed(format!("cannot start a thread: {e}")))?;
+        let handle = Handle { lifecycle, state, thread: Some(thread), _temp_dir: temp_dir };
+        let config = handle.wait_for(|state| state.config.clone()).await?;
+        let client =
+            Client::new(&client_config(&config)).map_err(|e| Error::Config(e.to_string()))?;
+        Ok(Server { handle, config, client })
+    }
+}
+
+/// Parses and validates `flags` as the `etcd` program would.
+fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, Error> {
+    let invalid = |text: &str| Error::Config(text.into());
+    if !flags.contains_key("config-file") {
+        let data_dir =
+            data_dir.to_str().ok_or(invalid("the data directory's path is not UTF-8"))?;
+        flags.entry("data-dir".into()).or_insert(data_dir.into());
+
+        for (listen, advertise) in [
+            ("listen-client-urls", "advertise-client-urls"),
+            ("listen-peer-urls", "initial-advertise-peer-urls"),
+        ] {
+            let urls = flags.entry(listen.into()).or_insert(ANY_PORT.into()).clone();
+            flags.entry(advertise.into()).or_insert(urls);
+        }
+    } else if flags.len() > 1 || !data_dir.as_os_str().is_empty() {
+        return Err(invalid("a configuration file cannot be combined with other settings"));
+    }
+    let args: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+    let mut loaded = match config::load(&args, &[]) {
+        Invocation::Run(loaded) => loaded,
+        Invocation::UsageError(text) => return Err(Error::Config(text)),
+        Invocation::Help | Invocation::Version => {
+            return Err(invalid("help and version are not settings"));
+        }
+    };
+    match loaded.failure {
+        Some(LoadError::Verify(text) | LoadError::Print(text) | LoadError::Usage(text)) => {
+            return Err(Error::Config(text));
+        }
+        Some(LoadError::Conflict { .. }) => return Err(invalid(LoadError::CONFLICT)),
+        None => {}
+    }
+    // The `etcd` program does this too, except for a member with the default name.
+    if !flags.contains_key("initial-cluster")
+        && !flags.contains_key("config-file")
+        && loaded.config.initial_cluster == Config::default().initial_cluster
+    {
+        loaded.config.initial_cluster = own_entries(&loaded.config).join(",");
+    }
+    config::validate(&loaded.config, &mut loaded.logs).map_err(Error::Config)?;
+    loaded.logs.into_iter().for_each(LogRecord::log);
+    Ok(loaded.config)
+}
+
+/// Returns the member's own entries of `--initial-cluster`.
+fn own_entries(config: &Config) -> Vec<String> {
+    config.initial_advertise_peer_urls.iter().map(|url| format!("{}={url}", config.name)).collect()
+}
+
+/// Returns the settings for connecting to the member's own listener.
+fn client_config(config: &Config) -> client::Config {
+    let url = config.listen_client_urls.iter().min_by_key(|url| url.is_tls());
+    // As in Go etcd's gateway, the certificate is not verified, because the socket belongs to this
+    // process and the certificate need not name its listen address.
+    let tls = url.is_some_and(Url::is_tls).then(|| client::Tls {
+        cert: config.cert_file.clone(),
+        key: config.key_file.clone(),
+        client_cert: config.client_cert_file.clone(),
+        client_key: config.client_key_file.clone(),
+        skip_verify: true,
+        ..client::Tls::default()
+    });
+    client::Config {
+        endpoints: url.iter().map(ToString::to_string).collect(),
+        tls,
+        send_bytes_max: usize::MAX,
+        // Fail calls to a member that has stopped, instead of waiting for it to return.
+        connect_wait: Some(std::time::Duration::from_secs(5)),
+        ..client::Config::default()
+    }
+}
+
+/// The progress of a member, as its threads report it.
+#[derive(Default)]
+struct State {
+    /// The configuration with the actual ports, once they are bound.
+    config: Option<Arc<Config>>,
+    is_ready: bool,
+    is_learner: bool,
+    exit: Option<Result<(), Error>>,
+}
+
+struct Reporter(watch::Sender<State>);
+
+impl Host for Reporter {
+    fn on_bound(&self, config: &mut Config, client_ports: &[u16], peer_ports: &[u16]) {
+        let before = own_entries(config);
+        set_ports(&mut config.listen_client_urls, client_ports);
+        set_ports(&mut config.advertise_client_urls, client_ports);
+        set_ports(&mut config.listen_peer_urls, peer_ports);
+        set_ports(&mut config.initial_advertise_peer_urls, peer_ports);
+        let changed: BTreeMap<_, _> = before.into_iter().zip(own_entries(config)).collect();
+        let entries = config
+            .initial_cluster
+            .split(',')
+            .map(|entry| changed.get(entry).map_or(entry, String::as_str));
+        config.initial_cluster = entries.collect::<Vec<_>>().join(",");
+        self.0.send_modify(|state| state.config = Some(Arc::new(config.clone())));
+    }
+
+    fn on_role(&self, is_learner: bool) {
+        self.0.send_modify(|state| state.is_learner = is_learner);
+    }
+
+    fn on_ready(&self) {
+        self.0.send_modify(|state| state.is_ready = true);
+    }
+}
+
+/// Replaces port 0 in `urls`. URLs that differ only in their scheme share a port.
+fn set_ports(urls: &mut [Url], ports: &[u16]) {
+    let unbound = urls.iter_mut().filter(|url| url.port == 0 && url.socket_path().is_none());
+    for (url, port) in unbound.zip(ports.iter().cycle()) {
+        url.port = *port;
+        *url = url.with_host(&url.host);
+    }
+}
+
+/// Runs the member, and reports its exit once all of its resources are released.
+fn supervise(config: Config, lifecycle: &Lifecycle, state: watch::Sender<State>) {
+    let host = Arc::new(Reporter(state.clone()));
+    let exit = match runtime::run(config, member::Verify::default(), lifecycle, host) {
+        Ok(ExitReason::Requested) => Ok(()),
+        Ok(ExitReason::Removed) => Err(Error::Removed),
+        Ok(ExitReason::NeedsRepair(e)) => Err(Error::NeedsRepair(e.to_string())),
+        Err(member::Fatal::Config(reason)) => Err(Error::Config(reason)),
+        Ok(ExitReason::Failed(e)) | Err(e) => Err(Error::Failed(e.to_string())),
+    };
+    lifecycle.wait_for_threads();
+    state.send_modify(|state| state.exit = Some(exit));
+}
+
+/// Owns a member's threads from the moment they start, so that a canceled start stops them.
+struct Handle {
+    lifecycle: Lifecycle,
+    state: watch::Receiver<State>,
+    thread: Option<JoinHandle<()>>,
+    _temp_dir: Option<TempDir>,
+}
+
+impl Handle {
+    /// Waits until `get` returns a value, or until the member exits with an error.
+    async fn wait_for<T>(&self, get: impl Fn(&State) -> Option<T>) -> Result<T, Error> {
+        let mut state = self.state.clone();
+        let outcome = |state: &State| match &state.exit {
+            Some(Err(e)) => Some(Err(e.clone())),
+            _ => get(state).map(Ok),
+        };
+        let state = state.wait_for(|state| outcome(state).is_some()).await.ok();
+        state
+            .and_then(|state| outcome(&state))
+            .unwrap_or_else(|| Err(Error::Failed("the etcd thread panicked".into())))
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // Do not wait for open requests, because their clients may run on the calling thread.
+        self.lifecycle.advance(Phase::Closing);
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+/// An etcd member that runs in this process.
+///
+/// Dropping it closes its client connections, and blocks until its files are flushed and closed.
+/// [`Server::shutdown`] lets open requests finish, does not block, and reports errors.
+pub struct Server {
+    handle: Handle,
+    config: Arc<Config>,
+    client: Client,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server")
+            .field("name", &self.config.name)
+            .field("client_url", &self.client_url())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Server {
+    /// Starts an empty single-member cluster for a test, and waits until it is ready. See
+    /// [`Builder::temporary`].
+    ///
+    /// # Errors
+    /// The temporary directory or the loopback interface is unusable.
+    pub async fn temporary() -> Result<Server, Error> {
+        let server = Builder::temporary().start().await?;
+        server.ready().await?;
+        Ok(server)
+    }
+
+    /// Waits until the member has a leader and has caught up with it. After [`Builder::join`], it
+    /// also waits until the member is a voter. Without a quorum, this waits indefinitely.
+    ///
+    /// # Errors
+    /// The member has stopped, for example because its data directory is in use or damaged.
+    pub async fn ready(&self) -> Result<(), Error> {
+        let joins = !self.config.join.is_empty();
+        self.handle
+            .wait_for(|state| (state.is_ready && !(joins && state.is_learner)).then_some(()))
+            .await
+    }
+
+    /// Returns a client of this member. It uses a plaintext listener if there is one, and otherwise
+    /// presents the member's own certificate. To log in as a user, connect a new client to
+    /// [`Server::client_url`].
+    pub fn client(&self) -> Client {
+        self.client.with_new_connections()
+    }
+
+    /// Returns the first advertised client URL, with the actual port.
+    pub fn client_url(&self) -> &str {
+        self.config.advertise_client_urls.first().map_or("", Url::as_str)
+    }
+
+    /// Returns the first advertised peer URL, with the actual port.
+    pub fn peer_url(&self) -> &str {
+        self.config.initial_advertise_peer_urls.first().map_or("", Url::as_str)
+    }
+
+    /// Returns the data directory.
+    pub fn data_dir(&self) -> PathBuf {
+        self.config.data_path()
+    }
+
+    /// Waits until the member stops by itself, and returns the reason. Its ports and its data
+    /// directory are then free.
+    pub async fn stopped(&self) -> Error {
+        let Err(e) = self.handle.wait_for(|_| None::<std::convert::Infallible>).await;
+        e
+    }
+
+    /// Stops the member gracefully: open requests finish, a leader transfers its leadership, and
+    /// the files are flushed. Its ports and its data directory are then free.
+    ///
+    /// # Errors
+    /// The final flush failed, or the member had already stopped by itself.
+    pub async fn shutdown(self) -> Result<(), Error> {
+        self.handle.lifecycle.stop();
+        self.handle.wait_for(|state| state.exit.is_some().then_some(())).await
+    }
+}

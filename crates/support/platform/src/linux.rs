@@ -1,0 +1,148 @@
+//! The implementations for Linux.
+
+use crate::{flock, portable};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
+use rustix::io::{Errno, ReadWriteFlags};
+use rustix::mm::{MlockAllFlags, mlockall};
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::SocketAddr;
+
+/// Fills `buf` from the page cache. Returns `false` if that would have to wait for the disk.
+pub fn read_if_cached(file: &File, buf: &mut [u8], offset: u64) -> io::Result<bool> {
+    let len = buf.len();
+    match rustix::io::preadv2(file, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT)
+    {
+        Ok(n) => Ok(n == len),
+        // The data is not in the page cache, or the kernel or file system does not support
+        // `RWF_NOWAIT`.
+        Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
+            Ok(false)
+        }
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// Reserves disk space for the first `len` bytes of `file`, extending it if it is shorter.
+pub fn allocate(file: &File, len: u64) -> io::Result<()> {
+    // Start at the first hole, because xfs requires free space even for ranges that are already
+    // allocated. The seek fails on an empty file, which has no hole.
+    let from = rustix::fs::seek(file, SeekFrom::Hole(0)).unwrap_or(0);
+    if from >= len {
+        return Ok(());
+    }
+    match retry_on_eintr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), from, len - from))
+    {
+        // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps
+        // being interrupted.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => portable::allocate(file, len),
+        result => Ok(result?),
+    }
+}
+
+/// Asks the kernel to drop the clean pages of `file` from the page cache.
+pub fn evict(file: &File) {
+    // Ignore the result, because eviction is only a hint.
+    let _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed);
+}
+
+/// Locks a WAL segment as Go etcd does. Returns `false` if another handle holds the lock.
+pub fn try_lock_wal(file: &File) -> io::Result<bool> {
+    ofd_lock(file, libc::F_WRLCK)
+}
+
+/// Releases the lock of [`try_lock_wal`].
+pub fn unlock_wal(file: &File) -> io::Result<()> {
+    ofd_lock(file, libc::F_UNLCK).map(drop)
+}
+
+/// Locks every present and future page of this process in memory when it is first used.
+pub fn lock_memory() -> io::Result<()> {
+    Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
+}
+
+/// Returns the number of CPUs in this thread's affinity mask, regardless of a cgroup's quota.
+pub fn affinity_cpus() -> usize {
+    rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count() as usize)
+}
+
+/// Returns the address of a Unix socket in the abstract namespace.
+pub fn abstract_socket(name: &[u8]) -> io::Result<SocketAddr> {
+    SocketAddr::from_abstract_name(name)
+}
+
+/// Returns SIGPWR and the real-time signals, which terminate a process by default. The C library
+/// reserves 32 to 34.
+pub fn extra_signals() -> impl Iterator<Item = i32> {
+    [libc::SIGPWR].into_iter().chain(35..=64)
+}
+
+/// Maximum number of attempts for a system call that fails with `EINTR`. CPU profiling sends 100
+/// signals per second, and some file systems abort the call on each one.
+const MAX_EINTR_ATTEMPTS: usize = 100;
+
+fn retry_on_eintr(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
+    let result =
+        (0..MAX_EINTR_ATTEMPTS).map(|_| call()).find(|result| !matches!(result, Err(Errno::INTR)));
+    result.unwrap_or(Err(Errno::INTR))
+}
+
+/// Returns whether `file`, which must be open for writing, is the only open handle to the file in
+/// any process on this machine. Handles on a host that shares the directory with this virtual
+/// machine are not detected.
+///
+/// # Errors
+/// Fails if the file system does not support file leases.
+pub fn is_only_open_handle(file: &File) -> io::Result<bool> {
+    // Linux grants a write lease only if no other handle is open. If the file is opened during the
+    // brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the
+    // default SIGIO would terminate the process.
+    fcntl_int(file, F_SETSIG, libc::SIGURG)?;
+    match fcntl_int(file, libc::F_SETLEASE, libc::F_WRLCK) {
+        Ok(()) => fcntl_int(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
+        Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
+/// The `fcntl` command that selects the signal sent when a file lease is broken. The `libc` crate
+/// defines it only for some targets. The value is from Linux's `asm-generic/fcntl.h`.
+const F_SETSIG: libc::c_int = 10;
+
+/// Calls `fcntl` with an integer argument.
+fn fcntl_int(file: &File, cmd: libc::c_int, arg: libc::c_int) -> io::Result<()> {
+    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and no pointer
+    // is passed.
+    match unsafe { libc::fcntl(file.as_raw_fd(), cmd, arg) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Sets or releases an open file description lock, which Go etcd's `fileutil` uses for WAL segments
+/// and `rustix` does not wrap. Like Go etcd, falls back to `flock` on kernels without such locks,
+/// as in some sandboxes.
+fn ofd_lock(file: &File, kind: libc::c_int) -> io::Result<bool> {
+    let lock = libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: libc::SEEK_SET as libc::c_short,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
+    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is
+    // a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
+    let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
+    if result == 0 {
+        return Ok(true);
+    }
+    let e = io::Error::last_os_error();
+    match e.raw_os_error() {
+        Some(libc::EAGAIN | libc::EACCES) => Ok(false),
+        Some(libc::EINVAL) if kind == libc::F_UNLCK => flock(file, FlockOperation::Unlock),
+        Some(libc::EINVAL) => flock(file, FlockOperation::NonBlockingLockExclusive),
+        _ => Err(e),
+    }
+}
