@@ -27,6 +27,8 @@ const DOWNLOAD_CONCURRENCY: usize = 32;
 const DOWNLOAD_BYTES: u64 = 4 * PART_BYTES;
 /// Time without a write after which a partial file in a `file://` store counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+/// Time allowed for removing the parts of a canceled upload.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks for cancellation.
 const CANCELLATION_POLL: Duration = Duration::from_millis(100);
 
@@ -36,7 +38,7 @@ pub struct Repository {
     root: Path,
     store: Arc<dyn ObjectStore>,
     runtime: Runtime,
-    /// Makes listings and downloads fail once it is set.
+    /// Makes all requests fail once it is set.
     pub(crate) cancellation: Arc<AtomicBool>,
 }
 
@@ -61,6 +63,15 @@ impl Repository {
         })
     }
 
+    /// Makes all requests fail once `flag` is set.
+    pub fn with_cancellation(self, flag: Arc<AtomicBool>) -> Repository {
+        Repository { cancellation: flag, ..self }
+    }
+
+    pub(crate) fn is_canceled(&self) -> bool {
+        self.cancellation.load(Ordering::Relaxed)
+    }
+
     /// Returns the URL without a trailing slash.
     pub fn url(&self) -> &str {
         self.url.as_str().trim_end_matches('/')
@@ -70,7 +81,7 @@ impl Repository {
     fn wait<T>(&self, request: impl Future<Output = T>) -> Result<T, Error> {
         let mut request = std::pin::pin!(request);
         self.runtime.block_on(async {
-            while !self.cancellation.load(Ordering::Relaxed) {
+            while !self.is_canceled() {
                 if let Ok(result) = tokio::time::timeout(CANCELLATION_POLL, &mut request).await {
                     return Ok(result);
                 }
@@ -162,11 +173,16 @@ impl Repository {
             multipart: None,
             parts: JoinSet::new(),
         };
-        let result = contents(&mut upload).and_then(|()| self.runtime.block_on(upload.finish()));
+        let result = contents(&mut upload)
+            .and_then(|()| self.wait(upload.finish()).map_err(io::Error::other)?);
         if let Some(mut multipart) = upload.multipart.filter(|_| result.is_err()) {
             upload.parts.abort_all();
             // If this fails too, the bucket's lifecycle rules must remove the parts.
-            drop(self.runtime.block_on(multipart.abort()));
+            let limit = if self.is_canceled() { CLEANUP_TIMEOUT } else { Duration::MAX };
+            drop(
+                self.runtime
+                    .block_on(async { tokio::time::timeout(limit, multipart.abort()).await }),
+            );
         }
         result.map_err(|e| self.error("upload to", &e))?;
         Ok(Object { size: upload.size, ..object })
@@ -178,7 +194,7 @@ impl Repository {
             let path = |object| Ok(self.path(&names::object(timeline, object)));
             let paths = stream::iter(same_kind.iter().map(path).collect::<Vec<_>>()).boxed();
             let results = async { self.store.delete_stream(paths).collect::<Vec<_>>().await };
-            let mut errors = self.runtime.block_on(results).into_iter().filter_map(Result::err);
+            let mut errors = self.wait(results)?.into_iter().filter_map(Result::err);
             if let Some(e) = errors.find(|e| !matches!(e, object_store::Error::NotFound { .. })) {
                 return Err(self.error("delete from", &e));
             }
@@ -249,7 +265,9 @@ impl Upload<'_> {
 impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() == self.part_bytes {
-            self.repository.runtime.block_on(self.send_part(UPLOAD_CONCURRENCY))?;
+            self.repository
+                .wait(self.send_part(UPLOAD_CONCURRENCY))
+                .map_err(io::Error::other)??;
         }
         let len = bytes.len().min(self.part_bytes - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..len]);

@@ -6,6 +6,7 @@ use crate::{Error, Object, Repository, Timeline, names, unix_ms};
 use api::{ClusterId, Term};
 use member::backup::{Config, ListRequest, Listing, Now, Outcome, Task, TimedDelta, Uploader};
 use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -119,6 +120,7 @@ enum Input {
 pub struct Service {
     inputs: mpsc::SyncSender<Input>,
     thread: JoinHandle<()>,
+    cancellation: Arc<AtomicBool>,
 }
 
 impl Service {
@@ -142,6 +144,7 @@ impl Service {
             retention_ms: millis(settings.retention),
             buffer_bytes: usize::try_from(settings.buffer_bytes).unwrap_or(usize::MAX),
         };
+        let cancellation = repository.cancellation.clone();
         let worker =
             Worker { repository, recipients: settings.recipients, source: Box::new(source) };
         let driver = Driver {
@@ -153,7 +156,7 @@ impl Service {
             warned: None,
         };
         let (inputs, queue) = mpsc::sync_channel(QUEUE_BATCHES);
-        Ok(Service { inputs, thread: spawn("backup", move || driver.run(&queue))? })
+        Ok(Service { inputs, cancellation, thread: spawn("backup", move || driver.run(&queue))? })
     }
 
     /// Queues deltas that have just been applied. Never blocks.
@@ -170,6 +173,14 @@ impl Service {
     pub fn stop(self) {
         drop(self.inputs);
         drop(self.thread.join());
+    }
+
+    /// Like [`Service::stop`], and then cancels the unfinished requests. The repository cannot be
+    /// used afterward.
+    pub fn close(self) {
+        let cancellation = self.cancellation.clone();
+        self.stop();
+        cancellation.store(true, Ordering::Relaxed);
     }
 }
 
@@ -198,7 +209,9 @@ impl Driver {
     fn run(mut self, inputs: &mpsc::Receiver<Input>) {
         let (sender, results) = mpsc::channel();
         let mut deadline = None;
-        while deadline.is_none_or(|at| self.uploader.is_draining() && Instant::now() < at) {
+        while !self.worker.repository.is_canceled()
+            && deadline.is_none_or(|at| self.uploader.is_draining() && Instant::now() < at)
+        {
             while let Some(task) = self.uploader.poll(self.now()) {
                 let (worker, sender, failure) =
                     (self.worker.clone(), sender.clone(), task.failure());

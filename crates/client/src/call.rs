@@ -392,10 +392,24 @@ impl Client {
             .into_iter()
             .filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
-        if !endpoints.is_empty() {
-            self.pool.replace(&endpoints);
-        }
+        self.set_endpoints(&endpoints);
         Ok(self.pool.endpoints())
+    }
+
+    /// Makes this client and its clones use `endpoints`, unless the list is empty. Their TLS
+    /// settings and the list that [`Client::endpoints`] returns do not change.
+    ///
+    /// ```
+    /// # oxetcd_server::doctest(async |client| {
+    /// let moved = client.with_endpoint("127.0.0.1:1");
+    /// moved.set_endpoints(client.endpoints());
+    /// moved.get("a").await?;
+    /// # Ok(()) });
+    /// ```
+    pub fn set_endpoints(&self, endpoints: &[String]) {
+        if !endpoints.is_empty() {
+            self.pool.replace(endpoints);
+        }
     }
 
     /// Fetches an auth token. Succeeds without one if auth is disabled on the server.

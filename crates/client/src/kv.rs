@@ -143,8 +143,8 @@ impl Client {
         self.build(Op::delete(key).message)
     }
 
-    /// Watches a key or a range of keys. The watch receives every change that is made after this
-    /// request completes, also across reconnects.
+    /// Watches a key or a range of keys. The watch receives every change after its creation, and
+    /// resumes after a disconnect. It fails if the revisions that it missed have been compacted.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {
@@ -220,10 +220,19 @@ impl<Q: KeyRange, C> Request<Q, C> {
     /// # client.put("a", "1").await?;
     /// # client.put("b", "2").await?;
     /// assert_eq!(client.get("a").until("b").await?.count, 1);
+    /// assert_eq!(client.delete("a").until([0]).await?.deleted, 0);
     /// # Ok(()) });
     /// ```
     pub fn until(self, end: impl AsRef<[u8]>) -> Self {
-        self.prefix().with(|message| *message.bounds().1 = copy(end))
+        self.onward().with(|message| {
+            let (start, range_end) = message.bounds();
+            match end.as_ref() {
+                // No key is below these ends, but the server would read them as "one key" and "no
+                // end".
+                [] | [0] => (*start, *range_end) = (copy([1]), copy([1])),
+                end => *range_end = copy(end),
+            }
+        })
     }
 
     /// Selects the request's key and all greater keys.
@@ -236,7 +245,7 @@ impl<Q: KeyRange, C> Request<Q, C> {
     /// # Ok(()) });
     /// ```
     pub fn onward(self) -> Self {
-        self.until(ZERO)
+        self.prefix().with(|message| *message.bounds().1 = ZERO)
     }
 }
 

@@ -432,7 +432,8 @@ impl<T> Compare<T> {
         }
     }
 
-    /// Requires the condition of every key that starts with the given one.
+    /// Treats the key as a prefix: the condition must hold for every matching key. If none matches,
+    /// it is evaluated as for a missing key.
     ///
     /// ```
     /// # oxetcd_server::doctest(async |client| {

@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-/// The default client and peer URL: a free port on the loopback interface.
+/// The client and peer URL of a temporary member: a free port on the loopback interface.
 const ANY_PORT: &str = "http://127.0.0.1:0";
 
 /// The reason why a member did not start, or stopped by itself.
@@ -24,7 +24,8 @@ pub enum Error {
     Config(String),
     /// A port or file is unavailable, the disk failed, the data is corrupt, or a thread panicked.
     Failed(String),
-    /// The member's data is damaged. It runs with `autopilot`, so its next start repairs the data.
+    /// The data is corrupt, but `autopilot` is enabled. Start the member again to repair it from
+    /// its peers.
     NeedsRepair(String),
     /// The member was removed from its cluster. Its data directory cannot be used again.
     Removed,
@@ -47,8 +48,8 @@ impl std::error::Error for Error {}
 
 /// The configuration of a [`Server`].
 ///
-/// The defaults are those of the `etcd` program, except that the member listens on free loopback
-/// ports and advertises the URLs that it listens on. `ETCD_*` variables are not read.
+/// The defaults are those of the `etcd` program, except that the member advertises the URLs that it
+/// listens on. `ETCD_*` variables are not read.
 #[derive(Clone)]
 #[must_use]
 pub struct Builder {
@@ -68,15 +69,19 @@ impl fmt::Debug for Builder {
 }
 
 impl Builder {
-    /// Configures a member that keeps its data in `data_dir`, which is created if necessary.
+    /// Configures a member that keeps its data in `data_dir`, which is created if necessary. By
+    /// default, it listens on ports 2379 and 2380 of localhost.
     pub fn new(data_dir: impl Into<PathBuf>) -> Builder {
         Builder { data_dir: Some(data_dir.into()), flags: BTreeMap::new() }
     }
 
-    /// Configures a member for tests. It does not sync its files, and they are deleted when the
-    /// [`Server`] is dropped.
+    /// Configures a member for tests. It listens on free loopback ports. It does not sync its
+    /// files, and they are deleted when the [`Server`] is dropped.
     pub fn temporary() -> Builder {
-        Builder { data_dir: None, flags: BTreeMap::new() }.flag("unsafe-no-fsync", true)
+        Builder { data_dir: None, flags: BTreeMap::new() }
+            .flag("unsafe-no-fsync", true)
+            .client_url(ANY_PORT)
+            .peer_url(ANY_PORT)
     }
 
     /// Configures a member entirely from a YAML file, like `etcd --config-file`. The defaults are
@@ -95,8 +100,8 @@ impl Builder {
         self.flag("listen-client-urls", url)
     }
 
-    /// Sets the URL on which peers are served. Port 0 selects a free port. A member that has peers
-    /// must use the same URL at every start.
+    /// Sets the URL on which peers are served. Port 0 selects a free port. Use a fixed port if the
+    /// member has peers and will be restarted.
     pub fn peer_url(self, url: &str) -> Builder {
         self.flag("listen-peer-urls", url)
     }
@@ -154,8 +159,9 @@ fn load(mut flags: BTreeMap<String, String>, data_dir: &Path) -> Result<Config, 
             ("listen-client-urls", "advertise-client-urls"),
             ("listen-peer-urls", "initial-advertise-peer-urls"),
         ] {
-            let urls = flags.entry(listen.into()).or_insert(ANY_PORT.into()).clone();
-            flags.entry(advertise.into()).or_insert(urls);
+            if let Some(urls) = flags.get(listen).cloned() {
+                flags.entry(advertise.into()).or_insert(urls);
+            }
         }
     } else if flags.len() > 1 || !data_dir.as_os_str().is_empty() {
         return Err(invalid("a configuration file cannot be combined with other settings"));
@@ -309,7 +315,7 @@ impl Drop for Handle {
 /// An etcd member that runs in this process.
 ///
 /// Dropping it closes its client connections, and blocks until its files are flushed and closed.
-/// [`Server::shutdown`] lets open requests finish, does not block, and reports errors.
+/// [`Server::shutdown`] instead waits asynchronously for requests in flight, and reports errors.
 pub struct Server {
     handle: Handle,
     config: Arc<Config>,
@@ -349,9 +355,9 @@ impl Server {
             .await
     }
 
-    /// Returns a client of this member. It uses a plaintext listener if there is one, and otherwise
-    /// presents the member's own certificate. To log in as a user, connect a new client to
-    /// [`Server::client_url`].
+    /// Returns a client of this member. It connects without TLS if possible. Otherwise it presents
+    /// `client-cert-file` or `cert-file` as its client certificate. To log in as a user, connect a
+    /// new client to [`Server::client_url`].
     pub fn client(&self) -> Client {
         self.client.with_new_connections()
     }
@@ -378,8 +384,9 @@ impl Server {
         e
     }
 
-    /// Stops the member gracefully: open requests finish, a leader transfers its leadership, and
-    /// the files are flushed. Its ports and its data directory are then free.
+    /// Stops the member gracefully: watches are canceled, requests in flight get a few seconds to
+    /// finish, a leader transfers its leadership, and the files are flushed. Its ports and its data
+    /// directory are then free.
     ///
     /// # Errors
     /// The final flush failed, or the member had already stopped by itself.

@@ -46,6 +46,10 @@ fn run(test: impl Future<Output = Outcome>) {
     assert!(!tracing::dispatcher::has_been_set());
 }
 
+fn persistent(dir: &std::path::Path) -> Builder {
+    Builder::new(dir).client_url("http://127.0.0.1:0").peer_url("http://127.0.0.1:0")
+}
+
 async fn ready(builder: Builder) -> Result<Server, Error> {
     let server = builder.start().await?;
     server.ready().await.map(|()| server)
@@ -55,7 +59,7 @@ async fn ready(builder: Builder) -> Result<Server, Error> {
 fn data_survives_shutdown_and_drop() {
     run(async {
         let dir = tempfile::tempdir()?;
-        let builder = Builder::new(dir.path().join("data"))
+        let builder = persistent(&dir.path().join("data"))
             .flag("corrupt-check-time", "1h")
             .flag("backup-url", format!("file://{}/backup", dir.path().display()));
         for n in 0..4 {
@@ -117,7 +121,7 @@ fn failed_starts_are_errors() {
             (Builder::temporary().peer_url("https://127.0.0.1:0"), "TLS"),
             (Builder::from_file("/missing.yml"), "/missing.yml"),
             (Builder::from_file("/missing.yml").name("a"), "cannot be combined"),
-            (Builder::new(running.data_dir()), "lock"),
+            (persistent(&running.data_dir()), "lock"),
         ] {
             let error = ready(builder).await.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
@@ -157,6 +161,30 @@ fn disk_failure_stops_only_the_member() {
         while client.put("k", "v").await.is_ok() {}
         assert!(matches!(server.stopped().await, Error::Failed(reason) if reason.contains("snap")));
         assert!(server.shutdown().await.is_err());
+        Ok(())
+    });
+}
+
+#[test]
+fn failed_member_does_not_flush_its_backup() {
+    run(async {
+        let dir = tempfile::tempdir()?;
+        let url = format!("file://{}", dir.path().display());
+        let builder = Builder::temporary().flag("backup-url", url).flag("backup-interval", "1h");
+        let server = ready(builder.flag("snapshot-count", 200)).await?;
+        let objects = |kind| {
+            let timelines = dir.path().read_dir().unwrap().flatten();
+            timelines.flat_map(|timeline| timeline.path().join(kind).read_dir()).flatten().count()
+        };
+        // The first change file is uploaded at once, and the next one only after the interval.
+        let client = server.client();
+        while objects("changes") == 0 {
+            client.put("k", "v").await?;
+        }
+        std::fs::rename(server.data_dir().join("member/snap"), server.data_dir().join("moved"))?;
+        while client.put("k", "v").await.is_ok() {}
+        server.stopped().await;
+        assert!(objects("changes") <= 1);
         Ok(())
     });
 }

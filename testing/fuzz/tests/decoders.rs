@@ -75,6 +75,10 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("server/runtime/disk.rs::read_at", "only forwards bytes"),
     ("server/runtime/disk.rs::try_read_at", "only forwards bytes"),
     ("server/runtime/disk.rs::read_dir", "only forwards file names"),
+    ("etcdctl/ui/action.rs::base64", "encodes"),
+    ("platform/linux.rs::read_if_cached", "copies bytes without interpreting them"),
+    ("platform/portable.rs::read_if_cached", "reads nothing"),
+    ("server/embed.rs::load", "passes its flags to the command-line parser, which is fuzzed"),
     (
         "metrics/process.rs::parses_proc_file",
         "the fuzzer's entry point to the parsers in this file",

@@ -80,6 +80,7 @@ struct OwnerState {
     sent: AtomicU64,
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
     lease_lists: OnceLock<Arc<Semaphore>>,
+    last_user: crate::usage::LastUser,
 }
 
 impl Owner {
@@ -130,6 +131,10 @@ impl Owner {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    pub(crate) fn last_user(&self) -> &crate::usage::LastUser {
+        &self.0.last_user
     }
 
     pub(crate) fn add_sent(&self, bytes: usize) {

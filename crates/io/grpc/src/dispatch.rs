@@ -186,6 +186,7 @@ fn admit<M: MemberApi, B>(
     if let (Err((_, err)), Some(call_metrics)) = (&checked, &mut call_metrics) {
         call_metrics.fail(err);
     }
+    let timeout = checked?;
     let (gzip, requires_leader) = (fields.gzip(), fields.requires_leader());
     let span = call_metrics.as_ref().and_then(CallMetrics::span);
     let caller = Caller {
@@ -199,13 +200,13 @@ fn admit<M: MemberApi, B>(
     if let (Some(usage), Some(call_metrics)) = (server.services.0.usage(), &mut call_metrics)
         && (method.kind.is_stream() || usage.recorder().is_counting())
     {
-        let mut meter = UsageMeter::new(usage, &caller, conn.remote.as_deref());
+        let mut meter = UsageMeter::new(usage, &caller, conn);
         if let Kind::BidiStreaming(_) = method.kind {
             meter.received(None, 0);
         }
         call_metrics.set_meter(meter);
     }
-    Ok(Admitted { method, call_metrics, caller, timeout: checked?, gzip, requires_leader })
+    Ok(Admitted { method, call_metrics, caller, timeout, gzip, requires_leader })
 }
 
 fn start_call<M: MemberApi>(

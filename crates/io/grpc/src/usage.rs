@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use member::activity::{Activity, prefix_of};
 use member::{Principal, Request};
 use parking_lot::Mutex;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +19,8 @@ use tonic::Status;
 pub trait UsageApi: Sync {
     /// Returns the recorder that all network threads of the member share.
     fn recorder(&self) -> &Arc<UsageRecorder>;
-    /// Returns the caller's user name or certificate name, if it is known without waiting.
-    fn user(&self, caller: &Caller) -> Option<String>;
+    /// Returns the user of a valid auth token.
+    fn user(&self, token: &str) -> Option<String>;
     /// Checks that `principal` has the root role, and returns the header for the response.
     fn check_admin(
         &self,
@@ -81,6 +82,22 @@ pub(crate) fn client_name(user: Option<String>, remote: Option<&SocketAddr>) -> 
     }
 }
 
+/// The hash and the user of a connection's latest valid token, so that naming the client does not
+/// verify a JWT again for every call.
+#[derive(Debug, Default)]
+pub(crate) struct LastUser(Mutex<Option<(u64, String)>>);
+
+impl LastUser {
+    fn get(&self, usage: &dyn UsageApi, token: &str) -> Option<String> {
+        let (hash, mut last) =
+            (BuildHasherDefault::<DefaultHasher>::new().hash_one(token), self.0.lock());
+        if last.as_ref().is_none_or(|(known, _)| *known != hash) {
+            *last = usage.user(token).map(|user| (hash, user));
+        }
+        last.as_ref().map(|(_, user)| user.clone())
+    }
+}
+
 /// Counts the traffic of one call.
 #[derive(Debug)]
 pub(crate) struct UsageMeter {
@@ -90,10 +107,18 @@ pub(crate) struct UsageMeter {
 }
 
 impl UsageMeter {
-    pub fn new(usage: &dyn UsageApi, caller: &Caller, remote: Option<&SocketAddr>) -> UsageMeter {
+    pub fn new(
+        usage: &dyn UsageApi,
+        caller: &Caller,
+        conn: &crate::dispatch::ConnectionInfo,
+    ) -> UsageMeter {
+        let user = match &caller.token {
+            Some(token) => conn.owner.last_user().get(usage, token),
+            None => caller.common_name.as_deref().map(str::to_owned),
+        };
         UsageMeter {
             recorder: usage.recorder().clone(),
-            client: client_name(usage.user(caller), remote),
+            client: client_name(user, conn.remote.as_deref()),
             prefix: Vec::new(),
         }
     }

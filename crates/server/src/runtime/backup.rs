@@ -1,5 +1,6 @@
 //! Connects the member to the `backup` crate, for `--backup-url` and `--restore-url`.
 
+use super::Phase;
 use super::db_snapshot::OutgoingSnapshot;
 use super::inbox::Inbox;
 use super::responder::Responder;
@@ -16,6 +17,7 @@ use member::{Call, InitialCluster, Input, Layout, Principal, Request};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -48,7 +50,9 @@ pub fn start(
         timeline_file,
     };
     source.set_status(Status::default());
-    let repository = Arc::new(Repository::open(&config.backup_url)?);
+    // A member that has failed must upload nothing more, because its state may be wrong.
+    let failed = shared.lifecycle.flag(Phase::Failed);
+    let repository = Arc::new(Repository::open(&config.backup_url)?.with_cancellation(failed));
     Service::start(repository, config.backup_settings()?, origin, source).map(Some)
 }
 
@@ -146,10 +150,14 @@ impl io::Read for Reader {
     }
 }
 
-/// Logs the steps of a restore.
-struct StepLog;
+/// Logs the steps of a restore, and cancels it when the member stops.
+struct StepLog(Arc<AtomicBool>);
 
 impl Observer for StepLog {
+    fn cancellation(&self) -> Arc<AtomicBool> {
+        self.0.clone()
+    }
+
     fn begin(&self, step: &'static str, bytes: u64) {
         info!(step, bytes, "restoring backup");
     }
@@ -161,7 +169,8 @@ impl Observer for StepLog {
 /// # Errors
 /// The directory holds data, or the backup cannot be restored.
 pub fn restore(config: &Config, initial: &InitialCluster) -> Result<InitialCluster, Error> {
-    let backup = Backup::open(&config.restore_url, &StepLog)?;
+    let log = StepLog(super::threads::lifecycle().flag(Phase::Draining));
+    let backup = Backup::open(&config.restore_url, &log)?;
     if backup.timelines.is_empty() && config.restore_allow_empty {
         warn!(url = config.restore_url, "found no backup to restore; starting an empty cluster");
         return Ok(initial.clone());
@@ -172,11 +181,11 @@ pub fn restore(config: &Config, initial: &InitialCluster) -> Result<InitialClust
         identities: Identities::load(&config.restore_identity_file)?,
     };
     let output = DataDir::prepare(&config.data_path(), config.wal_path().as_deref())?;
-    let restored = backup.restore(&request, output.staging(), &StepLog)?;
+    let restored = backup.restore(&request, output.staging(), &log)?;
     for error in &restored.warnings {
         warn!(error, "used other backup objects in place of a damaged one");
     }
-    let revision = backup.bump_revision(&restored, &StepLog)?;
+    let revision = backup.bump_revision(&restored, &log)?;
     let cluster = output.finish(&restored, initial.members.clone())?;
     info!(
         timeline = names::timeline(restored.timeline),

@@ -68,7 +68,7 @@ impl Core {
             lifecycle.fail(e);
         }
         if let Some(backup) = backup {
-            backup.stop();
+            backup.close();
         }
         shared.status.set_leader(MemberId::NONE);
     }

@@ -5,6 +5,7 @@ use crate::config::Config;
 use member::Fatal;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -61,7 +62,7 @@ pub struct Lifecycle(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Changes only while `state` is locked, so that `changed` covers it too.
+    /// Changes only while `state` is locked, so that a wait on `changed` cannot miss it.
     phase: watch::Sender<Phase>,
     state: Mutex<State>,
     changed: Condvar,
@@ -72,6 +73,8 @@ struct State {
     /// The first reported outcome. Later ones are its consequences.
     exit: Option<Result<ExitReason, Fatal>>,
     threads: usize,
+    /// The flags that [`Lifecycle::flag`] has returned.
+    flags: Vec<(Phase, Arc<AtomicBool>)>,
 }
 
 /// Counts a thread as running, and stops the member if that thread panics.
@@ -98,7 +101,7 @@ impl Lifecycle {
         self.update(|_| self.0.phase.send_modify(|phase| *phase = to.max(*phase)));
     }
 
-    /// Stops the member because of `error`, and returns the error for a client that is waiting. The
+    /// Stops the member because of `error`, and returns an error to send to any waiting client. The
     /// caller must abandon its work, because a retry after a disk failure is not safe.
     pub(super) fn fail(&self, error: Fatal) -> api::Error {
         self.update(|state| {
@@ -129,6 +132,27 @@ impl Lifecycle {
         drop(self.0.phase.subscribe().wait_for(|now| *now >= phase).await);
     }
 
+    /// Returns a flag that is set when the member is in `phase` or a later one.
+    pub(super) fn flag(&self, phase: Phase) -> Arc<AtomicBool> {
+        let flag = Arc::<AtomicBool>::default();
+        self.update(|state| state.flags.push((phase, flag.clone())));
+        flag
+    }
+
+    /// Runs `work`, or returns `None` as soon as the member is stopping.
+    pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            result = work => Some(result),
+            () = self.reached(Phase::Draining) => None,
+        }
+    }
+
+    /// Wraps a task without which the member cannot work, because tokio would ignore its panic.
+    pub(super) async fn critical(self, task: impl Future<Output = ()>) {
+        let _guard = self.add_thread();
+        task.await;
+    }
+
     /// Blocks for `duration`, or until the member is stopping. Returns whether it is still running.
     pub(super) fn sleep(&self, duration: Duration) -> bool {
         let is_running = || self.phase() == Phase::Running;
@@ -147,7 +171,11 @@ impl Lifecycle {
     }
 
     fn update(&self, change: impl FnOnce(&mut State)) {
-        change(&mut self.0.state.lock());
+        let mut state = self.0.state.lock();
+        change(&mut state);
+        for (_, flag) in state.flags.iter().filter(|(phase, _)| self.phase() >= *phase) {
+            flag.store(true, Ordering::Relaxed);
+        }
         self.0.changed.notify_all();
     }
 }

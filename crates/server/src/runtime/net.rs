@@ -462,12 +462,12 @@ pub fn serve(
             (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
         let lifecycle = lifecycle.clone();
         let work = move || {
-            runtime.spawn(reply_batcher::deliver(
+            runtime.spawn(lifecycle.clone().critical(reply_batcher::deliver(
                 deliveries,
                 handler.shared.clone(),
                 handler.readers.clone(),
-            ));
-            runtime.spawn(handler.clone().wake_core());
+            )));
+            runtime.spawn(lifecycle.clone().critical(handler.clone().wake_core()));
             let serving = grpc::serve(conn_receiver, handler, limits, diagnostics, web, stopped);
             runtime.block_on(async {
                 tokio::select! {

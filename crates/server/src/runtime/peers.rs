@@ -294,7 +294,7 @@ impl PeerHandler {
     }
 
     /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it
-    /// would be lifecycle.
+    /// would be fatal.
     fn is_missing_db_snapshot(&self, message: &Message) -> bool {
         let index =
             message.snapshot.as_ref().map_or(LogIndex(0), |snapshot| snapshot.metadata.index);

@@ -44,14 +44,15 @@ pub fn run(
     let client = PeerClient::new(connector.clone(), PROBE_TIMEOUT, PROBE_TIMEOUT);
     let pause = Duration::from_millis(config.election_timeout);
     let (deadline, mut logged) = (Instant::now() + WAIT_ELECTIONS * pause, String::new());
+    let lifecycle = super::threads::lifecycle();
     let database = loop {
-        let errors = match runtime.block_on(try_peers(&resync, &client, &mut urls))? {
+        let attempt = lifecycle.unless_stopped(try_peers(&resync, &client, &mut urls));
+        let Some(result) = runtime.block_on(attempt) else { return Ok(()) };
+        let errors = match result? {
             Ok(database) => break database,
             Err(errors) => errors.join("; "),
         };
-        if Instant::now() >= deadline
-            || super::threads::lifecycle().phase() != super::Phase::Running
-        {
+        if Instant::now() >= deadline {
             return Err(Fatal::Corrupt(format!(
                 "cannot repair this member because no healthy leader provided its database \
                  ({errors}). Start the other members and then this one. If the majority is lost, \
@@ -63,7 +64,7 @@ pub fn run(
             info!(errors, "waiting for a healthy leader");
             logged = errors;
         }
-        std::thread::sleep(pause);
+        lifecycle.sleep(pause);
     };
     let index = resync.finish(database, &reason)?;
     let kept = member::Layout::new(&boot.data_dir, None).damaged();

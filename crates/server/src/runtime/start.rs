@@ -164,6 +164,9 @@ fn serve(
         Err(Fatal::Damaged(reason)) if config.autopilot && had_wal => {
             let repair = || super::resync::run(config, &boot, connector, reason);
             net::reject_peers_during(config, &credentials, &peer_listeners, None, repair)??;
+            if lifecycle.phase() != Phase::Running {
+                return Ok(ExitReason::Requested);
+            }
             let mut booted = Member::boot(boot)?;
             booted.0.record_action(member::Action::Resync);
             booted

@@ -427,7 +427,7 @@ pub const METRICS: Target = Target {
 
 pub const CONSOLE: Target = Target {
     name: "console-action",
-    covers: &["etcdctl/ui/action.rs::parse"],
+    covers: &["etcdctl/ui/action.rs::parse", "etcdctl/ui/action.rs::try_from"],
     shape: Shape::Text(&["[", "{\"from\":", "null", "\"-9223372036854775808\"", "=="]),
     corpus: || {
         texts(&[

@@ -44,7 +44,8 @@ impl ::prost::Name for ActivityResponse {
         "/oxetcdpb.ActivityResponse".into()
     }
 }
-/// The counts are lower bounds once a member sees more than 1,024 names in ten seconds.
+/// The traffic of one client or prefix. The counts may be too low if a member sees more than 1,024
+/// distinct clients or prefixes in ten seconds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Traffic {
     #[prost(bytes = "bytes", tag = "1")]

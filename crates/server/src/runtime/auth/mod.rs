@@ -99,6 +99,14 @@ impl Auth {
         AuthOutcome::Resolved(status.into_principal(token.clone()))
     }
 
+    /// Returns the user of a valid token. Unlike authentication, this logs nothing.
+    pub fn user_name(&self, token: &str, applied: &Applied) -> Option<String> {
+        match self.provider.check(token, self.clock.now_ms(), applied) {
+            TokenStatus::Valid(user) => Some(user.name),
+            _ => None,
+        }
+    }
+
     /// Rechecks a token that was unknown when its request arrived. The member may have applied
     /// `auth enable` and the login while it caught up for a linearizable read.
     pub fn reauthenticate(&self, principal: Principal, applied: &Applied) -> Principal {

@@ -1,12 +1,12 @@
 //! Gives the Usage service access to the member.
 
-use super::{AuthOutcome, Handler};
+use super::Handler;
 use api::Error;
 use api::pb::etcdserverpb::ResponseHeader;
 use api::pb::oxetcdpb::{LaggingWatcher, SizeResponse};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use grpc::{Caller, UsageRecorder};
+use grpc::UsageRecorder;
 use member::Principal;
 use std::sync::Arc;
 
@@ -15,14 +15,8 @@ impl grpc::UsageApi for Handler {
         &self.shared.usage
     }
 
-    fn user(&self, caller: &Caller) -> Option<String> {
-        let user = match self.shared.auth.try_authenticate(caller, &self.shared.applied.load()) {
-            AuthOutcome::Resolved(Principal::Client(client)) => {
-                client.user.as_ref().ok().map(|user| user.name.clone())
-            }
-            _ => None,
-        };
-        user.or_else(|| caller.common_name.as_deref().map(str::to_owned))
+    fn user(&self, token: &str) -> Option<String> {
+        self.shared.auth.user_name(token, &self.shared.applied.load())
     }
 
     fn check_admin(&self, principal: Principal) -> BoxFuture<'_, Result<ResponseHeader, Error>> {

@@ -6,6 +6,7 @@ use super::remote_peers::RemotePeers;
 use super::{Bootstrap, OwnChanges, configured_members, from_initial_members, url_strings};
 use crate::config::table::DEFAULT_NAME;
 use crate::config::{self, Config, UrlsMap};
+use crate::runtime::threads::lifecycle;
 use crate::runtime::{forward, peers};
 use api::MemberId;
 use api::raft::{ConfChange, ConfChangeKind};
@@ -42,7 +43,9 @@ pub fn join(
     let client = remote.client(timeout, timeout);
     if joiner.initial.as_ref().is_some_and(|initial| initial.members.len() == 1) {
         // The flags name no peer. If the cluster has grown since, its members now dial this port.
-        std::thread::sleep(timeout);
+        if !lifecycle().sleep(timeout) {
+            return Err(api::Error::Stopped.to_string());
+        }
     }
     let (mut removed, mut is_compatible, mut log) = (false, false, StatusLog::default());
     loop {
@@ -102,7 +105,7 @@ pub fn join(
             }
             Step::Wait(obstacle) => log.update(obstacle.to_string()),
         }
-        if !crate::runtime::threads::lifecycle().sleep(RETRY_INTERVAL) {
+        if !lifecycle().sleep(RETRY_INTERVAL) {
             return Err(api::Error::Stopped.to_string());
         }
     }

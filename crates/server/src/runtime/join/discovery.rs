@@ -7,7 +7,7 @@
 //! ```
 
 use crate::config::Config;
-use crate::runtime::Phase;
+
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::pb::mvccpb::event::EventType;
@@ -70,10 +70,10 @@ pub fn join(config: &Config, id: u64, local: &str) -> Result<String, String> {
             };
             let lifecycle = crate::runtime::threads::lifecycle();
             let stopped = client::Error::from_server_error(&api::Error::Stopped);
-            tokio::select! {
-                result = discovery.join(local) => result,
-                () = lifecycle.reached(Phase::Draining) => Err(DiscoveryError::Client(stopped)),
-            }
+            lifecycle
+                .unless_stopped(discovery.join(local))
+                .await
+                .ok_or(DiscoveryError::Client(stopped))?
         })
         .map_err(|error: DiscoveryError| failed(&error))
 }
