@@ -7,7 +7,7 @@
 //! printed.
 
 use crate::concurrency::Signals;
-use crate::doctor::{Member, State, members};
+use crate::doctor::{Member, State, is_oxetcd, members};
 use crate::globals::Ctl;
 use crate::hints;
 use crate::metrics::Interval;
@@ -37,12 +37,17 @@ const SIZES_INTERVAL: Duration = Duration::from_secs(60);
 const USAGE_ROWS: usize = 5;
 /// Maximum width of a name or request in a usage table.
 const NAME_WIDTH: usize = 60;
-/// Escape sequence that switches to the terminal's alternate screen and hides the cursor.
-const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
-/// Escape sequence that shows the cursor and leaves the terminal's alternate screen.
-const LEAVE_ALT_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
+/// Escape sequence that switches to the terminal's alternate screen, hides the cursor and turns off
+/// line wrapping.
+const ENTER_ALT_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+/// Escape sequence that undoes [`ENTER_ALT_SCREEN`].
+const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Escape sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
+
+/// Escape sequence that moves to the next line and clears it. Unlike a newline it never scrolls, so
+/// a small terminal shows the top of a frame.
+const NEXT_LINE: &str = "\x1b[E\x1b[K";
 
 /// The state of the cluster at one point in time.
 #[derive(Debug)]
@@ -68,8 +73,8 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     hints::suppress();
     if is_once {
         let (mut sample, mut before) = (ctl.block_on_quietly(take_sample(&ctl)), None);
-        // Members start to count traffic at the first sample.
-        if usage::reports(&sample.members).any(|(_, report)| report.window_ms == 0) {
+        // Rates need two samples.
+        if sample.members.iter().any(|member| member.state.is_ok()) {
             std::thread::sleep(interval.min(Duration::from_secs(2)));
             before = Some(std::mem::replace(&mut sample, ctl.block_on_quietly(take_sample(&ctl))));
         }
@@ -116,7 +121,7 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
         lines.extend(rows.iter().take(USAGE_ROWS).map(cells));
         if rows.is_empty() { String::new() } else { format!("\n{}", aligned(&lines)) }
     }
-    let Usage { clients, prefixes, watchers, slow } = match usage::merge(&sample.members) {
+    let Usage { clients, prefixes, watchers, slow, missing } = match usage::merge(&sample.members) {
         Some(Ok(usage)) => usage,
         Some(Err(denied)) => return format!("\n{denied}\n"),
         None => return String::new(),
@@ -138,7 +143,13 @@ fn usage_tables(sample: &Sample, sizes: &[PrefixSize]) -> String {
             size(rates.sent_bytes as u64),
         ]
     };
+    let missing = if missing.is_empty() {
+        String::new()
+    } else {
+        format!("\nTraffic is not available from {}.\n", missing.join(", "))
+    };
     [
+        missing,
         table("BUSIEST CLIENT|REQ/S|RECEIVED/S|SENT/S", &clients, traffic),
         table("BUSIEST PREFIX|REQ/S|RECEIVED/S|SENT/S", &prefixes, traffic),
         table("LARGEST PREFIX|KEYS|CURRENT|HISTORY", sizes, |row| {
@@ -180,7 +191,7 @@ async fn run_interactive(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
                     (largest_prefixes(ctl, &sample).await, sample.at + SIZES_INTERVAL);
             }
             let frame = frame(&sample, before.as_ref()) + &usage_tables(&sample, &sizes);
-            print(format!("{CLEAR}{frame}\nq: quit\n").replace('\n', "\r\n"))?;
+            print(format!("{CLEAR}{frame}\nq: quit").replace('\n', NEXT_LINE))?;
             before = Some(sample);
             tokio::time::sleep(interval).await;
         }
@@ -251,7 +262,12 @@ fn frame(now: &Sample, before: Option<&Sample>) -> String {
     let (earlier, elapsed) =
         before.map(|before| (&before.members[..], now.at - before.at)).unwrap_or_default();
     rows.extend(now.members.iter().map(|member| row(member, member.since(earlier, elapsed))));
-    summary_line(now) + &aligned(&rows)
+    let reasons =
+        now.members.iter().filter_map(|member| Some((member, member.state.as_ref().err()?)));
+    let reasons: String = reasons
+        .map(|(member, reason)| format!("\n{}: {reason}\n", member.display_name()))
+        .collect();
+    summary_line(now) + &aligned(&rows) + &reasons
 }
 
 fn summary_line(now: &Sample) -> String {
@@ -291,7 +307,7 @@ fn row(member: &Member, interval: Option<Interval<'_>>) -> Vec<String> {
     vec![
         member.display_name(),
         member.role().into(),
-        state.version.clone(),
+        format!("{}{}", state.version, if is_oxetcd(member) { "-oxetcd" } else { "" }),
         state.revision.to_string(),
         state.index.to_string(),
         size(state.size),

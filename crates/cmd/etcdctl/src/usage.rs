@@ -18,6 +18,8 @@ pub struct Rates {
 /// The usage of a whole cluster. Watchers and slow requests come with their member's name.
 #[derive(Debug)]
 pub struct Usage<'a> {
+    /// The names of the members that sent no report.
+    pub missing: Vec<String>,
     pub clients: Vec<(&'a Bytes, Rates)>,
     pub prefixes: Vec<(&'a Bytes, Rates)>,
     pub watchers: Vec<(String, &'a LaggingWatcher)>,
@@ -35,7 +37,9 @@ pub fn merge(members: &[Member]) -> Option<Result<Usage<'_>, String>> {
         let denied = members.iter().find_map(|member| member.activity.clone()?.err())?;
         return Some(Err(format!("usage reports need the root role ({denied})")));
     }
+    let missing = members.iter().filter(|member| !matches!(member.activity, Some(Ok(_))));
     Some(Ok(Usage {
+        missing: missing.map(Member::display_name).collect(),
         clients: busiest(members, |report| &report.clients),
         prefixes: busiest(members, |report| &report.prefixes),
         watchers: sorted(

@@ -75,7 +75,8 @@ function onShortcut(event) {
     event.ctrlKey ||
     event.metaKey ||
     event.altKey ||
-    event.target.closest("input, textarea, dialog")
+    event.target.matches("input") ||
+    document.querySelector("dialog[open]")
   )
     return;
   const target = document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`);
@@ -106,8 +107,8 @@ function App() {
     >`;
   const isReachable = cluster?.members.some((member) => member.status);
   const outage = isReachable
-    ? "No leader is reachable. Writes may fail, and the keys shown here may be out of date."
-    : "No member is reachable. The findings on the overview give the reasons.";
+    ? "No endpoint is a voter with a leader. Writes fail, and the keys shown here may be out of date."
+    : "No member is reachable, or access was denied. The findings on the overview give the reasons.";
   return html` <aside>
       <div class="brand"><img src="icon.svg" alt="" />oxetcd</div>
       <nav>${pages.map(tab)}</nav>
@@ -122,7 +123,7 @@ function App() {
         ${cluster && html`<${Badge} tone=${cluster.writable ? "warning" : ""}>${cluster.writable ? "Writes enabled" : "Read-only"}<//>`}
       </header>
       <${Failure} error=${error} />
-      ${cluster && !cluster.leader && html`<div class="notice critical" role="alert">${outage}</div>`}
+      ${cluster && (cluster.isStale || !isReachable) && html`<div class="notice critical" role="alert">${outage}</div>`}
       ${
         cluster
           ? html`<${Boundary} key=${page}><${Page} ...${{ cluster, samples, parameters }} /><//>`

@@ -33,7 +33,8 @@ export function Edit({ kv, prefix, reveal, onChange, onClose }) {
       modRevision: base?.modRevision ?? "0",
     };
     await call("put", fields).catch(async (error) => {
-      if (kv && error.status === 409) setBase((await call("get", { key, reveal })).kv);
+      // A deleted key is not created again, because it would lose its lease.
+      if (kv && error.status === 409) setBase((await call("get", { key, reveal })).kv ?? kv);
       throw error;
     });
     onChange(key);
@@ -116,7 +117,7 @@ export function Export({ prefix, onClose }) {
   });
   return html` <${Dialog} title="Export keys" submit="Export" action=${download} onClose=${onClose}>
     <p>
-      ${`Saves ${prefix ? `the keys under ${showKey(prefix)}` : "all keys"} at one revision, without leases or history.`}
+      ${`Saves ${prefix ? `the keys under ${showKey(prefix)}` : "all keys"} at one revision, without leases or history. Secrets are recognized by common words, so check the file before you share it.`}
     </p>
     <label class="check"><input type="checkbox" name="reveal" />Include secrets</label>
   <//>`;
@@ -125,10 +126,12 @@ export function Export({ prefix, onClose }) {
 /** Validates a whole export, and splits it into batches. */
 function batchesOf(text) {
   const batches = [];
+  let dump;
   try {
+    dump = JSON.parse(text);
     const canonical = (base64) => btoa(atob(base64.trim()));
     const pairs = new Map(
-      JSON.parse(text).kvs.map(({ key, value = "" }) => [canonical(key), canonical(value)]),
+      dump.kvs.map(({ key, value = "" }) => [canonical(key), canonical(value)]),
     );
     if (pairs.has("")) throw new Error("empty key");
     let free = 0;
@@ -145,6 +148,10 @@ function batchesOf(text) {
       'Nothing was imported. The file must have the form {"kvs": [{"key": BASE64, "value": BASE64}]}.',
     );
   }
+  if (dump.more)
+    throw new Error("Nothing was imported. The file is incomplete; save it without --limit.");
+  if (batches.length > 0 && !dump.kvs.some((kv) => "value" in kv))
+    throw new Error("Nothing was imported. The file has no values; save it without --keys-only.");
   return batches;
 }
 

@@ -24,7 +24,7 @@ export function showKey(key, parent = "") {
   const bytes = toBytes(key).subarray(atob(parent).length);
   const escape = (bytes) => Array.from(bytes, (byte) => `\\x${hex(byte)}`).join("");
   return (
-    toText(bytes)?.replace(/[\p{C}\\]/gu, (c) => escape(utf8(c))) ??
+    toText(bytes)?.replace(/[\p{C}\\]|\s$/gu, (c) => escape(utf8(c))) ??
     toBinary(bytes).replace(/[^ -~]|\\/g, (c) => escape([c.charCodeAt(0)]))
   );
 }

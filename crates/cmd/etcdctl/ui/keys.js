@@ -3,7 +3,7 @@ import { stream, useCall, usePages, useTask } from "./api.js";
 import { Delete, Edit, Export, Import, editableText } from "./dialogs.js";
 import { count, parseKey, plural, showKey, size } from "./format.js";
 import { Hidden, History, Value } from "./value.js";
-import { html, useState } from "./vendor/libraries.js";
+import { html, useEffect, useState } from "./vendor/libraries.js";
 import { Badge, Choice, Empty, Failure, Loaded, More, Table, link } from "./widgets.js";
 
 const EVENTS_MAX = 100;
@@ -14,6 +14,9 @@ function Node({ item: { name, keys }, parent, view }) {
   const isPrefix = keys !== undefined;
   const holdsSelection = atob(view.key ?? view.prefix).startsWith(atob(name));
   const [isOpen, setOpen] = useState(holdsSelection);
+  useEffect(() => {
+    if (holdsSelection && view.key) setOpen(true);
+  }, [view.key]);
   const isSelected = isPrefix ? !view.key && view.prefix === name : view.key === name;
   const select = () => {
     setOpen(!isOpen);
@@ -82,6 +85,7 @@ function onTreeKey(event) {
 function Watch({ name, isPrefix, view }) {
   const [{ events, total }, setFeed] = useState({ events: [] });
   const [isOn, setOn] = useState(!isPrefix);
+  const [attempt, setAttempt] = useState(0);
   const { error } = useTask(
     async (signal) => {
       if (!isOn) return;
@@ -95,7 +99,7 @@ function Watch({ name, isPrefix, view }) {
         setFeed(feed);
       }
     },
-    [isOn],
+    [isOn, attempt],
   );
   // A deleted key links to its last revision.
   const target = ({ key, revision, isDelete }) =>
@@ -112,11 +116,11 @@ function Watch({ name, isPrefix, view }) {
       <span class="muted grow">${isOn && !error && status}</span>
       <button onClick=${() => setOn(!isOn)}>${isOn ? "Stop watching" : "Watch changes"}</button>
     </div>
-    <${Failure} error=${error} />
+    <${Failure} error=${error} retry=${() => setAttempt(attempt + 1)} />
     <${Table}
       rows=${events}
       columns=${columns}
-      empty=${isOn ? "Changes appear here as they happen." : "Select a key to see its value, or watch the changes under this prefix."}
+      empty=${isOn ? !error && "Changes appear here as they happen." : "Select a key to see its value, or watch the changes under this prefix."}
     />`;
 }
 

@@ -35,7 +35,7 @@ function indentJson(text) {
 async function describe(value) {
   const bytes = toBytes(value);
   const [text, Hex] = [toText(bytes), () => hexDump(bytes)];
-  const yaml = (object) => toYaml(object, { lineWidth: 0 });
+  const yaml = (object) => toYaml(object, { lineWidth: 0, compat: "yaml-1.1" });
   if (isKubernetes(bytes)) {
     schema ??= await (await fetch("vendor/kubernetes.json")).json();
     try {
@@ -53,7 +53,8 @@ async function describe(value) {
   if (text === undefined || /[\0-\x08\x0e-\x1f]/.test(text))
     return { note: "Binary data", views: { Hex } };
   const Text = () => text;
-  const options = { intAsBigInt: true, uniqueKeys: false, logLevel: "error" };
+  // Aliases are rejected, because a few of them can expand exponentially.
+  const options = { intAsBigInt: true, maxAliasCount: 0, uniqueKeys: false, logLevel: "error" };
   const object = text.length < RICH_MAX && attempt(() => parseYaml(text, options));
   if (attempt(() => JSON.parse(text)) instanceof Object) {
     return {

@@ -89,7 +89,12 @@ export const Choice = ({ label, options, value, onChange }) =>
 /** A modal form. `action` comes from `useAction`. */
 export function Dialog({ title, submit, action, onClose, children }) {
   const element = useRef();
-  useLayoutEffect(() => element.current.showModal(), []);
+  useLayoutEffect(() => {
+    element.current.showModal();
+    // Put the caret after the prefix of a new key.
+    const field = element.current.querySelector("[name=key]");
+    field?.setSelectionRange(field.value.length, field.value.length);
+  }, []);
   return html` <dialog ref=${element} aria-label=${title} onClose=${onClose}>
     <form onSubmit=${action.run}>
       <h2>${title}</h2>

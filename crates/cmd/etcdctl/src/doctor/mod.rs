@@ -44,10 +44,11 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns `leader`, `follower`, `learner` or `unreachable`.
+    /// Returns `leader`, `follower`, `learner`, `no leader` or `unreachable`.
     pub fn role(&self) -> &'static str {
         match &self.state {
             Err(_) => "unreachable",
+            Ok(state) if state.leader == 0 => "no leader",
             Ok(state) if state.leader == self.id => "leader",
             Ok(_) if self.is_learner => "learner",
             Ok(_) => "follower",

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 
 /// How long a sample is reused, which limits the load that the console puts on the members.
 const SAMPLE_REUSE: Duration = Duration::from_secs(1);
+/// Time within which an endpoint must respond to be preferred over the others.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The highest bucket of etcd's latency histograms, in seconds. Slower requests are charted at it.
 const LATENCY_MAX: f64 = 8.192;
 /// Minimum timeout of a scan of all keys, which runs at a low priority.
@@ -32,12 +34,19 @@ pub async fn overview(console: &Console) -> Value {
     if let Some(sample) = last.as_ref().filter(|sample| sample.at.elapsed() < SAMPLE_REUSE) {
         return sample.overview.clone();
     }
-    let (members, at) = (doctor::members(&console.ctl).await, Instant::now());
+    let (members, ()) = tokio::join!(doctor::members(&console.ctl), select_endpoints(console));
+    let at = Instant::now();
     let is_listed = members.iter().any(|member| member.is_listed);
     let errors = states(&members).flat_map(|(_, state)| &state.errors);
     let alarms: Vec<_> = errors.filter_map(|error| doctor::parse_alarm(error)).collect();
-    let diagnostics =
-        Diagnostics { members, is_listed, alarms: Some(alarms.clone()), unhashed: Vec::new() };
+    // The doctor takes a list of alarms as proof that the cluster has a quorum.
+    let has_quorum = states(&members).any(|(_, state)| state.leader != 0);
+    let diagnostics = Diagnostics {
+        members,
+        is_listed,
+        alarms: has_quorum.then(|| alarms.clone()),
+        unhashed: Vec::new(),
+    };
     let members = &diagnostics.members;
     // A deposed leader may not know it yet, so take the one with the highest term.
     let leader = states(members)
@@ -46,7 +55,7 @@ pub async fn overview(console: &Console) -> Value {
         .map(|(member, _)| member.id);
     // The leader may be unreachable from this machine alone.
     let leader = leader.or(states(members).map(|(_, state)| state.leader).find(|id| *id != 0));
-    console.is_leaderless.store(leader.is_none(), Ordering::Relaxed);
+
     let name = |id| {
         members
             .iter()
@@ -60,6 +69,7 @@ pub async fn overview(console: &Console) -> Value {
         members.iter().filter_map(|member| member.metrics()?.sum("oxetcd_backup_age_seconds"));
     let overview = json!({
         "writable": console.is_writable,
+        "isStale": console.is_leaderless.load(Ordering::Relaxed),
         "id": states(members).next().map(|(_, state)| format!("{:x}", state.cluster)),
         "leader": leader.map(name),
         "voters": members.iter().filter(|member| is_voter(member)).count(),
@@ -74,6 +84,23 @@ pub async fn overview(console: &Console) -> Value {
     last.insert(Sample { at, members: diagnostics.members, overview }).overview.clone()
 }
 
+/// Directs the user's actions to those of the given endpoints that have a leader, if there are any.
+/// Advertised URLs are not used, because a given endpoint may be a proxy with its own namespace.
+async fn select_endpoints(console: &Console) {
+    let given = console.client.endpoints();
+    let probe = |endpoint: &String| {
+        console.client.with_endpoint(endpoint).status().timeout(PROBE_TIMEOUT).into_future()
+    };
+    let statuses = futures_util::future::join_all(given.iter().map(probe)).await;
+    let rank = |n: &usize| {
+        statuses[*n].as_ref().ok().map(|status| status.leader != 0 && !status.is_learner)
+    };
+    let best = (0..given.len()).filter_map(|n| rank(&n)).max();
+    let selected = (0..given.len()).filter(|n| rank(n) == best).map(|n| given[n].clone());
+    console.client.set_endpoints(&Vec::from_iter(selected));
+    console.is_leaderless.store(best == Some(false), Ordering::Relaxed);
+}
+
 fn states(members: &[Member]) -> impl Iterator<Item = (&Member, &State)> {
     members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?)))
 }
@@ -84,7 +111,7 @@ fn describe(member: &Member, committed: u64) -> Value {
         "id": format!("{:x}", member.id),
         "name": member.display_name(),
         "endpoint": member.endpoint,
-        "role": if state.is_some_and(|state| state.leader == 0) { "no leader" } else { member.role() },
+        "role": member.role(),
         "server": state.map(|state| match &member.activity {
             Some(Ok(activity)) => format!("oxetcd {}", activity.version),
             _ if doctor::is_oxetcd(member) => "oxetcd".to_owned(),
@@ -160,9 +187,9 @@ fn usage_report(members: &[Member]) -> Option<Value> {
             "sentBytes": rates.sent_bytes,
         })
     };
-    let missing = members.iter().filter(|member| !matches!(member.activity, Some(Ok(_))));
+
     Some(json!({
-        "missing": Vec::from_iter(missing.map(Member::display_name)),
+        "missing": usage.missing,
         "clients": Vec::from_iter(usage.clients.iter().map(traffic)),
         "prefixes": Vec::from_iter(usage.prefixes.iter().map(traffic)),
         "watchers": Vec::from_iter(usage.watchers.iter().map(|(member, watcher)| json!({

@@ -39,13 +39,17 @@ const SECRET_WORDS: [&str; 10] = [
     ".key",
 ];
 
+/// Text in a value that marks it as a secret.
+const SECRET_CONTENTS: [&str; 5] =
+    ["PRIVATE KEY", "client-key-data", "password\"", "password:", "password="];
+
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     part.is_empty() || bytes.windows(part.len()).any(|window| window.eq_ignore_ascii_case(part))
 }
 
 fn may_be_secret(kv: &KeyValue) -> bool {
     SECRET_WORDS.iter().any(|word| contains(&kv.key, word.as_bytes()))
-        || contains(&kv.value, b"PRIVATE KEY-----")
+        || SECRET_CONTENTS.iter().any(|text| contains(&kv.value, text.as_bytes()))
 }
 
 /// Converts a key-value pair for the page. No value reaches the page in any other way.
@@ -63,7 +67,11 @@ fn key_value(kv: &KeyValue, read: Read) -> Value {
 
 fn read_page(console: &Console, scan: &Scan) -> Request<RangeRequest> {
     let from = &scan.from.as_ref().unwrap_or(&scan.prefix).0;
-    console.read(from.max(&scan.prefix.0)).until(prefix_end(&scan.prefix.0)).limit(PAGE as i64)
+    console
+        .read(from.max(&scan.prefix.0))
+        .onward()
+        .with(|range| range.range_end = prefix_end(&scan.prefix.0))
+        .limit(PAGE as i64)
 }
 
 /// Returns the key at which the page after `page` starts, if there is one.
@@ -225,7 +233,13 @@ pub async fn if_unchanged(
     write: impl Ops,
 ) -> Result<Value, Failure> {
     let txn = client.txn().when(Compare::mod_revision(key).equals(mod_revision));
-    let reason = match txn.then(write).otherwise(Op::get(key).count_only()).await?.branch {
+    let reason = match txn
+        .then(write)
+        .otherwise(Op::get(key).count_only())
+        .await
+        .map_err(Failure::of_write)?
+        .branch
+    {
         Branch::Then(_) => return Ok(json!({})),
         Branch::Otherwise(_) if mod_revision == 0 => "This key already exists",
         Branch::Otherwise(found) if found.count == 0 => "Another client has deleted this key",
@@ -244,7 +258,13 @@ pub async fn import(
         let put = Op::txn().then(Op::put(&key.0, &value.0));
         if overwrite { put } else { put.when(Compare::version(&key.0).equals(0)) }
     };
-    let written = match client.txn().then(Vec::from_iter(pairs.iter().map(write))).await?.branch {
+    let written = match client
+        .txn()
+        .then(Vec::from_iter(pairs.iter().map(write)))
+        .await
+        .map_err(Failure::of_write)?
+        .branch
+    {
         Branch::Then(results) => results.iter().filter(|result| result.succeeded()).count(),
         Branch::Otherwise(()) => 0,
     };

@@ -41,7 +41,7 @@ struct Console {
     is_writable: bool,
     /// The last sample of the cluster. The lock makes several tabs share one sample.
     sample: tokio::sync::Mutex<Option<cluster::Sample>>,
-    /// Whether the last sample found no leader, in which case reads are serializable.
+    /// Whether no endpoint could serve linearizable reads at the last sample.
     is_leaderless: AtomicBool,
 }
 
@@ -52,11 +52,9 @@ struct Failure(StatusCode, String);
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Failure {
         let hint = match error.code() {
-            Some(Code::PermissionDenied) => {
-                ". This user's roles do not allow it. Limit keys to a permitted prefix, or start etcdctl ui with another --user."
-            }
+            Some(Code::PermissionDenied) => ". This user's roles do not allow it; see --user.",
             Some(Code::DeadlineExceeded | Code::Unavailable) => {
-                ". Check the overview, or raise --command-timeout. A write may have been applied."
+                ". Check the overview, or raise --command-timeout."
             }
             _ if error.is(&api::Error::UserEmpty) => {
                 ". Authentication is enabled, so start etcdctl ui with --user."
@@ -64,6 +62,14 @@ impl From<client::Error> for Failure {
             _ => "",
         };
         Failure(StatusCode::BAD_GATEWAY, format!("{error}{hint}"))
+    }
+}
+
+impl Failure {
+    fn of_write(error: client::Error) -> Failure {
+        let is_uncertain = matches!(error.code(), Some(Code::DeadlineExceeded | Code::Unavailable));
+        let Failure(status, text) = error.into();
+        Failure(status, text + if is_uncertain { " The write may have been applied." } else { "" })
     }
 }
 

@@ -113,10 +113,26 @@ test("the overview follows a dead member, a lost quorum and a dead cluster", asy
   await see(/^m1:/, "Findings");
   cluster.members[1].process.kill("SIGKILL");
   await see("No quorum", "Fault tolerance");
+  await see("quorum is lost", "Findings");
+  await see("may be out of date");
   await openKey("k");
   await see("still readable");
   cluster.members[2].process.kill("SIGKILL");
   await see("No member is reachable");
+});
+
+test("reads avoid an endpoint that has stopped responding", async () => {
+  const cluster = await startCluster([PROGRAMS, PROGRAMS, PROGRAMS]);
+  const { api } = await startConsole(cluster, "--command-timeout=3s");
+  const readThroughEach = async () => {
+    for (let n = 0; n < 6; n++) await api("get", { key: btoa("k") });
+  };
+  await eventually(readThroughEach);
+  cluster.members[0].process.kill("SIGSTOP");
+  await eventually(async () => {
+    assert.equal((await api("overview")).isStale, false);
+    await readThroughEach();
+  });
 });
 
 test("an alarm is shown", async () => {
@@ -130,6 +146,7 @@ test("markup in keys, values and names is only text", async () => {
   const { ctl, page, see, press, go, openKey } = await setUp({
     [attack]: "first",
     "\xff\0\\": "\0\x01",
+    aliases: `- &a []\n${"- *a\n".repeat(100)}`,
     broken: "k8s\0\x0a\xff",
   });
   ctl("put", attack, attack, `--lease=${ctl("lease", "grant", "600").split(" ")[1]}`);
@@ -156,6 +173,8 @@ test("markup in keys, values and names is only text", async () => {
   await press("\\xff\\x00\\x5c");
   await see("000000 00 01");
   assert.ok(await page.getByText("Edit").isDisabled());
+  await openKey("aliases");
+  await press("Text");
   await openKey("broken");
   await see("Cannot decode");
   for (const key of ["\xff\0\\x41", "\xe2\x80\xaeabc", "\xc3\xa9/"].map(btoa))
@@ -263,7 +282,7 @@ for (const [server, programs] of [
       await openKey("app/k");
       await see('"id": 12345678901234567890,');
       await press("YAML");
-      await see("id: 12345678901234567890 on: - 1");
+      await see('id: 12345678901234567890 "on": - 1');
       await press("Edit");
       await page.locator("textarea").fill("mine é");
       const lease = ctl("lease", "grant", "600").split(" ")[1];
@@ -271,6 +290,7 @@ for (const [server, programs] of [
       await press("Save");
       await see("Another client has changed this key");
       await see("+theirs");
+      await page.keyboard.press("1");
       assert.equal(ctl("get", "app/k"), "app/k\ntheirs");
       await press("Save anyway");
       await see(lease, "Selection");
@@ -291,10 +311,14 @@ for (const [server, programs] of [
       await see("Watching: 2 events");
       await page.getByRole("link", { name: "brief" }).first().click();
       await see("last value");
+      await go(`keys?prefix=${btoa("ab/")}`);
+      await see("ab/", "Selection");
       await press("New key");
-      await page.locator("[name=key]").fill("created");
+      await page.locator("[name=key]:focus").waitFor();
+      await page.keyboard.type("created");
       await press("Save");
       await see("The value is empty.");
+      assert.equal(ctl("get", "ab/created"), "ab/created");
     },
     missing,
   );
@@ -321,7 +345,7 @@ for (const [server, programs] of [
       await page.getByLabel("File").setInputFiles({
         name: "bad",
         mimeType: "text/plain",
-        buffer: Buffer.from('{"kvs":[{}]}'),
+        buffer: Buffer.from('{"kvs":[{"key":"YQ=="}]}'),
       });
       await press("Import");
       await see("Nothing was imported.");
