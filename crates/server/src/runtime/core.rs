@@ -113,10 +113,7 @@ impl Core {
     /// Returns the current time.
     fn receive_inputs(&mut self) -> Result<u64, Fatal> {
         let timer_ms = self.member.next_tick_ms().saturating_sub(self.clock.now_ms());
-        let wait = match self.peers.has_input() {
-            true => Duration::ZERO,
-            false => Duration::from_millis(timer_ms),
-        };
+        let wait = Duration::from_millis(if self.peers.prepare_to_wait() { timer_ms } else { 0 });
         // Let network threads serve linearizable reads directly only while the core thread is
         // waiting for input. A core thread that is blocked on its disk must not appear to be
         // serving.

@@ -3,7 +3,7 @@
 
 use super::db_snapshot::ReadError;
 use super::heartbeats::HeartbeatMonitor;
-use super::inbox::{Inbox, Message as CoreMessage};
+use super::inbox::{Inbox, PeerReceiver, PeerSender, peer_queue};
 use super::incoming;
 use super::readers::{Job, Readers};
 use super::responder::Responder;
@@ -11,7 +11,7 @@ use super::shared::Shared;
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
 use api::{LeaseId, LogIndex, MemberId, Revision};
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Sender, unbounded};
 use grpc::Caller;
 use member::incoming::SnapshotReceiver;
 use member::{Call, Input, Outcome, Principal, Request, Response, db_snapshot_name};
@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::TrySendError;
 use std::time::Instant;
 use store::Applied;
@@ -63,12 +63,11 @@ pub enum PeerEvent {
 /// load cannot delay heartbeats.
 #[derive(Clone)]
 pub struct PeerHandler {
-    inputs: Sender<PeerEvent>,
+    inputs: Arc<PeerSender<PeerEvent>>,
     /// Number of raft messages queued for the core thread, limited to `MESSAGES_MAX`. Other events,
     /// such as reports of unreachable peers, are rare and not counted.
     waiting: Arc<AtomicUsize>,
-    /// Whether the core thread has been notified since it last drained the peer queue.
-    notified: Arc<AtomicBool>,
+
     /// Queue to the thread that decodes and validates the entries of large raft messages. Messages
     /// in it are included in `waiting`.
     to_validate: Sender<(Message, Option<Ack>)>,
@@ -87,9 +86,9 @@ pub struct PeerHandler {
 
 /// The core thread's interface to the peer transport.
 pub struct Peers {
-    inputs: Receiver<PeerEvent>,
+    inputs: PeerReceiver<PeerEvent>,
     waiting: Arc<AtomicUsize>,
-    notified: Arc<AtomicBool>,
+
     transport: Option<Transport>,
     shared: Arc<Shared>,
     local_id: MemberId,
@@ -109,15 +108,14 @@ pub fn channel(
     remotes: &[MemberInfo],
 ) -> Result<(PeerHandler, Peers), member::Fatal> {
     let (to_validate, unvalidated) = unbounded();
-    let (sender, inputs) = unbounded();
-    let (waiting, notified) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+    let (sender, inputs) = peer_queue(inbox.clone());
+    let waiting = Arc::<AtomicUsize>::default();
     let local_id = identity.member;
     let handler = PeerHandler {
         inputs: sender,
         to_validate,
         validating: Arc::default(),
         waiting: waiting.clone(),
-        notified: notified.clone(),
         inbox,
         shared: shared.clone(),
         readers,
@@ -139,7 +137,6 @@ pub fn channel(
         Peers {
             inputs,
             waiting,
-            notified,
             transport: None,
             shared,
             local_id,
@@ -165,15 +162,14 @@ impl Peers {
         self.sync_members(applied);
     }
 
-    /// Returns whether peer input is queued.
-    pub fn has_input(&self) -> bool {
-        !self.inputs.is_empty()
+    /// See [`PeerReceiver::prepare_to_wait`].
+    pub fn prepare_to_wait(&self) -> bool {
+        self.inputs.prepare_to_wait()
     }
 
     /// Drains the queued peer input without blocking.
     pub fn drain(&self) -> impl Iterator<Item = PeerEvent> {
-        self.notified.store(false, Ordering::SeqCst);
-        self.inputs.try_iter().inspect(|input| {
+        self.inputs.drain().inspect(|input| {
             if let PeerEvent::Message(_) | PeerEvent::Process { .. } = input {
                 self.waiting.fetch_sub(1, Ordering::Relaxed);
             }
@@ -245,16 +241,6 @@ impl Peers {
 }
 
 impl PeerHandler {
-    fn send_to_core(&self, input: PeerEvent) -> bool {
-        let sent = self.inputs.send(input).is_ok();
-        // Wake the core thread through its inbox, unless that was already done. A full inbox can be
-        // ignored: the core thread is then about to run, and it drains the peer queue first.
-        if !self.notified.swap(true, Ordering::SeqCst) {
-            drop(self.inbox.try_send(CoreMessage::Peers));
-        }
-        sent
-    }
-
     /// Passes a raft message to the core thread, through the validation thread if it is large.
     /// Appends and proposals keep their order; other messages may overtake them.
     fn submit(&self, message: Message, ack: Option<Ack>) -> bool {
@@ -279,7 +265,7 @@ impl PeerHandler {
 
     fn validate_and_send(&self, message: Message, ack: Option<Ack>) -> bool {
         let message = Input::raft(message);
-        self.send_to_core(match ack {
+        self.inputs.send(match ack {
             Some(ack) => PeerEvent::Process { message, ack },
             None => PeerEvent::Message(message),
         })
@@ -390,11 +376,11 @@ impl LocalMember for PeerHandler {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        self.send_to_core(PeerEvent::Unreachable(id));
+        self.inputs.send(PeerEvent::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: MemberId, arrived: bool) {
-        self.send_to_core(PeerEvent::Snapshot { to: id, arrived });
+        self.inputs.send(PeerEvent::Snapshot { to: id, arrived });
     }
 
     fn is_removed(&self, id: MemberId) -> bool {
@@ -402,7 +388,7 @@ impl LocalMember for PeerHandler {
     }
 
     fn on_removed(&self) {
-        self.send_to_core(PeerEvent::Removed);
+        self.inputs.send(PeerEvent::Removed);
     }
 
     /// Returns the member list. Right after joining, falls back to the list fetched at startup,
