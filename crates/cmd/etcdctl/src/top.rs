@@ -46,8 +46,9 @@ const LEAVE_ALT_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Escape sequence that moves to the next line and clears it. Unlike a newline it never scrolls, so
-/// a small terminal shows the top of a frame.
-const NEXT_LINE: &str = "\x1b[E\x1b[K";
+/// a small terminal shows the top of a frame. The space replaces the end of a line that is too
+/// wide, which would otherwise remain in the last column.
+const NEXT_LINE: &str = " \x1b[E\x1b[K";
 
 /// The state of the cluster at one point in time.
 #[derive(Debug)]
