@@ -1,6 +1,7 @@
 //! Checks that the tests, scenarios and mutants listed in docs/TESTING.md exist, and that the lists
 //! are complete.
 
+use failpoint::mutant::MUTANTS;
 use std::path::Path;
 
 /// Returns the parts of `text` that are enclosed in backticks.
@@ -20,9 +21,7 @@ fn has_test(root: &Path, file: &str, name: &str) -> bool {
 fn check_reference(root: &Path, reference: &str) {
     if let Some(mutant) = reference.trim().strip_prefix("mutant ") {
         let name = quoted(mutant).next().expect("a mutant has a name");
-        let list = std::fs::read_to_string(root.join("crates/support/failpoint/src/mutant.rs"))
-            .expect("mutant.rs is readable");
-        assert!(list.contains(&format!("\"{name}\"")), "there is no mutant {name}");
+        assert!(MUTANTS.iter().any(|(known, _)| *known == name), "there is no mutant {name}");
     } else if let Some(scenario) = reference.trim().strip_prefix("scenario ") {
         let name = quoted(scenario).next().expect("a scenario has a name");
         assert!(
@@ -75,18 +74,10 @@ fn known_bugs_and_scenarios_are_documented() {
 #[test]
 fn mutants_are_documented_with_a_detecting_seed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let read = |file| std::fs::read_to_string(root.join(file)).unwrap();
-    let (text, list) = (read("docs/TESTING.md"), read("crates/support/failpoint/src/mutant.rs"));
+    let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
     let (_, text) = text.split_once("### Mutants").expect("docs/TESTING.md has this heading");
-    // Parse the source text, because `MUTANTS` is compiled only with the `mutants` feature.
-    let list = list
-        .split_once("pub const MUTANTS")
-        .and_then(|(_, rest)| rest.split_once("\n];"))
-        .expect("mutant.rs defines MUTANTS")
-        .0;
-    let names: Vec<&str> = list.split('"').skip(1).step_by(4).collect();
-    assert!(names.len() >= 25, "{names:?}");
-    for name in names {
+
+    for (name, _description) in MUTANTS {
         let row = text.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
         let seed = row.and_then(|row| {
             row.trim_end_matches('|').rsplit('|').next()?.trim().parse::<u64>().ok()

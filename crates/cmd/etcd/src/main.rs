@@ -58,7 +58,6 @@ fn main() -> ExitCode {
     if let Some("gateway" | "grpc-proxy") = args.first().map(String::as_str) {
         return ExitCode::from(cli::run(&commands::PROGRAM, args.iter().map(Into::into).collect()));
     }
-    #[cfg(feature = "failpoints")]
     if let Err(e) = failpoint::start() {
         print(&format!("{e}\n"));
         return ExitCode::FAILURE;

@@ -711,6 +711,19 @@ fn failpoints_from_env_apply_at_startup() {
 }
 
 #[test]
+fn injected_backend_write_error_stops_the_member() {
+    for name in ["beforeWriteMetaError", "lackOfDiskSpace", "resizeFileError"] {
+        let dir = TempDir::new(name);
+        let mut member = Member::spawn(&dir.0, &format!("{name}=return(\"injected failure\")"));
+
+        // A new member writes its membership to the backend, so no request is needed.
+        member.wait_for_log("injected failure");
+        let (status, _last_line) = member.wait_for_exit(name);
+        assert_eq!(status.code(), Some(1), "{name}");
+    }
+}
+
+#[test]
 fn malformed_failpoint_env_prevents_startup() {
     let dir = TempDir::new("bad");
     let (status, _) =

@@ -579,7 +579,6 @@ fn grown_size(needed: u64) -> u64 {
 }
 
 /// Converts a failpoint value into the I/O error that it simulates.
-#[cfg(feature = "failpoints")]
 fn injected(value: &failpoint::Value) -> std::io::Error {
     std::io::Error::other(value.to_string())
 }

@@ -2,7 +2,7 @@
 //!
 //! The external interface matches etcd's `gofail` v0.2.0 (term syntax, environment variables, HTTP
 //! API and names), so that etcd's own robustness tests can drive this server. It requires the cargo
-//! feature `failpoints`. Without it, [`point!`] expands to nothing.
+//! feature `failpoints`. Without it, [`point!`] compiles to nothing.
 //!
 //! ```text
 //! GOFAIL_FAILPOINTS ─┐                    ┌── point!("raftBeforeSave")      in the server code
@@ -12,41 +12,26 @@
 //!
 //! `docs/failpoints.md` lists the failpoints, their locations and the differences from gofail.
 
-#[cfg(any(test, feature = "failpoints"))]
 mod act;
-#[cfg(any(test, feature = "failpoints"))]
 mod http;
-#[cfg(any(test, feature = "failpoints"))]
+pub mod mutant;
 mod names;
-#[cfg(any(test, feature = "failpoints"))]
 mod registry;
-#[cfg(any(test, feature = "failpoints"))]
 mod start;
-#[cfg(any(test, feature = "failpoints"))]
 mod term;
 
-#[cfg(any(test, feature = "failpoints"))]
-pub use names::{Kind, POINTS, Point};
-#[cfg(any(test, feature = "failpoints"))]
-pub use start::{hit, start};
-#[cfg(any(test, feature = "failpoints"))]
+pub use names::{Kind, POINTS, Point, checked_name};
+pub use start::{hit, is_armed, start};
 pub use term::Value;
 
-#[cfg(feature = "mutants")]
-pub mod mutant;
-
 /// Evaluates to whether the named mutant (a deliberately injected bug) is enabled. Always `false`
-/// unless the calling crate enables its `mutants` feature, which must enable the same feature of
-/// this crate.
+/// without the `mutants` feature. A name that [`mutant`](mod@mutant) does not list is a compile
+/// error.
 #[macro_export]
 macro_rules! mutant {
-    ($name:literal) => {{
-        #[cfg(feature = "mutants")]
-        let on = $crate::mutant::is_on($name);
-        #[cfg(not(feature = "mutants"))]
-        let on = false;
-        on
-    }};
+    ($name:literal) => {
+        $crate::mutant::is_on(const { $crate::mutant::checked_name($name) })
+    };
 }
 
 /// Declares a failpoint, where a test can make the process pause or exit: `point!("name")`. The
@@ -54,18 +39,36 @@ macro_rules! mutant {
 /// to `return(value)`, the expression runs with `v` bound to that value and may return from the
 /// enclosing function.
 ///
-/// Expands to nothing unless the calling crate enables its `failpoints` feature, which must enable
-/// the same feature of this crate.
+/// Does nothing without the `failpoints` feature. A name that is not in [`POINTS`] is a compile
+/// error:
+///
+/// ```compile_fail,E0080
+/// failpoint::point!("noSuchFailpoint");
+/// ```
 #[macro_export]
 macro_rules! point {
     ($name:literal) => {
-        #[cfg(feature = "failpoints")]
-        let _ = $crate::hit($name);
+        let _ = $crate::hit(const { $crate::checked_name($name) });
     };
     ($name:literal, |$value:ident| $body:expr) => {
-        #[cfg(feature = "failpoints")]
-        if let Some($value) = $crate::hit($name) {
+        if let Some($value) = $crate::hit(const { $crate::checked_name($name) }) {
             $body
         }
     };
+}
+
+/// Compares two strings in a constant expression, where `==` is not available.
+const fn const_eq(left: &str, right: &str) -> bool {
+    if left.len() != right.len() {
+        return false;
+    }
+
+    let mut index = 0;
+    while index < left.len() {
+        if left.as_bytes()[index] != right.as_bytes()[index] {
+            return false;
+        }
+        index += 1;
+    }
+    true
 }

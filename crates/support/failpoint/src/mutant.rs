@@ -6,6 +6,9 @@
 
 use std::cell::Cell;
 
+/// Whether this build contains the mutants.
+pub const AVAILABLE: bool = cfg!(feature = "mutants");
+
 /// The name and description of each mutant, a deliberately injected bug that the simulator must
 /// detect.
 pub const MUTANTS: &[(&str, &str)] = &[
@@ -193,6 +196,31 @@ pub fn switch_to(name: Option<&str>) -> Result<(), String> {
 }
 
 /// Returns whether the named mutant is enabled on this thread.
+#[inline(always)]
 pub fn is_on(name: &str) -> bool {
-    ON.get() == Some(name)
+    AVAILABLE && ON.get() == Some(name)
+}
+
+/// Returns `name`, after checking that it is in [`MUTANTS`] or [`INTERLEAVED`].
+///
+/// # Panics
+/// Panics if no mutant has this name. In a `const` block, that is a compile error.
+pub const fn checked_name(name: &str) -> &str {
+    assert!(
+        is_listed(MUTANTS, name) || is_listed(INTERLEAVED, name),
+        "unknown mutant; add it to failpoint::mutant::MUTANTS"
+    );
+    name
+}
+
+const fn is_listed(mutants: &[(&str, &str)], name: &str) -> bool {
+    let mut index = 0;
+    while index < mutants.len() {
+        let (listed_name, _description) = mutants[index];
+        if crate::const_eq(listed_name, name) {
+            return true;
+        }
+        index += 1;
+    }
+    false
 }

@@ -1,6 +1,7 @@
 //! The table of failpoints, each with the Go package that defines its counterpart.
 //!
-//! A test checks that the table matches the `point!` calls in the source.
+//! A `point!` whose name is not in the table does not compile. In the other direction,
+//! `crates/cmd/etcd/tests/failpoints.rs` checks that the server reaches every entry.
 
 /// The type of value that a failpoint's `return` action must carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,38 +102,31 @@ pub static POINTS: [Point; 53] = [
     text(BOLT, "resizeFileError"),
 ];
 
+/// Returns `name`, after checking that it is in [`POINTS`].
+///
+/// # Panics
+/// Panics if no failpoint has this name. In a `const` block, that is a compile error.
+pub const fn checked_name(name: &str) -> &str {
+    let mut index = 0;
+    while index < POINTS.len() {
+        if crate::const_eq(POINTS[index].name, name) {
+            return name;
+        }
+        index += 1;
+    }
+    panic!("unknown failpoint; add it to failpoint::POINTS");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
     use std::path::Path;
 
-    fn used_in(dir: &Path, found: &mut BTreeSet<String>) {
-        for entry in std::fs::read_dir(dir).expect("the sources can be listed") {
-            let path = entry.expect("the sources can be listed").path();
-            // Skip test directories and the `failpoint` crate itself, because their `point!` calls
-            // are not failpoints of the server.
-            if path.ends_with("tests") || path.ends_with("support/failpoint") {
-                continue;
-            }
-            if path.is_dir() {
-                used_in(&path, found);
-            } else if path.extension().is_some_and(|e| e == "rs") {
-                let source = std::fs::read_to_string(&path).expect("sources are text");
-                let uses = source.split("failpoint::point!(\"").skip(1);
-                found.extend(uses.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
-            }
-        }
-    }
-
     #[test]
-    fn table_matches_failpoints_in_source() {
-        let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let mut used = BTreeSet::new();
-        used_in(&crates, &mut used);
-        let known: BTreeSet<String> = POINTS.iter().map(|p| p.name.to_owned()).collect();
-        assert_eq!(known.len(), POINTS.len(), "duplicate failpoint name");
-        assert_eq!(used, known);
+    fn names_are_unique() {
+        let names: BTreeSet<&str> = POINTS.iter().map(|point| point.name).collect();
+        assert_eq!(names.len(), POINTS.len());
     }
 
     #[test]

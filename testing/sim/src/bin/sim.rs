@@ -147,18 +147,8 @@ fn run_seeds(args: &Args) -> u64 {
     failed + too_few(done, args)
 }
 
-#[cfg(not(feature = "mutants"))]
-fn mutants(_: &Args) -> u64 {
-    eprintln!(
-        "sim: this build has no mutants: cargo run -p oxetcd-sim --features mutants --bin sim -- \
-         --mutants"
-    );
-    1
-}
-
 /// Returns the first seed that detects the mutant (deliberate bug) `name`, and the error it
 /// reports. Only random seeds are tried, because the `SCENARIOS` are tailored to known bugs.
-#[cfg(feature = "mutants")]
 fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
     // The active mutant is thread-local, so each worker must enable it.
     let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
@@ -174,8 +164,15 @@ fn detect_mutant(args: &Args, name: &'static str) -> Option<(String, String)> {
 }
 
 /// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
-#[cfg(feature = "mutants")]
 fn mutants(args: &Args) -> u64 {
+    if !failpoint::mutant::AVAILABLE {
+        eprintln!(
+            "sim: this build has no mutants: cargo run -p oxetcd-sim --features mutants --bin sim \
+             -- --mutants"
+        );
+        return 1;
+    }
+
     // Mutants are expected to cause panics. Silence them, because each is reported as the seed's
     // error.
     std::panic::set_hook(Box::new(|_| ()));

@@ -185,22 +185,23 @@ impl Handler {
     fn keep_alive(&self, caller: Caller, request: Request) -> ResponseReceiver {
         let (out, renewed) = oneshot::channel();
         let responder = Responder::for_client(out, self.worker, &caller, &request);
-        #[cfg(not(feature = "failpoints"))]
-        self.admit(caller, responder, request);
+
         // Go etcd's `beforeCheckpointInLeaseRenew` failpoint pauses a lease renewal so that a
         // revocation can overtake it. The core thread renews atomically, so pause here, before the
         // request is queued.
-        #[cfg(feature = "failpoints")]
-        {
+        if failpoint::is_armed("beforeCheckpointInLeaseRenew") {
             let this = self.clone();
             let pause = tokio::task::spawn_blocking(|| {
                 failpoint::point!("beforeCheckpointInLeaseRenew");
             });
             tokio::spawn(async move {
-                drop(pause.await);
+                let _ = pause.await;
                 this.admit(caller, responder, request);
             });
+        } else {
+            self.admit(caller, responder, request);
         }
+
         let (out, response) = oneshot::channel();
         let renewed = tokio::time::timeout(self.shared.limits.timeout + KEEP_ALIVE_GRACE, renewed);
         tokio::spawn(async move {
