@@ -2,17 +2,19 @@
 //! locations are stored in tables, which samples reference by index or ID. See
 //! <https://github.com/google/pprof/blob/main/proto/profile.proto>.
 
+use crate::proto::{self, Function, Label, Line, Location, Sample, ValueType};
 use crate::symbols::{Call, Frame};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use pprof::protos::{self, Function, Label, Line, Location, Message as _, Sample, ValueType};
+use prost::Message as _;
 use std::collections::HashMap;
+use std::io::Write as _;
 use std::time::{Duration, SystemTime};
 
 /// A builder for a pprof profile.
 #[derive(Debug)]
 pub struct Profile {
-    root: protos::Profile,
+    root: proto::Profile,
     strings: HashMap<String, i64>,
     functions: HashMap<(i64, i64), u64>,
     /// Location IDs by the function ID and line number of each inlined call.
@@ -24,7 +26,7 @@ impl Profile {
     /// `("cpu", "nanoseconds")`.
     pub fn new(types: &[(&str, &str)]) -> Profile {
         let mut profile = Profile {
-            root: protos::Profile::default(),
+            root: proto::Profile::default(),
             strings: HashMap::new(),
             functions: HashMap::new(),
             locations: HashMap::new(),
@@ -41,7 +43,7 @@ impl Profile {
     /// Sets the sampling period, with its type and unit.
     #[must_use]
     pub fn with_period(mut self, kind: (&str, &str), period: i64) -> Profile {
-        self.root.period_type = Some(self.value_type(kind)).into();
+        self.root.period_type = Some(self.value_type(kind));
         self.root.period = period;
         self
     }
@@ -78,29 +80,24 @@ impl Profile {
         let locations = stack.into_iter().map(|frame| self.location(frame)).collect();
         let labels = labels
             .iter()
-            .map(|(key, text)| Label {
-                key: self.string(key),
-                str: self.string(text),
-                ..Default::default()
-            })
+            .map(|(key, text)| Label { key: self.string(key), str: self.string(text) })
             .collect();
         self.root.sample.push(Sample {
             location_id: locations,
             value: values.to_vec(),
             label: labels,
-            ..Default::default()
         });
     }
 
     /// Encodes the profile as gzipped protobuf, the form that pprof tools read.
     pub fn into_bytes(self) -> Vec<u8> {
         let mut zip = GzEncoder::new(Vec::new(), Compression::fast());
-        self.root.write_to_writer(&mut zip).expect("writing to a Vec cannot fail");
+        zip.write_all(&self.root.encode_to_vec()).expect("writing to a Vec cannot fail");
         zip.finish().expect("writing to a Vec cannot fail")
     }
 
     fn value_type(&mut self, (kind, unit): (&str, &str)) -> ValueType {
-        ValueType { ty: self.string(kind), unit: self.string(unit), ..Default::default() }
+        ValueType { r#type: self.string(kind), unit: self.string(unit) }
     }
 
     fn string(&mut self, text: &str) -> i64 {
@@ -117,11 +114,9 @@ impl Profile {
         let lines: Vec<_> = frame.0.iter().map(|call| self.line(call)).collect();
         let next = self.root.location.len() as u64 + 1;
         *self.locations.entry(lines).or_insert_with_key(|lines| {
-            let line = lines
-                .iter()
-                .map(|&(function_id, line)| Line { function_id, line, ..Default::default() })
-                .collect();
-            self.root.location.push(Location { id: next, line, ..Default::default() });
+            let line =
+                lines.iter().map(|&(function_id, line)| Line { function_id, line }).collect();
+            self.root.location.push(Location { id: next, line });
             next
         })
     }
@@ -131,14 +126,7 @@ impl Profile {
         let (name, file) = (self.string(&call.name), self.string(&call.file));
         let next = self.root.function.len() as u64 + 1;
         let function = *self.functions.entry((name, file)).or_insert_with(|| {
-            // Omit `system_name`. If it equals the name, pprof tools treat the symbol as C++ and
-            // strip its generic arguments.
-            self.root.function.push(Function {
-                id: next,
-                name,
-                filename: file,
-                ..Default::default()
-            });
+            self.root.function.push(Function { id: next, name, filename: file });
             next
         });
         (function, i64::from(call.line))
@@ -175,13 +163,13 @@ mod tests {
         let mut plain = Vec::new();
         let compressed = profile.into_bytes();
         flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut plain).unwrap();
-        let root = protos::Profile::parse_from_bytes(&plain).unwrap();
+        let root = proto::Profile::decode(&plain[..]).unwrap();
         let text = |index: i64| root.string_table[usize::try_from(index).unwrap()].as_str();
         assert_eq!(text(0), "");
         let types: Vec<_> = root
             .sample_type
             .iter()
-            .map(|sample_type| (text(sample_type.ty), text(sample_type.unit)))
+            .map(|sample_type| (text(sample_type.r#type), text(sample_type.unit)))
             .collect();
         assert_eq!(types, [("samples", "count"), ("cpu", "nanoseconds")]);
         assert_eq!((root.sample.len(), root.location.len(), root.function.len()), (2, 2, 3));

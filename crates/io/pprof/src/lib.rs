@@ -14,6 +14,7 @@ pub mod cpu;
 mod format;
 pub mod heap;
 pub mod memory;
+mod proto;
 pub mod symbols;
 pub mod threads;
 

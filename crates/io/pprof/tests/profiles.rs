@@ -4,7 +4,7 @@
 use oxetcd_pprof::cpu::CpuProfiler;
 use oxetcd_pprof::heap::{self, DefaultSampleType, Heap};
 use oxetcd_pprof::memory::Memory;
-use pprof::protos::{Message as _, Profile};
+use prost::Message as _;
 use std::hint::black_box;
 use std::io::Read as _;
 use std::time::{Duration, Instant};
@@ -12,13 +12,20 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// The part of pprof's `Profile` message that these tests read.
+#[derive(prost::Message)]
+struct Profile {
+    #[prost(string, repeated, tag = "6")]
+    string_table: Vec<String>,
+}
+
 /// Returns the string table of a profile, which includes the function and thread names.
 fn strings(compressed: &[u8]) -> Vec<String> {
     let mut plain = Vec::new();
     flate2::read::GzDecoder::new(compressed)
         .read_to_end(&mut plain)
         .expect("the profile is valid gzip");
-    Profile::parse_from_bytes(&plain).expect("the profile is valid protobuf").string_table
+    Profile::decode(&plain[..]).expect("the profile is valid protobuf").string_table
 }
 
 #[inline(never)]
