@@ -59,9 +59,11 @@ async fn ready(builder: Builder) -> Result<Server, Error> {
 fn data_survives_shutdown_and_drop() {
     run(async {
         let dir = tempfile::tempdir()?;
-        let builder = persistent(&dir.path().join("data"))
-            .flag("corrupt-check-time", "1h")
-            .flag("backup-url", format!("file://{}/backup", dir.path().display()));
+        let mut builder = persistent(&dir.path().join("data")).flag("corrupt-check-time", "1h");
+        if cfg!(feature = "backup") {
+            builder = builder.flag("backup-url", format!("file://{}/backup", dir.path().display()));
+        }
+
         for n in 0..4 {
             let server = ready(builder.clone()).await?;
             let _open = server.client().watch("").prefix().await?;
@@ -166,6 +168,29 @@ fn disk_failure_stops_only_the_member() {
 }
 
 #[test]
+#[cfg(not(any(feature = "backup", feature = "pprof", feature = "trace-export")))]
+fn flags_of_missing_features_are_rejected() {
+    run(async {
+        for (flag, value, feature) in [
+            ("backup-url", "file:///backup", "backup"),
+            ("restore-url", "file:///backup", "backup"),
+            ("enable-pprof", "true", "pprof"),
+            ("enable-distributed-tracing", "true", "trace-export"),
+        ] {
+            let Err(error) = Builder::temporary().flag(flag, value).start().await else {
+                panic!("--{flag} was accepted");
+            };
+
+            let message = error.to_string();
+            assert!(message.contains(&format!("--{flag} is unavailable")), "{message}");
+            assert!(message.contains(&format!("the '{feature}' feature")), "{message}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[cfg(feature = "backup")]
 fn failed_member_does_not_flush_its_backup() {
     run(async {
         let dir = tempfile::tempdir()?;

@@ -38,6 +38,7 @@ pub fn json_values(body: &[u8], chunk_len: usize) -> Vec<Bytes> {
 }
 
 /// Parses a `/debug/pprof/symbol` request, and returns whether it contains addresses.
+#[cfg(feature = "pprof")]
 pub fn symbol_addresses(query: &str) -> bool {
     crate::debug::pprof::addresses(query).count() > 0
 }

@@ -7,16 +7,25 @@
 //! * [`threads`]: the list of threads. It has no stack traces, because Rust cannot pause a thread
 //!   to capture one.
 //! * [`symbols`]: resolves addresses to function names.
+//!
+//! All modules except [`memory`] need the `profiles` feature.
 
 #[cfg_attr(feature = "jemalloc", path = "jemalloc.rs")]
 mod allocator;
+#[cfg(feature = "profiles")]
 pub mod cpu;
+#[cfg(feature = "profiles")]
 mod format;
+#[cfg(feature = "profiles")]
 pub mod heap;
 pub mod memory;
+#[cfg(feature = "profiles")]
 mod proto;
+#[cfg(feature = "profiles")]
 pub mod symbols;
+#[cfg(feature = "profiles")]
 pub mod threads;
 
 pub use allocator::create_thread_arena;
+#[cfg(feature = "profiles")]
 pub use format::Profile;

@@ -9,6 +9,8 @@
 //! No setting is dropped silently. `removed` maps the flags of older releases to their
 //! replacements, and `keys` interprets file keys that Go etcd would ignore.
 
+#[cfg(feature = "backup")]
+mod backup;
 mod cli;
 mod defaults;
 pub mod documents;

@@ -65,7 +65,10 @@ pub fn validate(config: &Config, logs: &mut Vec<LogRecord>) -> Result<(), String
         return Err(format!("--background-cpu-percent must be from 1 to 100 (set to {given})"));
     }
     check_automatic_membership(config)?;
-    check_backup(config).map_err(|e| e.to_string())?;
+    check_cargo_features(config)?;
+    check_restore_point(config)?;
+    #[cfg(feature = "backup")]
+    super::backup::check(config).map_err(|e| e.to_string())?;
     add_warnings(config, logs);
     Ok(())
 }
@@ -209,40 +212,36 @@ fn check_automatic_membership(config: &Config) -> Result<(), String> {
     }
 }
 
-impl Config {
-    /// Returns the settings of continuous backup.
-    ///
-    /// # Errors
-    /// A flag is invalid.
-    pub fn backup_settings(&self) -> Result<backup::upload::Settings, backup::Error> {
-        let settings = backup::upload::Settings {
-            interval: self.backup_interval,
-            snapshot_interval: self.backup_snapshot_interval,
-            retention: self.backup_retention,
-            buffer_bytes: self.backup_buffer_bytes,
-            recipients: backup::format::Recipients::parse(&self.backup_recipients)?,
-        };
-        settings.validated("--backup-")
+/// Rejects flags that need a cargo feature which this build lacks. Ignoring them would, for
+/// example, start an empty cluster in place of a restored one.
+fn check_cargo_features(config: &Config) -> Result<(), String> {
+    let missing = |flag: &str, feature: &str| {
+        Err(format!(
+            "{flag} is unavailable in this build; enable the '{feature}' feature of oxetcd-server"
+        ))
+    };
+
+    if !config.backup_url.is_empty() && !cfg!(feature = "backup") {
+        return missing("--backup-url", "backup");
     }
+    if !config.restore_url.is_empty() && !cfg!(feature = "backup") {
+        return missing("--restore-url", "backup");
+    }
+    if config.enable_pprof && !cfg!(feature = "pprof") {
+        return missing("--enable-pprof", "pprof");
+    }
+    if config.enable_distributed_tracing && !cfg!(feature = "trace-export") {
+        return missing("--enable-distributed-tracing", "trace-export");
+    }
+    Ok(())
 }
 
-fn check_backup(config: &Config) -> Result<(), backup::Error> {
-    if !config.backup_url.is_empty() {
-        backup::parse_url(&config.backup_url)?;
-        config.backup_settings()?;
+fn check_restore_point(config: &Config) -> Result<(), String> {
+    let selects_point = config.restore_to != "latest" || !config.restore_timeline.is_empty();
+    if selects_point && config.restore_url.is_empty() {
+        return Err("--restore-to and --restore-timeline require --restore-url".into());
     }
-    let conflict = |text: &str| Err(backup::Error::Config(text.into()));
-    if config.restore_url.is_empty() {
-        return match config.restore_to == "latest" && config.restore_timeline.is_empty() {
-            true => Ok(()),
-            false => conflict("--restore-to and --restore-timeline require --restore-url"),
-        };
-    }
-    if !config.discovery_endpoints.is_empty() {
-        return conflict("--restore-url cannot be combined with --discovery-endpoints");
-    }
-    backup::parse_url(&config.restore_url)?;
-    backup::names::parse_target(&config.restore_to).map(drop)
+    Ok(())
 }
 
 fn check_ports(config: &Config) -> Result<(), String> {

@@ -11,7 +11,7 @@ use api::{Identity, MemberId};
 use backup::format::Identities;
 use backup::output::DataDir;
 use backup::restore::{self, Backup, Observer};
-use backup::upload::{Database, Notice, Origin, Service, Source, Status};
+use backup::upload::{Database, Notice, Origin, Source, Status};
 use backup::{Error, Repository, names};
 use member::{Call, InitialCluster, Input, Layout, Principal, Request};
 use std::io;
@@ -20,6 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
+
+pub use backup::upload::Service;
 
 /// Starts the uploader if `--backup-url` is set. Does not wait for the store.
 ///

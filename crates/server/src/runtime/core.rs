@@ -42,7 +42,7 @@ pub struct Core {
     pub flush_jobs: crossbeam_channel::Sender<Box<member::FlushJob>>,
     pub apply_jobs: queue::Sender<Box<member::ApplyJob>>,
     /// The uploader of `--backup-url`.
-    pub backup: Option<backup::upload::Service>,
+    pub backup: Option<super::backup::Service>,
     pub clock: Clock,
     pub host: Arc<dyn Host>,
     pub recorder: MetricsRecorder,

@@ -10,6 +10,7 @@
 
 mod apply_thread;
 mod auth;
+#[cfg_attr(not(feature = "backup"), path = "disabled/backup.rs")]
 mod backup;
 mod clock;
 pub mod core;
@@ -39,6 +40,7 @@ pub mod scheduler;
 pub mod security;
 mod shared;
 mod slow;
+#[cfg_attr(not(feature = "trace-export"), path = "disabled/spans.rs")]
 mod spans;
 mod start;
 mod stats;

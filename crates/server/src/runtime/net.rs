@@ -407,6 +407,7 @@ fn init_profiling(config: &Config) -> bool {
         info!(path = "/debug/pprof", "pprof is enabled");
     }
     let served = config.enable_pprof || config.log_level == DEBUG;
+    #[cfg(feature = "pprof")]
     if served && let Err(reason) = oxetcd_pprof::heap::start() {
         warn!(error = reason, "failed to enable heap profiling");
     }

@@ -2,7 +2,17 @@
 //! client with HTTP access to the client port can read them.
 
 pub(crate) mod expvar;
+#[cfg(feature = "pprof")]
 pub(crate) mod pprof;
+#[cfg(not(feature = "pprof"))]
+mod pprof {
+    use super::{Body, Incoming, Response};
+
+    pub(super) async fn serve(_name: &str, _query: &str, _body: Incoming) -> Response<Body> {
+        let reason = "profiles are unavailable: this program was built without the pprof feature";
+        crate::util::error(http::StatusCode::NOT_IMPLEMENTED, reason)
+    }
+}
 
 use crate::util::redirect_to_directory;
 use grpc::handler::Body;

@@ -1,0 +1,37 @@
+//! Replaces `runtime/backup.rs` in builds without the `backup` feature. Validation rejects
+//! `--backup-url` and `--restore-url` in such builds.
+
+use super::inbox::Inbox;
+use super::shared::Shared;
+use crate::config::Config;
+use api::{Identity, Term};
+use member::InitialCluster;
+use std::convert::Infallible;
+use std::sync::Arc;
+use store::capture::Delta;
+
+/// An uploader that cannot be created.
+pub enum Service {}
+
+impl Service {
+    pub fn record(&self, _term: Term, _deltas: Vec<Delta>) {
+        match *self {}
+    }
+
+    pub fn close(self) {
+        match self {}
+    }
+}
+
+pub fn start(
+    _config: &Config,
+    _identity: Identity,
+    _shared: &Arc<Shared>,
+    _inbox: &Inbox,
+) -> Result<Option<Service>, Infallible> {
+    Ok(None)
+}
+
+pub fn restore(_config: &Config, _initial: &InitialCluster) -> Result<InitialCluster, String> {
+    Err("oxetcd-server was built without the 'backup' feature".into())
+}

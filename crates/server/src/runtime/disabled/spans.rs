@@ -1,0 +1,20 @@
+//! Replaces `runtime/spans.rs` in builds without the `trace-export` feature. Validation rejects
+//! `--enable-distributed-tracing` in such builds.
+
+use crate::config::Config;
+use grpc::CallTracer;
+use member::Fatal;
+use std::sync::Arc;
+
+/// A connection to a trace collector that cannot be created.
+pub enum Collector {}
+
+impl Collector {
+    pub fn from_config(_config: &Config) -> Result<Option<Collector>, Fatal> {
+        Ok(None)
+    }
+
+    pub fn spans(&self) -> Arc<dyn CallTracer> {
+        match *self {}
+    }
+}
