@@ -48,6 +48,7 @@ macro_rules! long_test {
 
 pub mod certs;
 pub mod cluster;
+pub mod fatal;
 pub mod forwarder;
 pub mod frames;
 pub mod history;

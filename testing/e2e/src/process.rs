@@ -3,7 +3,7 @@
 //! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout
 //! and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
-use crate::paths::{Reference, oxetcd_binary};
+use crate::paths::{Reference, oxetcd_binary, programs_dir};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
@@ -188,7 +188,8 @@ impl std::fmt::Display for StartFailure {
     }
 }
 
-/// A running member process, which is killed on drop.
+/// A running member process, which is killed on drop. Dropping it also asserts that docs/errors.md
+/// explains any fatal error in its log.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
@@ -287,6 +288,13 @@ impl Drop for Server {
         if matches!(self.child.try_wait(), Ok(None)) {
             let _ = self.child.kill();
             let _ = self.child.wait();
+        }
+
+        // `OXETCD_BIN` and the reference binaries may be Go etcd, whose errors are not documented.
+        let is_ours = self.launch.binary == programs_dir().join("etcd");
+        if is_ours && !std::thread::panicking() {
+            let undocumented = crate::fatal::undocumented(&self.log.lines());
+            assert!(undocumented.is_empty(), "add to docs/errors.md: {undocumented:#?}");
         }
     }
 }
