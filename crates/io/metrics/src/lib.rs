@@ -48,10 +48,6 @@ pub(crate) struct Families(Vec<MetricFamily>);
 
 impl Families {
     pub fn add(&mut self, name: &str, help: &str, kind: MetricType, mut metrics: Vec<Metric>) {
-        // As in Go, a family without any series is omitted.
-        if metrics.is_empty() {
-            return;
-        }
         // Go sorts labels by name and series by label values, and scripts match whole series as
         // text.
         for metric in &mut metrics {
@@ -94,9 +90,19 @@ pub fn scrape(
     // first scrape on.
     let [succeeded, failed, _] = ["200", "500", "503"].map(|code| SCRAPES.with(&[code]));
     SCRAPES_IN_FLIGHT.inc();
-    let result = encode(&collect(member), headers);
+    let mut families = collect(member);
+    // As in Go, a family without any series is omitted.
+    families.retain(|family| !family.metric.is_empty());
+    let result = encode(&families, headers);
     SCRAPES_IN_FLIGHT.dec();
     result.inspect(|_| succeeded.inc()).inspect_err(|_| failed.inc())
+}
+
+/// Returns the names of a member's metric families, including those that have no series until
+/// there is a peer, an alarm or a failure.
+pub fn family_names() -> Vec<String> {
+    let member = MemberStats { backup: Some(BackupStats::default()), ..MemberStats::default() };
+    collect(Some(&member)).iter().map(|family| family.name().to_owned()).collect()
 }
 
 fn collect(member: Option<&MemberStats>) -> Vec<MetricFamily> {

@@ -73,16 +73,14 @@ fn metrics_of_a_member() -> BTreeSet<String> {
     names
 }
 
-/// Returns whether a metric is declared in the source. This covers metrics that appear only with
-/// peers, alarms or failures.
+/// Returns whether a metric is in the registry. This covers metrics that appear only with peers,
+/// alarms or failures.
 fn is_registered(name: &str) -> bool {
     let name = ["_bucket", "_sum", "_count"]
         .iter()
         .find_map(|part| name.strip_suffix(part))
         .unwrap_or(name);
-    let tables = ["table", "stats", "peers", "process", "calls"]
-        .map(|file| read_source(&format!("crates/io/metrics/src/{file}.rs")));
-    tables.iter().any(|table| table.contains(&format!("\"{name}\"")))
+    metrics::family_names().iter().any(|family| family == name)
 }
 
 fn assert_metrics(file: &str, expressions: &[String]) {
