@@ -1,6 +1,6 @@
-//! Runs the fuzz target named after this binary under libFuzzer. If the target supports it, half of
-//! the mutated inputs get their checksums and lengths fixed, because otherwise almost all would be
-//! rejected by the checksum check.
+//! Runs the fuzz target that `OXETCD_FUZZ_TARGET` names under libFuzzer. If the target supports it,
+//! half of the mutated inputs get their checksums and lengths fixed, because otherwise almost all
+//! would be rejected by the checksum check.
 
 #![no_main]
 
@@ -8,7 +8,10 @@ use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oxetcd_fuzz::{Target, by_name};
 use std::sync::LazyLock;
 
-static TARGET: LazyLock<&Target> = LazyLock::new(|| by_name(env!("CARGO_BIN_NAME")).expect("the binary name should match a fuzz target"));
+static TARGET: LazyLock<&Target> = LazyLock::new(|| {
+    let name = std::env::var("OXETCD_FUZZ_TARGET").unwrap_or_default();
+    by_name(&name).expect("OXETCD_FUZZ_TARGET should name a target in testing/fuzz/src/targets")
+});
 
 fuzz_target!(|input: &[u8]| {
     (TARGET.run)(input);

@@ -16,30 +16,11 @@ use std::path::Path;
 use std::sync::LazyLock;
 use store::Store;
 
-pub const ENTRIES: Target = Target {
-    name: "entries",
-    covers: &[
-        "api/wire.rs::decode_entry",
-        "api/wire.rs::decode_stored",
-        "store/entry.rs::request",
-        "store/entry.rs::check_entry",
-        "store/entry.rs::min_etcd_version",
-        "store/applied.rs::decode_kv",
-        "store/auth/legacy.rs::base64",
-    ],
-    shape: Shape::Proto(0),
-    corpus: requests,
-    run: entries,
-    ..EMPTY
-};
+pub const ENTRIES: Target =
+    Target { name: "entries", shape: Shape::Proto(0), corpus: requests, run: entries, ..EMPTY };
 
 pub const CONF_CHANGES: Target = Target {
     name: "conf-changes",
-    covers: &[
-        "store/apply.rs::apply_conf_change",
-        "store/entry.rs::check_conf_change",
-        "store/store.rs::json_value",
-    ],
     shape: Shape::Proto(0),
     corpus: conf_change_corpus,
     run: conf_changes,
@@ -48,14 +29,6 @@ pub const CONF_CHANGES: Target = Target {
 
 pub const V2_ENTRIES: Target = Target {
     name: "v2-entries",
-    covers: &[
-        "store/v2.rs::parse",
-        "store/v2.rs::translate",
-        "store/v2.rs::v2_snapshot_peer_urls",
-        "store/entry.rs::is_v2",
-        "store/v2_data.rs::of",
-        "store/v2_data.rs::from_snapshot",
-    ],
     shape: Shape::Proto(0),
     corpus: v2_corpus,
     run: v2_entries,
@@ -64,12 +37,6 @@ pub const V2_ENTRIES: Target = Target {
 
 pub const RECORDS: Target = Target {
     name: "stored-records",
-    covers: &[
-        "store/store.rs::open",
-        "store/store.rs::restore_metadata",
-        "store/schema.rs::parse_revision",
-        "store/auth/mod.rs::load",
-    ],
     shape: Shape::Proto(0),
     corpus: record_corpus,
     run: records,

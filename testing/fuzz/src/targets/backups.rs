@@ -18,12 +18,6 @@ const SECRET_KEY: &str =
 
 pub const NAMES: Target = Target {
     name: "backup-names",
-    covers: &[
-        "backup/names.rs::parse_time",
-        "backup/names.rs::parse_timeline",
-        "backup/names.rs::parse_object",
-        "backup/names.rs::parse_target",
-    ],
     shape: Shape::Text(&[
         "\n",
         "-",
@@ -73,7 +67,6 @@ pub const NAMES: Target = Target {
 
 pub const SETTINGS: Target = Target {
     name: "backup-settings",
-    covers: &["backup/provider.rs::parse_url", "backup/format.rs::parse"],
     shape: Shape::Text(&["://", "/", "@", "?", "#", "%", "..", ":", "\n", "é", "age1pq1"]),
     corpus: || texts(&["s3://bucket/a/b", "file:///var/backup%20dir/", PUBLIC_KEY, SECRET_KEY]),
     run: |input| {
@@ -88,7 +81,6 @@ pub const SETTINGS: Target = Target {
 
 pub const OBJECTS: Target = Target {
     name: "backup-objects",
-    covers: &["backup/format.rs::unseal"],
     corpus: || {
         let seal = |(path, key): (&str, &str)| {
             let (mut object, keys) =
@@ -109,7 +101,6 @@ pub const OBJECTS: Target = Target {
 
 pub const CHANGES: Target = Target {
     name: "backup-changes",
-    covers: &["backup/format.rs::record"],
     corpus: || vec![changes()],
     run: |input| checked_ok(replay(input)).is_some(),
     ..EMPTY

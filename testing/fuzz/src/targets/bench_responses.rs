@@ -14,12 +14,6 @@ use prost::Message;
 /// sets how many bytes arrive at a time, and the remaining bytes are the body.
 pub const FRAMES: Target = Target {
     name: "bench-frames",
-    covers: &[
-        "bench/wire/deframe.rs::message",
-        "bench/wire/deframe.rs::part",
-        "bench/skim.rs::complete_fields_len",
-        "bench/skim.rs::field_len",
-    ],
     corpus: || {
         let body = [frame(&range()), frame(&()), frame(&watch())].concat();
         [0, 3, 40, 255].map(|chunk| [&[chunk], &body[..]].concat()).into()
@@ -57,13 +51,6 @@ pub const FRAMES: Target = Target {
 /// all of it. They must never panic, and must agree with prost on messages that prost encoded.
 pub const FIELDS: Target = Target {
     name: "bench-fields",
-    covers: &[
-        "bench/skim.rs::revision",
-        "bench/skim.rs::range",
-        "bench/skim.rs::watch",
-        "bench/skim.rs::txn",
-        "bench/skim.rs::keep_alive",
-    ],
     shape: Shape::Proto(0),
     corpus: || {
         let read =

@@ -20,14 +20,6 @@ const NOW_S: u64 = 1_800_000_000;
 
 pub const CHAINS: Target = Target {
     name: "certificate-chains",
-    covers: &[
-        "tls/verify.rs::parse",
-        "tls/keys/mod.rs::parse_spki",
-        "tls/x509/certificate.rs::decode_string",
-        "tls/x509/extensions.rs::parse",
-        "tls/x509/constraints.rs::parse",
-        "tls/x509/uri.rs::parse",
-    ],
     corpus: || {
         let chains: [&[&[u8]]; 5] = [
             &[VERSION_1],

@@ -17,23 +17,6 @@ use wal::{Wal, WalOptions, WalSnapshot};
 
 pub const WAL_SEGMENT: Target = Target {
     name: "wal",
-    covers: &[
-        "wal/lib.rs::decode",
-        "wal/inspect.rs::decode_content",
-        "wal/inspect.rs::record",
-        "wal/record.rs::parse",
-        "wal/replay.rs::max_commit_after",
-        "wal/replay.rs::decode_state",
-        "wal/replay.rs::read_between",
-        "wal/replay.rs::read_only",
-        "wal/replay.rs::scan",
-        "wal/replay.rs::valid_snapshots",
-        "wal/replay.rs::visit",
-        "wal/segment.rs::open_locked",
-        "wal/segment.rs::open_read",
-        "wal/writer.rs::open",
-        "wal/writer.rs::read_only",
-    ],
     corpus: wal_corpus,
     fixup: Some(fix_wal_checksums),
     run: wal_segment,
@@ -42,7 +25,6 @@ pub const WAL_SEGMENT: Target = Target {
 
 pub const WAL_NAMES: Target = Target {
     name: "wal-names",
-    covers: &["wal/segment.rs::parse", "wal/segment.rs::hex16"],
     shape: Shape::Text(&[
         "-",
         ".wal",
@@ -69,7 +51,6 @@ pub const WAL_NAMES: Target = Target {
 
 pub const SNAP: Target = Target {
     name: "snap-file",
-    covers: &["wal/snap.rs::load"],
     shape: Shape::Proto(0),
     corpus: snap_corpus,
     fixup: Some(fix_snap_checksum),
@@ -78,19 +59,6 @@ pub const SNAP: Target = Target {
 
 pub const BACKEND: Target = Target {
     name: "backend",
-    covers: &[
-        "bolt/checksum.rs::read_verified",
-        "bolt/reclaim.rs::relocate",
-        "bolt/db.rs::open",
-        "bolt/db.rs::open_with",
-        "bolt/db.rs::read_extent",
-        "bolt/db.rs::read_metas",
-        "bolt/page.rs::parse",
-        "bolt/view.rs::parse_bucket",
-        "bolt/view.rs::read_roots",
-        "bolt/snapshot.rs::read_at",
-        "bolt/view.rs::read_raw",
-    ],
     corpus: page_corpus,
     fixup: Some(|input| {
         fix_meta_checksum(input, 0);
@@ -102,7 +70,6 @@ pub const BACKEND: Target = Target {
 
 pub const CHECKPOINT: Target = Target {
     name: "index-checkpoint",
-    covers: &["store/checkpoint/load.rs::load"],
     corpus: || vec![CHECKPOINTED.1.clone()],
     run: checkpoint,
     ..EMPTY

@@ -57,21 +57,8 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
 
 // ---- clients ----
 
-pub const REQUESTS: Target = Target {
-    name: "requests",
-    covers: &[
-        "api/wire.rs::decode",
-        "api/wire.rs::decode_with_rules",
-        "api/wire/normalize.rs::parse",
-        "grpc/methods.rs::allow_on_learner",
-        "store/validate.rs::check_txn",
-        "member/member/admit.rs::admit",
-    ],
-    shape: Shape::Proto(0),
-    corpus: call_corpus,
-    run: calls,
-    ..EMPTY
-};
+pub const REQUESTS: Target =
+    Target { name: "requests", shape: Shape::Proto(0), corpus: call_corpus, run: calls, ..EMPTY };
 
 /// A fuzzed RPC: an index into the method table and the encoded request.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -188,14 +175,8 @@ fn calls(input: &[u8]) -> bool {
 
 // ---- watches ----
 
-pub const WATCHES: Target = Target {
-    name: "watches",
-    covers: &["store/watch/hub.rs::create"],
-    shape: Shape::Proto(0),
-    corpus: watch_corpus,
-    run: watches,
-    ..EMPTY
-};
+pub const WATCHES: Target =
+    Target { name: "watches", shape: Shape::Proto(0), corpus: watch_corpus, run: watches, ..EMPTY };
 
 /// The sequence of requests on one watch stream.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -293,14 +274,8 @@ fn drain_effects(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effe
 
 // ---- peers ----
 
-pub const STEPS: Target = Target {
-    name: "raft-steps",
-    covers: &["raft/leader.rs::conf_change", "member/member/peers.rs::receive"],
-    shape: Shape::Proto(0),
-    corpus: step_corpus,
-    run: steps,
-    ..EMPTY
-};
+pub const STEPS: Target =
+    Target { name: "raft-steps", shape: Shape::Proto(0), corpus: step_corpus, run: steps, ..EMPTY };
 
 /// A sequence of encoded raft messages from peers.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -398,11 +373,6 @@ fn steps(input: &[u8]) -> bool {
 
 pub const BOOT: Target = Target {
     name: "boot",
-    covers: &[
-        "member/member/boot.rs::identity",
-        "member/member/boot.rs::check_torn",
-        "member/member/member_set.rs::apply",
-    ],
     corpus: || vec![directory().wal.clone()],
     fixup: Some(super::files::fix_wal_checksums),
     run: boot_from_wal,

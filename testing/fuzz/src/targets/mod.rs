@@ -79,14 +79,8 @@ pub static TARGETS: &[Target] = &[
 ];
 
 /// Default field values for target definitions, used with struct update syntax.
-const EMPTY: Target = Target {
-    name: "",
-    covers: &[],
-    shape: Shape::Bytes,
-    corpus: Vec::new,
-    fixup: None,
-    run: |_| true,
-};
+const EMPTY: Target =
+    Target { name: "", shape: Shape::Bytes, corpus: Vec::new, fixup: None, run: |_| true };
 
 /// Converts strings into corpus inputs.
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {

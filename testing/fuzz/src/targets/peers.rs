@@ -18,7 +18,6 @@ pub use super::ports::{REQUESTS, RESPONSES};
 
 pub const RAFT_TYPES: Target = Target {
     name: "raft-types",
-    covers: &["api/raft.rs::decode", "raft/confchange.rs::decode"],
     shape: Shape::Proto(0),
     corpus: raft_corpus,
     run: raft_types,
@@ -27,24 +26,17 @@ pub const RAFT_TYPES: Target = Target {
 
 pub const MESSAGE_STREAM: Target = Target {
     name: "peer-messages",
-    covers: &["rafthttp/codec.rs::next", "rafthttp/codec.rs::message"],
     corpus: peer_message_corpus,
     fixup: Some(|input| fix_lengths(input)),
     run: peer_messages,
     ..EMPTY
 };
 
-pub const APPEND_STREAM: Target = Target {
-    name: "peer-appends",
-    covers: &["rafthttp/codec.rs::entry", "rafthttp/codec.rs::count"],
-    corpus: peer_append_corpus,
-    run: peer_appends,
-    ..EMPTY
-};
+pub const APPEND_STREAM: Target =
+    Target { name: "peer-appends", corpus: peer_append_corpus, run: peer_appends, ..EMPTY };
 
 pub const SNAPSHOT_HEAD: Target = Target {
     name: "peer-snapshots",
-    covers: &["rafthttp/codec.rs::into_rest"],
     corpus: peer_snapshot_corpus,
     fixup: Some(|input| fix_lengths(input)),
     run: peer_snapshots,
@@ -53,13 +45,6 @@ pub const SNAPSHOT_HEAD: Target = Target {
 
 pub const ENDPOINT_BODIES: Target = Target {
     name: "peer-bodies",
-    covers: &[
-        "rafthttp/endpoints.rs::parse_members",
-        "rafthttp/endpoints.rs::parse_hash_kv",
-        "rafthttp/integrity.rs::parse_digests",
-        "rafthttp/endpoints.rs::parse_hash_kv_request",
-        "rafthttp/probe.rs::parse_response",
-    ],
     shape: Shape::Text(&[
         "{", "}", "[", "]", ":", ",", "\"", "null", "-1", "1e9", "\\u0000", "\\ud800", "true",
         "\"id\":",

@@ -182,7 +182,6 @@ pub fn decode(method: &str, bytes: Bytes) -> Option<decoders::Decoded> {
 
 pub const GRPC_MESSAGES: Target = Target {
     name: "grpc-messages",
-    covers: &["grpc/messages.rs::split", "grpc/gzip.rs::inflate", "grpc/frames.rs::parse"],
     corpus: || {
         let message = |compressed: u8, bytes: &[u8]| {
             let length =
@@ -243,7 +242,6 @@ fn grpc_messages(input: &[u8]) -> bool {
 
 pub const GRPC_FIELDS: Target = Target {
     name: "grpc-fields",
-    covers: &["grpc/dispatch.rs::parse_grpc_timeout", "grpc/dispatch.rs::grpc_content_type"],
     shape: Shape::Text(&[
         "application/grpc",
         "+",
@@ -273,14 +271,6 @@ pub const GRPC_FIELDS: Target = Target {
 
 pub const GATEWAY_JSON: Target = Target {
     name: "gateway-json",
-    covers: &[
-        "http/gateway/json.rs::decode_request",
-        "http/gateway/json.rs::transcode",
-        "http/gateway/normalize.rs::normalize_value",
-        "http/gateway/json.rs::encode_response",
-        "http/gateway/mod.rs::decode_json",
-        "http/gateway/values.rs::scan",
-    ],
     shape: Shape::Text(&[
         "{",
         "}",
@@ -345,11 +335,6 @@ fn gateway_json(input: &[u8]) -> bool {
 
 pub const PROC_FILES: Target = Target {
     name: "proc-files",
-    covers: &[
-        "metrics/process.rs::parse_stat",
-        "metrics/process.rs::parse_netstat",
-        "metrics/process.rs::parse_boot_time",
-    ],
     shape: Shape::Text(&[
         "(",
         ")",
@@ -375,7 +360,6 @@ pub const PROC_FILES: Target = Target {
 
 pub const PPROF_SYMBOLS: Target = Target {
     name: "pprof-symbols",
-    covers: &["http/debug/pprof.rs::addresses"],
     shape: Shape::Text(&["0x", "+", " ", "ffffffffffffffff", "18446744073709551616", "-1"]),
     corpus: || super::texts(&["0x10+17+0xfg+0", "0x55d0+ 0x55e8"]),
     run: |input| oxetcd_http::decoders::symbol_addresses(&String::from_utf8_lossy(input)),
@@ -384,22 +368,6 @@ pub const PPROF_SYMBOLS: Target = Target {
 
 pub const GRPC_CONNECTION: Target = Target {
     name: "grpc-connection",
-    covers: &[
-        "grpc/methods.rs::allow_on_learner",
-        "grpc/streams.rs::forward",
-        "grpc/keepalive.rs::submit",
-        "grpc/services.rs::request",
-        "grpc/slow_log.rs::request_stats",
-        "grpc/slow_log.rs::format_request",
-        "http/gateway/websocket.rs::upgrade",
-        "grpc/hpack.rs::decode_field",
-        "grpc/hpack.rs::decode_integer",
-        "grpc/hpack.rs::split_off",
-        "grpc/hpack/huffman.rs::decode",
-        "grpc/footprint.rs::decoded_footprint",
-        "grpc/footprint.rs::scan_txn",
-        "http/health/mod.rs::parse",
-    ],
     corpus: connection_corpus,
     fixup: Some(|input| fix_frame_lengths(input)),
     run: grpc_connection,
@@ -658,15 +626,6 @@ impl Connector for FailingConnector {
 
 pub const REQUESTS: Target = Target {
     name: "peer-requests",
-    covers: &[
-        "rafthttp/receive.rs::read_message",
-        "rafthttp/endpoints.rs::lease_lookup",
-        "rafthttp/endpoints.rs::lease_renewal",
-        "rafthttp/endpoints.rs::parse_decimal",
-        "rafthttp/check.rs::parse_hex",
-        "rafthttp/serve.rs::read",
-        "rafthttp/receive.rs::read_snapshot_message",
-    ],
     shape: Shape::Text(&[
         "\r\n",
         "POST ",
@@ -787,12 +746,6 @@ impl Connector for FixedResponseConnector {
 
 pub const RESPONSES: Target = Target {
     name: "peer-responses",
-    covers: &[
-        "rafthttp/client.rs::lease_time_to_live",
-        "rafthttp/client.rs::renew_lease",
-        "rafthttp/client.rs::versions",
-        "rafthttp/http.rs::read_body",
-    ],
     shape: Shape::Text(&[
         "\r\n",
         "HTTP/1.1 ",

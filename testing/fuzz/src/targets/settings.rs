@@ -12,11 +12,6 @@ use server::runtime::decoders::{
 
 pub const COMMAND_LINE: Target = Target {
     name: "command-line",
-    covers: &[
-        "server/config/table.rs::parse_uint32",
-        "server/config/cli.rs::load",
-        "server/config/cli.rs::parse_flag",
-    ],
     shape: Shape::Text(&[
         "--",
         "-",
@@ -79,7 +74,6 @@ fn command_line(input: &[u8]) -> bool {
 
 pub const CONFIG_FILE: Target = Target {
     name: "config-file",
-    covers: &["server/config/yaml.rs::read", "server/config/yaml.rs::read_with_sources"],
     shape: Shape::Text(&[
         ":",
         "\n",
@@ -131,7 +125,6 @@ pub const CONFIG_FILE: Target = Target {
 
 pub const VALUES: Target = Target {
     name: "setting-values",
-    covers: &["server/logging/mod.rs::parse", "server/logging/rotate.rs::parse"],
     shape: Shape::Text(&[
         "=",
         ",",
@@ -174,22 +167,6 @@ pub const VALUES: Target = Target {
 
 pub const URLS: Target = Target {
     name: "urls",
-    covers: &[
-        "gocompat/url.rs::parse",
-        "gocompat/url.rs::parse_reference",
-        "gocompat/url.rs::parse_authority",
-        "gocompat/url.rs::parse_host",
-        "gocompat/url.rs::split_scheme",
-        "gocompat/url.rs::split_host_port",
-        "gocompat/member_url.rs::parse",
-        "gocompat/member_url.rs::parse_list",
-        "gocompat/member_url.rs::parse_all",
-        "gocompat/proxy.rs::parse",
-        "rafthttp/url.rs::parse",
-        "rafthttp/url.rs::parse_list",
-        "client/config.rs::parse",
-        "server/config/initial_cluster.rs::parse_urls_map",
-    ],
     shape: Shape::Text(&[
         "http://", "https://", "unix://", "unixs:", "[", "]", ":", "/", "?", "#", "@", "%41", "%",
         ",", "=", "::1", "é", " ", "65536", "\u{7f}", "\\",
@@ -250,7 +227,6 @@ const DNS_QUESTION: &[u8] =
 
 pub const DNS_RESPONSES: Target = Target {
     name: "dns-responses",
-    covers: &["client/dns.rs::is_response_to", "client/dns.rs::parse_records"],
     corpus: dns_corpus,
     fixup: Some(fix_question),
     run: |input| {
@@ -293,13 +269,6 @@ fn dns_corpus() -> Vec<Vec<u8>> {
 
 pub const CERTIFICATES: Target = Target {
     name: "certificates",
-    covers: &[
-        "tls/x509/certificate.rs::parse",
-        "tls/x509/crl.rs::parse",
-        "tls/pem.rs::blocks",
-        "tls/material.rs::parse",
-        "tls/keys/mod.rs::parse",
-    ],
     corpus: || {
         vec![
             include_bytes!("../../corpus/certificate.der").to_vec(),
@@ -322,7 +291,6 @@ pub const CERTIFICATES: Target = Target {
 
 pub const RESOLV_CONF: Target = Target {
     name: "resolv-conf",
-    covers: &["client/dns.rs::parse"],
     shape: Shape::Text(&[
         "nameserver ",
         "search ",
@@ -357,7 +325,6 @@ pub const RESOLV_CONF: Target = Target {
 /// from flags or DNS.
 pub const PROXIES: Target = Target {
     name: "proxies",
-    covers: &["client/naming.rs::parse", "proxy/grpc_proxy/cluster.rs::proxy"],
     shape: Shape::Text(&[
         "{",
         "}",
@@ -408,10 +375,6 @@ pub const PROXIES: Target = Target {
 
 pub const DISCOVERY: Target = Target {
     name: "discovery",
-    covers: &[
-        "server/runtime/join/discovery.rs::parse_size",
-        "server/runtime/join/discovery.rs::parse_discovery_members",
-    ],
     shape: Shape::Text(&["\n", "=", ",", "http://", "a=http://b:1", ":", "\t", "é", "-", "3"]),
     corpus: || {
         texts(&["2\na=http://a:1\nb=http://b:1,b=http://b:2\nc=http://c:1", "1\na=http://a:1"])
@@ -438,13 +401,7 @@ pub const DISCOVERY: Target = Target {
     ..EMPTY
 };
 
-pub const JWT: Target = Target {
-    name: "jwt",
-    covers: &["server/runtime/auth/jwt.rs::decode_object", "server/runtime/auth/jwt.rs::user"],
-    corpus: token_corpus,
-    run: tokens,
-    ..EMPTY
-};
+pub const JWT: Target = Target { name: "jwt", corpus: token_corpus, run: tokens, ..EMPTY };
 
 fn token_corpus() -> Vec<Vec<u8>> {
     let claims: &[&[u8]] = &[

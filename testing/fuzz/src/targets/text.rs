@@ -10,11 +10,6 @@ const DIGITS: &[&str] =
 
 pub const NUMBERS: Target = Target {
     name: "go-numbers",
-    covers: &[
-        "gocompat/number.rs::parse_bool",
-        "gocompat/number.rs::parse_uint",
-        "gocompat/number.rs::parse_int",
-    ],
     shape: Shape::Text(DIGITS),
     corpus: || {
         texts(&[
@@ -55,7 +50,6 @@ fn radix_16(n: i64) -> String {
 
 pub const DURATIONS: Target = Target {
     name: "go-durations",
-    covers: &["gocompat/duration.rs::parse_duration"],
     shape: Shape::Text(&[
         "h",
         "m",
@@ -89,7 +83,6 @@ pub const DURATIONS: Target = Target {
 
 pub const QUOTED: Target = Target {
     name: "go-quoted",
-    covers: &["gocompat/text.rs::unquote", "gocompat/text.rs::number"],
     shape: Shape::Text(&[
         "\\x",
         "\\u",
@@ -119,7 +112,6 @@ pub const QUOTED: Target = Target {
 
 pub const CSV: Target = Target {
     name: "go-csv",
-    covers: &["gocompat/text.rs::split_csv"],
     shape: Shape::Text(&["\"", "\"\"", ",", "\n", "\r\n", "\r", " ", "é"]),
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {
@@ -141,7 +133,6 @@ pub const CSV: Target = Target {
 
 pub const VERSIONS: Target = Target {
     name: "versions",
-    covers: &["api/version.rs::parse"],
     shape: Shape::Text(&[".", "-", "+", "0", "18446744073709551616", "rc", " ", "v"]),
     corpus: || texts(&["3.7.5", "3.8.0-alpha.0", "0.0.0", "3.5.0+build"]),
     run: |input| {

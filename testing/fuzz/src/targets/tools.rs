@@ -12,12 +12,6 @@ use std::time::Duration;
 
 pub const TXN_LINES: Target = Target {
     name: "txn-lines",
-    covers: &[
-        "etcdctl/txn.rs::read_list",
-        "etcdctl/txn.rs::words",
-        "etcdctl/txn.rs::compare",
-        "etcdctl/txn.rs::request",
-    ],
     shape: Shape::Text(&[
         "mod(",
         "val(",
@@ -66,7 +60,6 @@ pub const TXN_LINES: Target = Target {
 
 pub const CTL_ARGS: Target = Target {
     name: "ctl-words",
-    covers: &["cli/flags.rs::parse"],
     shape: Shape::Text(&[
         "--",
         "-",
@@ -153,7 +146,6 @@ impl Drop for TempDir {
 
 pub const SNAPSHOT_FILE: Target = Target {
     name: "snapshot-file",
-    covers: &["etcdutl/file.rs::open", "etcdutl/status.rs::record", "etcdutl/status.rs::read"],
     corpus: || vec![populated_db().to_vec()],
     fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: snapshot_file,
@@ -204,7 +196,6 @@ fn restore_and_check(
 
 pub const STORED_RECORD: Target = Target {
     name: "stored-entries",
-    covers: &["etcdutl/migrate.rs::min_version_for_entry"],
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
@@ -216,14 +207,6 @@ pub const STORED_RECORD: Target = Target {
 
 pub const DATABASE_PAGES: Target = Target {
     name: "database-pages",
-    covers: &[
-        "etcdutl/dump/db.rs::open_db",
-        "etcdutl/pages/mod.rs::open_locked",
-        "etcdutl/pages/mod.rs::open_unlocked",
-        "etcdutl/pages/mod.rs::open_unvalidated",
-        "etcdutl/pages/mod.rs::read_u32",
-        "etcdutl/pages/mod.rs::read_u64",
-    ],
     corpus: || vec![populated_db().to_vec()],
     fixup: Some(|input| super::files::fix_meta_checksums(input)),
     run: database_pages,
@@ -274,13 +257,6 @@ fn database_pages(input: &[u8]) -> bool {
 
 pub const DUMPED_RECORDS: Target = Target {
     name: "dump-records",
-    covers: &[
-        "etcdutl/dump/records.rs::format_decoded",
-        "etcdutl/dump/records.rs::message",
-        "etcdutl/member_state.rs::parse_member",
-        "etcdutl/dump/logs.rs::decode_normal_entry",
-        "etcdutl/dump/records.rs::parse_revision",
-    ],
     shape: Shape::Proto(0),
     corpus: super::apply::requests,
     run: |input| {
@@ -305,15 +281,6 @@ pub const DUMPED_RECORDS: Target = Target {
 
 pub const MEMBER_DIRECTORY: Target = Target {
     name: "member-directory",
-    covers: &[
-        "etcdutl/member_state.rs::load",
-        "etcdutl/member_state.rs::apply_conf_change",
-        "etcdutl/auth.rs::plan_change",
-        "etcdutl/dump/logs.rs::read_entries",
-        "etcdutl/dump/logs.rs::format_conf_change",
-        "etcdutl/dump/logs.rs::format_record",
-        "etcdutl/member_state.rs::read_meta_u64",
-    ],
     corpus: super::files::member_wal,
     fixup: Some(super::files::fix_wal_checksums),
     run: member_directory,
@@ -354,7 +321,6 @@ fn member_directory(input: &[u8]) -> bool {
 
 pub const TOOL_FLAGS: Target = Target {
     name: "tool-flags",
-    covers: &["gocompat/flag.rs::parse"],
     shape: Shape::Text(&[
         "-",
         "--",
@@ -392,7 +358,6 @@ pub const TOOL_FLAGS: Target = Target {
 
 pub const METRICS: Target = Target {
     name: "metrics-text",
-    covers: &["etcdctl/metrics.rs::parse"],
     shape: Shape::Text(&[
         "\n",
         "\r\n",
@@ -427,7 +392,6 @@ pub const METRICS: Target = Target {
 
 pub const CONSOLE: Target = Target {
     name: "console-action",
-    covers: &["etcdctl/ui/action.rs::parse", "etcdctl/ui/action.rs::try_from"],
     shape: Shape::Text(&["[", "{\"from\":", "null", "\"-9223372036854775808\"", "=="]),
     corpus: || {
         texts(&[
