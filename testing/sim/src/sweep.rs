@@ -40,12 +40,3 @@ pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
     }
     Ok(report)
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn acknowledged_writes_survive_crash_at_any_disk_operation() {
-        let report = super::run(1, 30, 3).unwrap();
-        assert!(report.runs > 100, "{report:?}");
-    }
-}

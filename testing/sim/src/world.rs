@@ -519,16 +519,3 @@ impl World {
         self.check_hash(true)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn runs_are_deterministic() {
-        for seed in 0..20 {
-            let (first, second) =
-                (super::run(seed, 300, false).unwrap(), super::run(seed, 300, false).unwrap());
-            assert_eq!(first, second, "seed {seed}");
-            assert!(first.acknowledged > 20, "{first}");
-        }
-    }
-}

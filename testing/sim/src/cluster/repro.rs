@@ -298,24 +298,6 @@ mod tests {
     }
 
     #[test]
-    fn repro_without_overrides_matches_seed_run() {
-        assert_eq!(Repro::from_seed(7).run(false), super::super::run(7, false));
-        assert!(
-            shrink(Repro::from_seed(7), 0, || false).is_none(),
-            "a passing seed cannot be shrunk"
-        );
-    }
-
-    #[test]
-    fn scenario_repro_matches_scenario_run() {
-        let repro: Repro = Repro::from_scenario(&SCENARIOS[0], 7).to_string().parse().unwrap();
-        assert_eq!(
-            repro.run(false),
-            super::super::run_configured(7, false, SCENARIOS[0].configure)
-        );
-    }
-
-    #[test]
     fn error_signature_ignores_numbers() {
         let (a, b) = ("5f1d: entry 41 was applied twice", "77aa1: entry 9 was applied twice");
         assert_eq!(error_signature(a), error_signature(b));

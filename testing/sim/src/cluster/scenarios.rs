@@ -24,7 +24,15 @@ impl Scenario {
     /// # Errors
     /// Returns a description of the failed check.
     pub fn run(&self, seed: u64, verbose: bool) -> Result<u64, String> {
-        run_configured(seed, verbose, self.configure).map(|report| (self.trigger_count)(&report))
+        self.report(seed, verbose).map(|report| (self.trigger_count)(&report))
+    }
+
+    /// Like [`Scenario::run`], but returns the whole report.
+    ///
+    /// # Errors
+    /// Returns a description of the failed check.
+    pub fn report(&self, seed: u64, verbose: bool) -> Result<Report, String> {
+        run_configured(seed, verbose, self.configure)
     }
 }
 

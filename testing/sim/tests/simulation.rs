@@ -1,0 +1,49 @@
+//! A short simulation for `cargo test`. `.ci/run` and `.ci/full` run many more seeds.
+//!
+//! Tests that run a whole world belong here. As unit tests, they would make the compiler optimize
+//! the simulator and the member a second time.
+
+use sim::cluster::{self, Repro, SCENARIOS};
+
+#[test]
+fn single_member_runs_are_deterministic() {
+    for seed in 0..20 {
+        let first = sim::world::run(seed, 300, false).unwrap();
+        let second = sim::world::run(seed, 300, false).unwrap();
+
+        assert_eq!(first, second, "seed {seed}");
+        assert!(first.acknowledged > 20, "{first}");
+    }
+}
+
+#[test]
+fn acknowledged_writes_survive_crash_at_any_disk_operation() {
+    let report = sim::sweep::run(1, 30, 3).unwrap();
+    assert!(report.runs > 100, "{report:?}");
+}
+
+#[test]
+fn clusters_survive_random_faults() {
+    for seed in 0..12 {
+        if let Err(error) = cluster::run(seed, false) {
+            let replay = format!("sim --cluster --seeds {seed}..{} --verbose", seed + 1);
+            panic!("seed {seed} failed: {error}\nreplay: {replay}");
+        }
+    }
+}
+
+#[test]
+fn repro_without_overrides_matches_seed_run() {
+    assert_eq!(Repro::from_seed(7).run(false), cluster::run(7, false));
+
+    let shrunk = cluster::shrink(Repro::from_seed(7), 0, || false);
+    assert!(shrunk.is_none(), "a passing seed cannot be shrunk");
+}
+
+#[test]
+fn scenario_repro_matches_scenario_run() {
+    let scenario = &SCENARIOS[0];
+    let repro: Repro = Repro::from_scenario(scenario, 7).to_string().parse().unwrap();
+
+    assert_eq!(repro.run(false), scenario.report(7, false));
+}
