@@ -272,7 +272,7 @@ fn run_clusters(args: &Args) -> u64 {
 /// Prints a failure, the command that replays it, and the git commit.
 fn report_failure(description: &str, error: &str, replay_args: &str) {
     eprintln!("{description} failed: {error}");
-    eprintln!("replay: cargo run -p oxetcd-sim --bin sim -- {replay_args} --verbose");
+    eprintln!("replay: cargo run --profile sim -p oxetcd-sim -- {replay_args} --verbose");
     eprintln!("commit: {}", commit());
 }
 
@@ -308,7 +308,7 @@ fn shrink(repro: Repro, timeout: Duration) -> Option<sim::cluster::Shrunk> {
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
         "{}\n{} events instead of {}, {:.1} simulated seconds instead of {:.1}\nreplay: cargo run \
-         -p oxetcd-sim --bin sim -- --repro '{}' --verbose",
+         --profile sim -p oxetcd-sim -- --repro '{}' --verbose",
         shrunk.error,
         shrunk.lines.1,
         shrunk.lines.0,
