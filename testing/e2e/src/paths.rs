@@ -74,9 +74,8 @@ impl Reference {
         self.existing(self.root.join("tools").join(name))
     }
 
-    /// Returns whether this Go etcd version is installed. Version 3.5 does not build on every
-    /// system.
-    pub fn has(&self, version: &str) -> bool {
+    /// Returns whether this Go etcd version is installed. The gate installs only the current one.
+    fn has(&self, version: &str) -> bool {
         self.root.join(version).join("etcd").is_file()
     }
 
@@ -87,12 +86,11 @@ impl Reference {
 }
 
 /// Returns the Go etcd server binary for a minor version such as `3.7`. Reports the test as skipped
-/// and returns `None` if `OXETCD_REFERENCE` is unset, or if 3.5, which does not build on every
-/// system, is requested but missing.
+/// and returns `None` if `OXETCD_REFERENCE` is unset, or lacks a requested older version.
 pub fn go_etcd(version: &str) -> Option<PathBuf> {
     let reference = Reference::find()?;
-    if version == "3.5" && !reference.has(version) {
-        crate::skipped!("OXETCD_REFERENCE has no {version}");
+    if version != "3.7" && !reference.has(version) {
+        crate::skipped!("needs Go etcd {version}; run .ci/full old-go");
         return None;
     }
     Some(reference.program(version, "etcd"))

@@ -47,12 +47,9 @@ async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
     oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
     for version in ["3.5", "3.6"] {
-        if !reference.has(version) {
-            oxetcd_e2e::skipped!("OXETCD_REFERENCE has no Go etcd {version}");
-            continue;
-        }
+        let Some(old_go) = go_etcd(version) else { continue };
         let dir = TempDir::new("older");
-        let mut launch = Launch::new(&reference.program(version, "etcd"), &dir.join("data"));
+        let mut launch = Launch::new(&old_go, &dir.join("data"));
         let mut history = History::new(1);
         let server = launch.start();
         history.init_keys(&server).await;
@@ -88,12 +85,9 @@ async fn data_dir_upgrades_from_old_go_to_oxetcd_to_go_3_7() {
 async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
     oxetcd_e2e::long_test!();
     let Some(reference) = Reference::find() else { return };
-    if !reference.has("3.5") {
-        oxetcd_e2e::skipped!("OXETCD_REFERENCE has no Go etcd 3.5");
-        return;
-    }
+    let Some(go_3_5) = go_etcd("3.5") else { return };
     let dir = TempDir::new("joins-older");
-    let mut cluster = TestCluster::bootstrap(&[reference.program("3.5", "etcd")], dir.path(), &[]);
+    let mut cluster = TestCluster::bootstrap(&[go_3_5], dir.path(), &[]);
     cluster.put_with_retry(0, "old").await;
     cluster.stop(0);
     *cluster.launch(0) = cluster.launch(0).clone().with_binary(&oxetcd_binary());
@@ -108,7 +102,7 @@ async fn go_3_7_member_joins_cluster_upgraded_from_3_5() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn downgrade_procedure_lets_go_3_6_start() {
     oxetcd_e2e::long_test!();
-    let Some(reference) = Reference::find() else { return };
+    let Some(go_3_6) = go_etcd("3.6") else { return };
     let dir = TempDir::new("downgrade");
     let mut launch = Launch::new(&oxetcd_binary(), &dir.join("data"));
     let mut history = History::new(2);
@@ -121,7 +115,7 @@ async fn downgrade_procedure_lets_go_3_6_start() {
 
     // Without a downgrade, Go etcd 3.6 rejects the data directory, as it does one written by Go
     // etcd 3.7.
-    let older = launch.clone().with_binary(&reference.program("3.6", "etcd"));
+    let older = launch.clone().with_binary(&go_3_6);
     assert!(older.try_start().is_err(), "Go etcd 3.6 unexpectedly started on a 3.7 data directory");
 
     let server = launch.start();

@@ -3,40 +3,12 @@
 use super::rust_member::RustMember;
 use oxetcd_e2e::process::free_port;
 use parking_lot::Mutex;
-use std::io::Write as _;
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
 pub const TOKEN: &str = "oxetcd-peer-test";
-
-/// The directory with the reference Go etcd binaries.
-pub struct Reference(PathBuf);
-
-impl Reference {
-    /// Returns the directory named by `OXETCD_REFERENCE`. If that is unset, prints that the test is
-    /// skipped and returns `None`.
-    pub fn find() -> Option<Reference> {
-        let root = std::env::var_os("OXETCD_REFERENCE");
-        if root.is_none() {
-            // Write to stderr directly, because the test harness hides `println!` output of passing
-            // tests.
-            drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set"));
-        }
-        root.map(|root| Reference(root.into()))
-    }
-
-    fn program(&self, version: &str, name: &str) -> PathBuf {
-        let path = self.0.join(version).join(name);
-        assert!(
-            path.is_file(),
-            "reference binary {} not found; check OXETCD_REFERENCE",
-            path.display()
-        );
-        path
-    }
-}
 
 pub struct GoMember {
     child: Child,
@@ -49,12 +21,12 @@ pub struct GoMember {
 
 impl GoMember {
     /// Starts member `a` of a new two-member cluster. `other` is the peer URL of member `b`.
-    pub fn start(reference: &Reference, version: &str, other: &str) -> GoMember {
+    pub fn start(etcd: &Path, version: &str, other: &str) -> GoMember {
         let [client_url, peer_url] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
         let name = format!("oxetcd-peer-{}-{version}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         std::fs::create_dir_all(&dir).unwrap();
-        let mut child = Command::new(reference.program(version, "etcd"))
+        let mut child = Command::new(etcd)
             .arg("--name=a")
             .arg(format!("--data-dir={}", dir.join("data").display()))
             .arg(format!("--listen-client-urls={client_url}"))
@@ -74,14 +46,7 @@ impl GoMember {
         std::thread::spawn(move || {
             lines.map_while(Result::ok).for_each(|line| *captured.lock() += &(line + "\n"))
         });
-        GoMember {
-            child,
-            dir,
-            ctl: reference.program(version, "etcdctl"),
-            client_url,
-            peer_url,
-            log,
-        }
+        GoMember { child, dir, ctl: etcd.with_file_name("etcdctl"), client_url, peer_url, log }
     }
 
     pub fn log(&self) -> String {

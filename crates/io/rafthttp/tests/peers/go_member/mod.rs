@@ -9,7 +9,8 @@ mod rust_member;
 
 use api::MemberId;
 use api::raft::{EntryKind, MessageType as T};
-use go::{GoMember, Reference};
+use go::GoMember;
+use oxetcd_e2e::paths::go_etcd;
 use rust_member::RustMember;
 use std::time::{Duration, Instant};
 
@@ -34,9 +35,9 @@ fn applied(rust: &RustMember, needle: &str) -> bool {
 }
 
 fn follow_then_lead(version: &str) {
-    let Some(reference) = Reference::find() else { return };
+    let Some(etcd) = go_etcd(version) else { return };
     let rust = RustMember::bind();
-    let go = GoMember::start(&reference, version, &rust.url());
+    let go = GoMember::start(&etcd, version, &rust.url());
     rust.start(&go.peer_url);
     wait_until("the Go member serves", || go.log().contains("ready to serve client requests"));
 
