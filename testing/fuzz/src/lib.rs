@@ -6,8 +6,8 @@
 //!
 //! The built-in mutator is deterministic and works on stable Rust, so CI can run it. It is not
 //! coverage-guided, so each target starts from valid inputs that reach deep code and mutates them
-//! according to their [`Shape`]. The same targets run with coverage guidance under cargo-fuzz
-//! (`testing/fuzz/cargo-fuzz`).
+//! according to their [`Shape`]. The same targets run with coverage guidance under libFuzzer
+//! (`.ci/libfuzzer`).
 //!
 //! `cargo run -p oxetcd-fuzz -- --target all --seconds 120` splits the time among all targets.
 

@@ -1,5 +1,5 @@
 //! Runs fuzz targets for a given time or number of rounds and prints statistics. It can also write
-//! the seed corpus for cargo-fuzz, with one directory per target.
+//! the seed corpus for libFuzzer, with one directory per target.
 
 use oxetcd_fuzz::{Budget, CountingAllocator, FuzzStats, TARGETS, Target, count_panics, fuzz};
 use std::fs::File;
@@ -12,7 +12,7 @@ use std::time::Duration;
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const USAGE: &str = "usage: oxetcd-fuzz [--target NAME|all] [--seed N] [--rounds N | --seconds \
-                     TOTAL | --corpus DIRECTORY]";
+                     TOTAL | --corpus DIRECTORY | --list]";
 
 struct Args {
     targets: Vec<&'static Target>,
@@ -23,6 +23,7 @@ struct Args {
 enum Action {
     Fuzz(Budget),
     WriteCorpus(PathBuf),
+    List,
 }
 
 fn main() -> ExitCode {
@@ -38,6 +39,12 @@ fn main() -> ExitCode {
         Action::WriteCorpus(dir) => {
             write_corpus(&args.targets, dir).inspect_err(|e| eprintln!("{e}"))
         }
+        Action::List => {
+            for target in &args.targets {
+                println!("{}", target.name);
+            }
+            Ok(())
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -49,6 +56,10 @@ fn parse_args() -> Result<Args, String> {
     let (mut name, mut seed, mut budget, mut corpus) = ("all".to_owned(), 1, None, None);
     let mut argv = std::env::args().skip(1);
     while let Some(flag) = argv.next() {
+        if flag == "--list" {
+            return Ok(Args { targets: TARGETS.iter().collect(), seed, action: Action::List });
+        }
+
         let value = argv.next().unwrap_or_default();
         let number = value.parse::<u64>();
         match (flag.as_str(), number) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// Fuzzing time per target. CI has a separate, longer fuzzing step (`.ci/run`).
+/// Fuzzing time per target. CI has a separate, longer fuzzing step (`.ci/full`).
 const TIME_PER_TARGET: Duration = Duration::from_millis(300);
 
 /// Redirects stdout to `/dev/null` until dropped, because the tools under test print megabytes.
