@@ -12,6 +12,9 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  full:
+    uses: ./.github/workflows/full.yml
+
   build:
     strategy:
       matrix:
@@ -37,11 +40,11 @@ jobs:
           rm target/dist/SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.runner }}
+          name: dist-${{ matrix.runner }}
           path: target/dist
 
   publish:
-    needs: [test, build]
+    needs: [test, full, build]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -51,6 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
+          pattern: dist-*
           path: dist
           merge-multiple: true
       - run: helm package contrib/helm/oxetcd --destination dist

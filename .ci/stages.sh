@@ -1,0 +1,166 @@
+# The stage runner and the helpers that .ci/run and .ci/full share.
+#
+# The stage `some-name` is the function `stage_some_name` in the script that sources this file. Each
+# stage runs in its own process, so `set -e` holds in it, and it can be timed out and stopped
+# together with its children. A stage gets what it needs through the `need_*` helpers, so any stage
+# can run alone.
+
+script=$(realpath "$0")
+cd "$(dirname "$script")/.."
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+logs=$target/ci/logs
+mkdir -p "$logs"
+
+export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
+# Incremental state slows a first build and more than doubles its disk usage.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+export OXETCD_PROGRAMS=$target/debug
+sim=$target/sim/sim
+xtask=$OXETCD_PROGRAMS/xtask
+
+# The exit status of a stage that could not run. It is automake's, which other tools rarely use.
+readonly SKIPPED=77
+
+## Helpers for stages
+
+# skip REASON: ends the stage without checking anything.
+skip() {
+    echo "SKIPPED: $1" >&2
+    exit $SKIPPED
+}
+
+# skippable REASON COMMAND...: runs a script that exits with 3 if its prerequisites are missing.
+skippable() {
+    local reason=$1 status=0
+    shift
+    "$@" || status=$?
+    [ $status != 3 ] || skip "$reason"
+    return $status
+}
+
+# need_program NAME: builds one program exactly as `cargo test --workspace` does. Cargo chooses
+# other features, and compiles everything again, for a single package or if no test is selected.
+# The WAL's `log` test is cheap to build.
+need_program() { cargo build --quiet --locked --workspace --test log --bin "$1"; }
+
+# need_programs: builds all programs and examples.
+need_programs() { cargo build --quiet --locked --workspace --bins --examples; }
+
+# need_sim: builds the optimized simulator.
+need_sim() { cargo build --quiet --locked --profile sim -p oxetcd-sim --features mutants; }
+
+# need_go [--current]: installs Go etcd and sets OXETCD_REFERENCE, unless it is set already.
+need_go() {
+    [ -z "${OXETCD_REFERENCE:-}" ] || return 0
+    command -v go >/dev/null || skip "needs Go"
+    OXETCD_REFERENCE=$(.ci/reference "$@")
+    export OXETCD_REFERENCE
+}
+
+# need_services: installs MinIO, kube-apiserver and others and sets OXETCD_SERVICES, unless it is
+# set already.
+need_services() {
+    [ -z "${OXETCD_SERVICES:-}" ] || return 0
+    OXETCD_SERVICES=$(skippable "needs micromamba" .ci/services)
+    export OXETCD_SERVICES
+}
+
+## The runner
+
+# run_stage NAME foreground|background: runs a stage, prints its time and returns its exit status.
+# Sets $result and $seconds. A background stage has the lowest CPU priority, and its output is
+# shown only if it fails.
+run_stage() {
+    local name=$1 mode=$2 log=$logs/$1.log started=$SECONDS status=0
+    # timeout starts a process group, and forwards signals to all of it. setsid would do that too,
+    # but Linux shares the CPU equally between sessions regardless of priority.
+    local command=(timeout --kill-after=10 "$stage_timeout" "$script" --stage "$name")
+
+    printf '==== %s started (%(%T)T)\n' "$name" -1
+    if [ "$mode" = background ]; then
+        nice -n 19 "${command[@]}" </dev/null >"$log" 2>&1 &
+        stage_pid=$!
+    else
+        : >"$log"
+        "${command[@]}" </dev/null >>"$log" 2>&1 &
+        stage_pid=$!
+        tail -n +1 --follow --sleep-interval=0.1 --pid=$stage_pid "$log" &
+    fi
+    wait $stage_pid || status=$?
+    # Stop whatever the stage left running, and let tail print the rest of the log.
+    kill -- "-$stage_pid" 2>/dev/null || true
+    stage_pid=
+    wait
+
+    seconds=$((SECONDS - started))
+    case $status in
+        0) result=passed ;;
+        "$SKIPPED") result=skipped ;;
+        124) result="FAILED (timed out after $stage_timeout)" ;;
+        *) result="FAILED (exit status $status)" ;;
+    esac
+    printf '==== %s %s, %s\n' "$name" "$result" "$(duration $seconds)"
+    return $status
+}
+
+# stop_stage: stops the stage that run_stage is waiting for, if any.
+stop_stage() {
+    [ -n "${stage_pid:-}" ] || return 0
+    kill "$stage_pid" 2>/dev/null || true
+    wait
+}
+
+# print_failure NAME: repeats the part of a failed stage's log that explains the failure.
+print_failure() {
+    local log=$logs/$1.log
+    printf '\n==== %s failed; its log is %s\n' "$1" "$log"
+    # The output of failed Rust tests, without backtraces.
+    awk '/^failures:$/ { on = 1 } on && !/^ *[0-9]+: |^ +at / { print } /^test result: / { on = 0 }' \
+        "$log" | tail -n 150
+    tail -n 40 "$log"
+}
+
+# print_skips NAME: lists the tests and checks that a stage skipped, with the number of each.
+print_skips() { grep -aoh 'SKIPPED: .*' "$logs/$1.log" | sort | uniq -c || true; }
+
+duration() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
+
+# contains WORD WORDS...
+contains() {
+    local word
+    for word in "${@:2}"; do [ "$word" != "$1" ] || return 0; done
+    return 1
+}
+
+# select_stages ARG...: sets $selected to the named stages, or to all of $stages if none is named.
+# Also handles --help, and --stage, with which run_stage starts a stage's process.
+select_stages() {
+    case ${1:-} in
+        --stage)
+            "stage_${2//-/_}"
+            exit
+            ;;
+        -h | --help)
+            sed -n '2,/^set /s/^# \{0,1\}//p' "$script"
+            printf '\nStages: %s\n' "${stages[*]}"
+            exit
+            ;;
+    esac
+
+    local name
+    for name in "$@"; do
+        if ! contains "$name" "${stages[@]}"; then
+            echo "$0: unknown stage '$name'; choose from: ${stages[*]}" >&2
+            exit 2
+        fi
+    done
+    selected=("$@")
+    [ $# -gt 0 ] || selected=("${stages[@]}")
+}
+
+# warn_if_disk_is_below GB: warns early, because a full disk shows up as a confusing compiler error.
+warn_if_disk_is_below() {
+    local free_gb
+    free_gb=$(df -Pm "$target" | awk 'NR == 2 { print int($4 / 1000) }')
+    [ "$free_gb" -ge "$1" ] || echo "warning: $free_gb GB of disk space are free; about $1 are needed"
+}
