@@ -1,7 +1,8 @@
 //! Checks that docs/errors.md explains each fatal error that a server logs during a test.
 
-use crate::paths::read_source;
+use crate::paths::{programs_dir, read_source};
 use serde_json::Value;
+use std::path::Path;
 use std::sync::LazyLock;
 
 /// Stands for a variable part of a documented message.
@@ -19,9 +20,17 @@ static TEMPLATES: LazyLock<Vec<String>> = LazyLock::new(|| {
     templates
 });
 
-/// Returns the errors in a server's log `lines` that stopped it and that docs/errors.md lacks.
-pub fn undocumented(lines: &[String]) -> Vec<String> {
-    let errors = lines.iter().filter_map(|line| fatal_error(line));
+/// Asserts that docs/errors.md explains each fatal error in the log `lines` of the server `binary`.
+/// Ignores servers that this workspace did not build, because they may be Go etcd.
+pub fn assert_documented(binary: &Path, lines: &[impl AsRef<str>]) {
+    let errors = undocumented(lines);
+    if !errors.is_empty() && binary == programs_dir().join("etcd") {
+        panic!("add to docs/errors.md: {errors:#?}");
+    }
+}
+
+fn undocumented(lines: &[impl AsRef<str>]) -> Vec<String> {
+    let errors = lines.iter().filter_map(|line| fatal_error(line.as_ref()));
     errors.filter(|error| !is_documented(error)).collect()
 }
 
@@ -67,7 +76,7 @@ mod tests {
             r#"{"level":"warn","msg":"failed to verify flags","error":"an unknown conflict"}"#,
         ];
 
-        let reported = undocumented(&lines.map(str::to_owned));
+        let reported = undocumented(&lines);
         assert_eq!(reported, ["an unknown failure", "an unknown conflict"]);
     }
 }

@@ -36,7 +36,7 @@ macro_rules! skipped {
 }
 
 /// Marks the calling test as long: it is reported as skipped and returns, unless
-/// `OXETCD_LONG_TESTS=1` is set. `.ci/run` sets it.
+/// `OXETCD_LONG_TESTS=1` is set. `.ci/full long-tests` runs all such tests.
 #[macro_export]
 macro_rules! long_test {
     () => {

@@ -90,7 +90,7 @@ impl Reference {
 pub fn go_etcd(version: &str) -> Option<PathBuf> {
     let reference = Reference::find()?;
     if version != "3.7" && !reference.has(version) {
-        crate::skipped!("needs Go etcd {version}; run .ci/full old-go");
+        crate::skipped!("needs Go etcd {version}; run .ci/full long-tests");
         return None;
     }
     Some(reference.program(version, "etcd"))

@@ -3,7 +3,7 @@
 //! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout
 //! and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
-use crate::paths::{Reference, oxetcd_binary, programs_dir};
+use crate::paths::{Reference, oxetcd_binary};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
@@ -290,11 +290,8 @@ impl Drop for Server {
             let _ = self.child.wait();
         }
 
-        // `OXETCD_BIN` and the reference binaries may be Go etcd, whose errors are not documented.
-        let is_ours = self.launch.binary == programs_dir().join("etcd");
-        if is_ours && !std::thread::panicking() {
-            let undocumented = crate::fatal::undocumented(&self.log.lines());
-            assert!(undocumented.is_empty(), "add to docs/errors.md: {undocumented:#?}");
+        if !std::thread::panicking() {
+            crate::fatal::assert_documented(&self.launch.binary, &self.log.lines());
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The table of failpoints, each with the Go package that defines its counterpart.
 //!
 //! A `point!` whose name is not in the table does not compile. In the other direction,
-//! `crates/cmd/etcd/tests/failpoints.rs` checks that the server reaches every entry.
+//! `crates/cmd/etcd/tests/failpoints.rs` makes the server reach each entry. It finds those of
+//! [`Kind::Unit`] by itself, while a new one of [`Kind::Text`] needs its own test.
 
 /// The type of value that a failpoint's `return` action must carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Sends the same requests to Go etcd 3.7 and oxetcd, each with a fresh data directory, and
 //! requires identical responses.
 //!
-//! Requires `OXETCD_REFERENCE` (see CONTRIBUTING.md), which `.ci/run` sets. Set `OXETCD_SEEDS=500`
+//! Requires `OXETCD_REFERENCE` (see docs/TESTING.md), which `.ci/run` sets. Set `OXETCD_SEEDS=500`
 //! to run more random request sequences.
 
 use oxetcd_e2e::differential_tests;

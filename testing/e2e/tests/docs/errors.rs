@@ -1,5 +1,5 @@
-//! Checks that docs/errors.md documents every API error. Fatal errors are checked whenever a test
-//! provokes one, by [`oxetcd_e2e::fatal`].
+//! Checks that docs/errors.md documents every API error. [`oxetcd_e2e::fatal`] checks the fatal
+//! errors in the logs of the tests' servers.
 
 use oxetcd_e2e::paths::read_source;
 

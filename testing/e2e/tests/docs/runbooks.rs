@@ -17,20 +17,6 @@ use std::time::Instant;
 const DOCUMENT: &str = "docs/operations/runbooks.md";
 const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
 /// A key and value that must survive every runbook.
-/// The runbooks that the tests in this file run.
-const TESTED: [&str; 11] = [
-    "Back up",
-    "Restore a cluster of one member",
-    "Restore a cluster of three members",
-    "Lost quorum",
-    "Permanently lost quorum",
-    "Replace a member",
-    "Replace a member with autopilot",
-    "The quota is full",
-    "Renew certificates",
-    "Rotate the CA",
-    "Upgrade and downgrade",
-];
 const KEPT: (&str, &str) = ("/registry/kept", "this");
 /// Paths in the runbooks that are mapped into each simulated machine's own directory.
 const MACHINE_PATHS: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
@@ -516,11 +502,27 @@ fn binaries_are_upgraded() {
     });
 }
 
+/// The heading of each runbook, with the test that runs it.
+const TESTS: [(&str, fn()); 11] = [
+    ("Back up", backup_runbook_saves_snapshot),
+    ("Restore a cluster of one member", one_member_is_restored),
+    ("Restore a cluster of three members", three_members_are_restored),
+    ("Lost quorum", quorum_is_restored_by_restarting_a_member),
+    ("Permanently lost quorum", cluster_is_rebuilt_after_permanent_quorum_loss),
+    ("Replace a member with autopilot", autopilot_replaces_a_member),
+    ("Replace a member", a_member_is_replaced),
+    ("The quota is full", cluster_recovers_from_exceeded_quota),
+    ("Renew certificates", certificates_are_renewed),
+    ("Rotate the CA", ca_is_rotated),
+    ("Upgrade and downgrade", binaries_are_upgraded),
+];
+
 #[test]
 fn every_runbook_has_a_test() {
     let doc = read_source(DOCUMENT);
     let headings: BTreeSet<&str> =
         doc.lines().filter_map(|line| line.strip_prefix("## ")).collect();
 
-    assert_eq!(headings, BTreeSet::from(TESTED), "test each runbook, and list it in TESTED");
+    let tested = BTreeSet::from(TESTS.map(|(heading, _test)| heading));
+    assert_eq!(headings, tested, "test each runbook, and list it in TESTS");
 }

@@ -180,6 +180,8 @@ fn startup_error(
     shell.current_dir(dir).args(["-c", &script, "sh"]).arg(program).args(args);
     let output = run(if env.is_empty() { &mut command } else { &mut shell });
     let stderr = text(&output.stderr);
+    oxetcd_e2e::fatal::assert_documented(program, &stderr.lines().collect::<Vec<_>>());
+
     let line = |line: &str| {
         let json: serde_json::Value = serde_json::from_str(line).ok()?;
         let fatal = matches!(json["level"].as_str(), Some("fatal" | "error"));
