@@ -5,10 +5,11 @@
 # together with its children. A stage gets what it needs through the `need_*` helpers, so any stage
 # can run alone.
 
+shopt -s inherit_errexit
 script=$(realpath "$0")
 cd "$(dirname "$script")/.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-logs=$target/ci/logs
+logs=$target/ci/$(basename "$script")-logs
 mkdir -p "$logs"
 
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
@@ -49,12 +50,19 @@ need_programs() { cargo build --quiet --locked --workspace --bins --examples; }
 # need_sim: builds the optimized simulator.
 need_sim() { cargo build --quiet --locked --profile sim -p oxetcd-sim --features mutants; }
 
-# need_go [--current]: installs Go etcd and sets OXETCD_REFERENCE, unless it is set already.
+# need_go [--current]: installs Go etcd and sets OXETCD_REFERENCE, unless it is set already. With
+# --current, 3.7 is enough.
 need_go() {
-    [ -z "${OXETCD_REFERENCE:-}" ] || return 0
-    command -v go >/dev/null || skip "needs Go"
-    OXETCD_REFERENCE=$(.ci/reference "$@")
-    export OXETCD_REFERENCE
+    if [ -z "${OXETCD_REFERENCE:-}" ]; then
+        OXETCD_REFERENCE=$(skippable "needs Go" .ci/reference "$@")
+        export OXETCD_REFERENCE
+    fi
+
+    # Without this check, the tests of older versions would be skipped and the stage would pass.
+    if [ $# = 0 ] && ! ls "$OXETCD_REFERENCE"/{3.5,3.6}/etcd >/dev/null; then
+        echo "OXETCD_REFERENCE lacks Go etcd 3.5 or 3.6; unset it to have them installed" >&2
+        return 1
+    fi
 }
 
 # need_services: installs MinIO, kube-apiserver and others and sets OXETCD_SERVICES, unless it is
@@ -65,6 +73,26 @@ need_services() {
     export OXETCD_SERVICES
 }
 
+# want NEED...: calls a `need_*` helper, but continues if it cannot install anything. The tests then
+# report what they skipped.
+want() {
+    local status
+    set +e
+    (
+        set -e
+        "$@"
+    )
+    status=$?
+    set -e
+
+    case $status in
+        # The subshell has installed the programs, so this only sets the variable.
+        0) "$@" ;;
+        "$SKIPPED") ;;
+        *) return $status ;;
+    esac
+}
+
 ## The runner
 
 # run_stage NAME foreground|background: runs a stage, prints its time and returns its exit status.
@@ -72,9 +100,10 @@ need_services() {
 # shown only if it fails.
 run_stage() {
     local name=$1 mode=$2 log=$logs/$1.log started=$SECONDS status=0
-    # timeout starts a process group, and forwards signals to all of it. setsid would do that too,
-    # but Linux shares the CPU equally between sessions regardless of priority.
-    local command=(timeout --kill-after=10 "$stage_timeout" "$script" --stage "$name")
+    local command=(timeout --verbose --kill-after=10 "$stage_timeout" "$script" --stage "$name")
+    # Every process of the stage inherits this variable, by which kill_leftovers finds it.
+    stage_marker=OXETCD_CI_STAGE=$name-$$
+    command=(env "$stage_marker" "${command[@]}")
 
     printf '==== %s started (%(%T)T)\n' "$name" -1
     if [ "$mode" = background ]; then
@@ -87,16 +116,15 @@ run_stage() {
         tail -n +1 --follow --sleep-interval=0.1 --pid=$stage_pid "$log" &
     fi
     wait $stage_pid || status=$?
-    # Stop whatever the stage left running, and let tail print the rest of the log.
-    kill -- "-$stage_pid" 2>/dev/null || true
     stage_pid=
+    kill_leftovers
+    # Let tail print the rest of the log.
     wait
 
     seconds=$((SECONDS - started))
     case $status in
         0) result=passed ;;
         "$SKIPPED") result=skipped ;;
-        124) result="FAILED (timed out after $stage_timeout)" ;;
         *) result="FAILED (exit status $status)" ;;
     esac
     printf '==== %s %s, %s\n' "$name" "$result" "$(duration $seconds)"
@@ -108,6 +136,13 @@ stop_stage() {
     [ -n "${stage_pid:-}" ] || return 0
     kill "$stage_pid" 2>/dev/null || true
     wait
+    kill_leftovers
+}
+
+# Kills the processes that the last stage left running. Signaling its process group is not enough,
+# because some tests start their own groups.
+kill_leftovers() {
+    grep -lsxzF "$stage_marker" /proc/[0-9]*/environ | cut -d / -f 3 | xargs -r kill -KILL 2>/dev/null || true
 }
 
 # print_failure NAME: repeats the part of a failed stage's log that explains the failure.

@@ -32,5 +32,5 @@ jobs:
           name: full-results
           path: |
             target/ci/results.tsv
-            target/ci/logs
+            target/ci/full-logs
             target/libfuzzer/failures
