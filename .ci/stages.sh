@@ -12,6 +12,9 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 logs=$target/ci/$(basename "$script")-logs
 mkdir -p "$logs"
 
+# Make sure that the programs under test are the ones built from this source.
+export CARGO_TARGET_DIR=$target
+unset OXETCD_BIN OXETCD_REWRITE
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Incremental state slows a first build and more than doubles its disk usage.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
@@ -95,9 +98,9 @@ want() {
 
 ## The runner
 
-# run_stage NAME foreground|background: runs a stage, prints its time and returns its exit status.
-# Sets $result and $seconds. A background stage has the lowest CPU priority, and its output is
-# shown only if it fails.
+# run_stage NAME foreground|background: runs a stage and prints its time. Sets $seconds, and $result
+# to "passed", "skipped" or "FAILED (…)". A background stage has the lowest CPU priority, and its
+# output goes only to its log.
 run_stage() {
     local name=$1 mode=$2 log=$logs/$1.log started=$SECONDS status=0
     local command=(timeout --verbose --kill-after=10 "$stage_timeout" "$script" --stage "$name")
@@ -122,13 +125,14 @@ run_stage() {
     wait
 
     seconds=$((SECONDS - started))
-    case $status in
-        0) result=passed ;;
-        "$SKIPPED") result=skipped ;;
-        *) result="FAILED (exit status $status)" ;;
-    esac
+    if [ $status = 0 ]; then
+        result=passed
+    elif [ $status = $SKIPPED ] && [[ $(tail -n 1 "$log") == SKIPPED:* ]]; then
+        result=skipped
+    else
+        result="FAILED (exit status $status)"
+    fi
     printf '==== %s %s, %s\n' "$name" "$result" "$(duration $seconds)"
-    return $status
 }
 
 # stop_stage: stops the stage that run_stage is waiting for, if any.
