@@ -133,6 +133,7 @@ impl Lifecycle {
     }
 
     /// Returns a flag that is set when the member is in `phase` or a later one.
+    #[cfg(feature = "backup")]
     pub(super) fn flag(&self, phase: Phase) -> Arc<AtomicBool> {
         let flag = Arc::<AtomicBool>::default();
         self.update(|state| state.flags.push((phase, flag.clone())));
