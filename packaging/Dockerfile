@@ -5,10 +5,10 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile production --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
+RUN CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked --bins -p oxetcd-etcd -p oxetcd-etcdctl -p oxetcd-etcdutl
 
 FROM debian:bookworm-slim
-COPY --from=build /src/target/production/etcd /src/target/production/etcdctl /src/target/production/etcdutl /usr/local/bin/
+COPY --from=build /src/target/release/etcd /src/target/release/etcdctl /src/target/release/etcdutl /usr/local/bin/
 WORKDIR /var/lib/etcd/
 EXPOSE 2379 2380
 # Exec form, so that etcd runs as PID 1, receives SIGTERM and exits with code 0.

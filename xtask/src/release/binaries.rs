@@ -183,7 +183,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
         prefixes.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>()
     };
     let c = std::env::var("CFLAGS").unwrap_or_default() + &remap_flags("-ffile-prefix-map");
-    cargo.current_dir(root).args(["build", "--profile=production", "--locked", "--target", target]);
+    cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
     // Select all three packages even for the profiling build, which needs only `etcd`. Otherwise
     // cargo would enable different dependency features, and symbol names in the PGO profile would
     // not match the release build.
@@ -203,7 +203,7 @@ pub fn build(root: &Path, arch: Arch, pgo: Pgo<'_>) -> Result<PathBuf> {
     if !cargo.status()?.success() {
         return Err(format!("build failed for {target}; see the output above").into());
     }
-    Ok(target_dir(root).join(target).join("production"))
+    Ok(target_dir(root).join(target).join("release"))
 }
 
 /// Returns cargo's target directory.
