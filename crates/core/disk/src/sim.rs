@@ -232,6 +232,12 @@ impl SimDisk {
         bytes.find(|at| current[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
     }
 
+    /// Returns whether the directory entry at `path` would be the same after a power loss.
+    pub fn is_name_durable(&self, path: &Path) -> bool {
+        let state = self.state();
+        state.names.get(path) == state.synced_names.get(path)
+    }
+
     /// Returns the paths of all files.
     pub fn list(&self) -> Vec<PathBuf> {
         self.state()

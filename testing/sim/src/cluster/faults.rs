@@ -406,6 +406,8 @@ impl World {
         let found = node.recovered_wal();
         node.shadow.check_recovered(&found).map_err(|e| format!("{id:x}: {e}"))?;
         durability::check_wal(&node.disk).map_err(|e| format!("{id:x} after restart: {e}"))?;
+        durability::check_segment_names(&node.disk)
+            .map_err(|e| format!("{id:x} after restart: {e}"))?;
         node.shadow = found;
         self.record_applied(id, 1)?;
         let (applied, flushed_index) = (self.visible(id)?, self.nodes[&id].flushed_index);

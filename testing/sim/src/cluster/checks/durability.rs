@@ -4,6 +4,7 @@
 use crate::cluster::world::World;
 use api::Term;
 use disk::SimDisk;
+use std::path::PathBuf;
 
 /// Checks that no WAL data exists only in the page cache, because a restarted member treats its
 /// whole WAL as durable. Random power losses would rarely expose such data, because it is usually
@@ -12,12 +13,28 @@ use disk::SimDisk;
 /// # Errors
 /// Fails if a failed sync left WAL data that never reached the disk.
 pub fn check_wal(disk: &SimDisk) -> Result<(), String> {
-    let mut segments =
-        disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
-    segments.try_for_each(|path| match disk.first_lost_write(&path) {
-        Some(at) => Err(format!("byte {at} of {} is only in the page cache", path.display())),
+    for path in segments(disk) {
+        if let Some(at) = disk.first_lost_write(&path) {
+            return Err(format!("byte {at} of {} is only in the page cache", path.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a power loss cannot remove a WAL segment. Random power losses would rarely expose
+/// such a segment, because the next cut or purge syncs the directory.
+///
+/// # Errors
+/// Fails if the directory has not been synced since a segment was renamed into it.
+pub fn check_segment_names(disk: &SimDisk) -> Result<(), String> {
+    match segments(disk).find(|path| !disk.is_name_durable(path)) {
+        Some(path) => Err(format!("the directory entry of {} is not durable", path.display())),
         None => Ok(()),
-    })
+    }
+}
+
+fn segments(disk: &SimDisk) -> impl Iterator<Item = PathBuf> + use<> {
+    disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"))
 }
 
 impl World {
