@@ -338,9 +338,8 @@ fn acknowledged_writes_survive_panic_at_every_failpoint() {
     let dir = TempDir::new("all");
     let mut acknowledged = vec!["work".to_owned()];
     let at_start = ["beforePublishing", "beforeApplyOneConfChange"];
-    let elsewhere = |name: &str| {
-        at_start.contains(&name) || [&JOINING[..], &FORWARDED].concat().contains(&name)
-    };
+    let elsewhere =
+        |name: &str| [&at_start[..], &JOINING, &FORWARDED, &[PIPELINED]].concat().contains(&name);
     for point in POINTS.iter().filter(|p| p.kind == Kind::Unit && !elsewhere(p.name)) {
         let mut member = Member::start(&dir.0);
         wait(async {
@@ -377,6 +376,8 @@ const JOINING: [&str; 10] = [
 /// Failpoints reached by the leader when a follower forwards a lease request.
 const FORWARDED: [&str; 2] =
     ["beforeServeHTTPLeaseRenew", "beforeLookupWhenForwardLeaseTimeToLive"];
+/// The failpoint reached by a follower that the leader cannot connect to.
+const PIPELINED: &str = "raftDropPipelinedAppResp";
 
 /// Returns the flags for one member of a two-member cluster. The member named `first` bootstraps
 /// it, and the other joins.
@@ -492,6 +493,22 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
     );
     second.wait_for_log("ready to serve client requests");
     assert_eq!(wait(async { local_keys(&second.channel().await).await }), wait(keys(&channel)));
+}
+
+#[test]
+fn unreachable_follower_acknowledges_through_the_pipeline() {
+    let cluster = TwoMemberCluster::bootstrap("pipelined");
+    cluster.add(true);
+    drop(cluster.start_second());
+
+    // Restart it on a port that the leader does not know. It still connects to the leader, and
+    // receives the entry that publishes its attributes.
+    let mut flags = member_flags("second", &cluster.urls[1], &cluster.urls[0]);
+    flags.push("--listen-peer-urls=http://127.0.0.1:0".into());
+    let failpoints = format!("{PIPELINED}=panic");
+    let mut second = Member::spawn_with(&cluster.dir.0.join("second"), &failpoints, &flags);
+
+    second.assert_panicked(PIPELINED, package(PIPELINED));
 }
 
 #[test]

@@ -188,6 +188,10 @@ impl Peer {
                 EnqueueResult::Detached(returned) => message = returned,
             }
         }
+
+        if message.kind == MessageType::MsgAppResp {
+            failpoint::point!("raftDropPipelinedAppResp", |_v| return true);
+        }
         self.remote.pipeline.try_send(message).is_ok()
     }
 

@@ -47,10 +47,12 @@ const fn text(package: &'static str, name: &'static str) -> Point {
 }
 
 /// All failpoints in this build.
-pub static POINTS: [Point; 53] = [
+pub static POINTS: [Point; 54] = [
     unit(SERVER, "raftBeforeLeaderSend"),
     unit(SERVER, "raftBeforeFollowerSend"),
     unit(RAFTHTTP, "raftDropHeartbeat"),
+    // Go etcd has no counterpart.
+    unit(RAFTHTTP, "raftDropPipelinedAppResp"),
     unit(SERVER, "raftBeforeSave"),
     unit(SERVER, "raftAfterSave"),
     unit(SERVER, "raftBeforeSaveSnap"),
