@@ -28,9 +28,8 @@ const INPUT_MAX: usize = 4096;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
 /// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
-/// How long the watch hub waits for input before it checks for due progress notifications, while no
-/// stream's outbox is full.
-const IDLE_MS: u64 = 50;
+/// Upper bound of `Runner::idle_ms`.
+const IDLE_MS_MAX: u64 = 50;
 /// How long the watch hub sleeps while there are no streams.
 const NO_STREAMS_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to let changes accumulate while no synced watcher needs them. Waking for each change
@@ -309,6 +308,9 @@ pub struct Runner {
     /// to 1 ms while they are consuming, to refill outboxes quickly: a stream can have many more
     /// watchers with pending events than its outbox has slots.
     poll_interval_ms: u64,
+    /// How long to wait for input before checking for due progress notifications, while no outbox
+    /// is full. A notification can be this late, so it is at most a tenth of their interval.
+    idle_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
     hooks: Hooks,
@@ -333,12 +335,15 @@ impl Runner {
         shared: Arc<Shared>,
         clock: Clock,
     ) -> Runner {
+        let idle_ms = (config.progress_interval_ms / 10).clamp(POLL_INTERVAL_MS, IDLE_MS_MAX);
+
         Runner {
             service: WatchService::new(config),
             inputs,
             outboxes: BTreeMap::new(),
             waiting: BTreeSet::new(),
             poll_interval_ms: POLL_INTERVAL_MS,
+            idle_ms,
             last_tick_ms: 0,
             hooks,
             feed,
@@ -408,7 +413,7 @@ impl Runner {
             |outbox: &Outbox| self.service.hub().has_unsynced() || outbox.outstanding >= OUTBOX_MAX;
         let is_blocked =
             self.waiting.iter().filter_map(|id| self.outboxes.get(id)).any(may_be_full);
-        Duration::from_millis(if is_blocked { self.poll_interval_ms } else { IDLE_MS })
+        Duration::from_millis(if is_blocked { self.poll_interval_ms } else { self.idle_ms })
     }
 
     fn handle(&mut self, message: Message, effects: &mut Effects) {
