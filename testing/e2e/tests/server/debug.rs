@@ -314,18 +314,18 @@ fn delta_profiles_exclude_what_happened_before() {
     // The `?seconds=1` profiles taken afterward must not include that allocation.
     let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(8 << 20));
     web::post(&server.client_address(), "/v3/kv/put", &body);
+
+    // Name a module, because a release build may inline any one of its functions.
+    let allocator = "gateway::json::";
     std::thread::scope(|scope| {
         for name in ["heap", "allocs", "goroutine", "mutex"] {
             let server = &server;
             scope.spawn(move || {
                 let delta = profile(server, &format!("{name}?seconds=1"));
                 assert_eq!(delta.duration_nanos, 1_000_000_000, "{name}");
-                assert!(
-                    !delta.has("dynamic_request") && !delta.has("watch-hub"),
-                    "{name}: {delta:?}"
-                );
+                assert!(!delta.has(allocator) && !delta.has("watch-hub"), "{name}: {delta:?}");
             });
         }
     });
-    assert!(profile(&server, "allocs").has("dynamic_request"));
+    assert!(profile(&server, "allocs").has(allocator));
 }
