@@ -329,6 +329,10 @@ async fn stream_failures_and_progress_notifications_are_counted() {
     stream.next::<pb::WatchResponse>().await.expect("failed to create the watch");
     stream.send(&request::progress());
     stream.next::<pb::WatchResponse>().await.expect("expected a progress notification");
+
+    // The hub counts a response after it has sent it. Its next response shows that it has done so.
+    stream.send(&request::create(request::watch("other", "")));
+    stream.next::<pb::WatchResponse>().await.expect("failed to create the second watch");
     let series = "etcd_debugging_server_watch_send_loop_progress_duration_seconds_count";
     assert_eq!(counted(series), Some(1.0), "{series}");
 }
