@@ -496,13 +496,14 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
 }
 
 #[test]
-fn unreachable_follower_acknowledges_through_the_pipeline() {
+fn unreachable_member_acknowledges_through_the_pipeline() {
     let cluster = TwoMemberCluster::bootstrap("pipelined");
     cluster.add(true);
     drop(cluster.start_second());
 
-    // Restart it on a port that the leader does not know. It still connects to the leader, and
-    // receives the entry that publishes its attributes.
+    // Restart the second member on a port that the leader does not know (the last flag wins). It
+    // can still dial the leader, so it receives the entry that publishes its attributes. The leader
+    // cannot dial back, so the acknowledgment goes through the pipeline.
     let mut flags = member_flags("second", &cluster.urls[1], &cluster.urls[0]);
     flags.push("--listen-peer-urls=http://127.0.0.1:0".into());
     let failpoints = format!("{PIPELINED}=panic");

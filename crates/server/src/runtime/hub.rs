@@ -28,7 +28,7 @@ const INPUT_MAX: usize = 4096;
 /// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim
 /// watchers at the same interval.
 const POLL_INTERVAL_MS: u64 = 10;
-/// Upper bound of `Runner::idle_ms`.
+/// Maximum time that an idle hub waits for input before it checks for due progress notifications.
 const IDLE_MS_MAX: u64 = 50;
 /// How long the watch hub sleeps while there are no streams.
 const NO_STREAMS_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -309,7 +309,8 @@ pub struct Runner {
     /// watchers with pending events than its outbox has slots.
     poll_interval_ms: u64,
     /// How long to wait for input before checking for due progress notifications, while no outbox
-    /// is full. A notification can be this late, so it is at most a tenth of their interval.
+    /// is full. This wait can delay a notification, so it is a tenth of the progress interval or
+    /// less.
     idle_ms: u64,
     /// Time of the last hub tick, which visits all streams.
     last_tick_ms: u64,
@@ -335,6 +336,7 @@ impl Runner {
         shared: Arc<Shared>,
         clock: Clock,
     ) -> Runner {
+        // Waking more often would be useless, because ticks are `POLL_INTERVAL_MS` apart.
         let idle_ms = (config.progress_interval_ms / 10).clamp(POLL_INTERVAL_MS, IDLE_MS_MAX);
 
         Runner {

@@ -1,4 +1,4 @@
-//! The table of failpoints, each with the Go package that defines its counterpart.
+//! The table of failpoints, each with its Go package.
 //!
 //! A `point!` whose name is not in the table does not compile. In the other direction,
 //! `crates/cmd/etcd/tests/failpoints.rs` makes the server reach each entry. It finds those of
@@ -16,8 +16,9 @@ pub enum Kind {
 /// The definition of a failpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Point {
-    /// Import path of the Go package that defines the same failpoint. Before gofail 0.1.0,
-    /// failpoints were named `package/name`, and that form is still accepted.
+    /// Import path of the Go package that defines the same failpoint, or else of the one with the
+    /// corresponding code. Before gofail 0.1.0, failpoints were named `package/name`, and that form
+    /// is still accepted.
     pub package: &'static str,
     /// The failpoint's name, as gofail lists it.
     pub name: &'static str,
@@ -51,7 +52,7 @@ pub static POINTS: [Point; 54] = [
     unit(SERVER, "raftBeforeLeaderSend"),
     unit(SERVER, "raftBeforeFollowerSend"),
     unit(RAFTHTTP, "raftDropHeartbeat"),
-    // Go etcd has no counterpart.
+    // Only oxetcd has `raftDropPipelinedAppResp`.
     unit(RAFTHTTP, "raftDropPipelinedAppResp"),
     unit(SERVER, "raftBeforeSave"),
     unit(SERVER, "raftAfterSave"),

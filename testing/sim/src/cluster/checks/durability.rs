@@ -21,8 +21,8 @@ pub fn check_wal(disk: &SimDisk) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a power loss cannot remove a WAL segment. Random power losses would rarely expose
-/// such a segment, because the next cut or purge syncs the directory.
+/// Checks that the directory entry of every WAL segment is durable. Random power losses would
+/// rarely expose an unsynced entry, because creating or purging a segment syncs the directory.
 ///
 /// # Errors
 /// Fails if the directory has not been synced since a segment was renamed into it.
