@@ -164,6 +164,19 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "openedPagesNameSyncSkipped",
         "the backend's directory is not synced on restart after a crash",
     ),
+    ("lineageIgnored", "members of unrelated histories replicate to and repair each other"),
+    ("forkIgnored", "a member follows a leader whose log has forked from its own"),
+    ("knownCommitIgnored", "members whose disks were rolled back outvote one that is intact"),
+    ("bootstrapBesideData", "an empty member bootstraps although a peer has restored data"),
+    ("restoreWithoutFormerPeers", "a member restores a backup while the backup's members are down"),
+    ("copyCountsAsWitness", "a copy of a database confirms its source"),
+    ("disputedSnapshotAccepted", "a member is overwritten by a leader whose data it disputes"),
+    ("lostEntriesForgotten", "a member that lost synced WAL records votes as if it had not"),
+    ("readErrorIsPermanent", "a quarantine continues although the data is intact"),
+    ("joinerRemovesMember", "an empty machine removes the member that has its peer URL"),
+    ("checkpointVouchesForPages", "the index checkpoint is trusted without page checksums"),
+    ("forcedEntriesKeepOldTerm", "--force-new-cluster appends entries with a decreasing term"),
+    ("repairDiscardsOldFiles", "a repair deletes the files that it replaces"),
 ];
 
 /// Deliberately injected bugs that show only under certain thread interleavings, as
