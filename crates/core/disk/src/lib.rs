@@ -10,8 +10,7 @@
 //! - Written data and a changed file length are durable after [`File::sync_data`].
 //! - Creating, renaming or removing a file is durable after [`Disk::sync_dir`] on the parent
 //!   directory.
-//! - A rename within one directory is atomic: a crash before the sync undoes it completely or not
-//!   at all.
+//! - The rename of a file is atomic: a crash before the sync undoes it completely or not at all.
 
 #[allow(clippy::disallowed_methods, reason = "implements the Disk trait with real files")]
 mod real;
@@ -25,12 +24,47 @@ pub fn is_full(e: &std::io::Error) -> bool {
     matches!(e.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
 
+/// The `errno` of a read that the device could not complete.
+const EIO: i32 = 5;
+
+/// Returns whether the error comes from the device, as for a bad sector or a lost connection to a
+/// network volume. The same read may succeed later.
+pub fn is_device_error(e: &std::io::Error) -> bool {
+    e.raw_os_error() == Some(EIO)
+}
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 /// A disk handle that is shared by all parts of a member.
 pub type SharedDisk = Arc<dyn Disk>;
+
+/// Fills `buf` from `offset`, with zeros in place of the sectors that the device cannot read.
+///
+/// # Errors
+/// The read failed for another reason.
+pub fn read_around_errors(file: &dyn File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    const SECTOR: u64 = 512;
+
+    match file.read_exact_at(buf, offset) {
+        Err(e) if is_device_error(&e) => {}
+        result => return result,
+    }
+
+    let mut done = 0;
+    while done < buf.len() {
+        let at = offset + done as u64;
+        let len = ((SECTOR - at % SECTOR) as usize).min(buf.len() - done);
+        let sector = &mut buf[done..done + len];
+        match file.read_exact_at(sector, at) {
+            Err(e) if is_device_error(&e) => sector.fill(0),
+            result => result?,
+        }
+        done += len;
+    }
+    Ok(())
+}
 
 /// Returns the directory that contains `path`. For a bare file name this is `.`, whereas
 /// [`Path::parent`] returns the empty path, which system calls reject.
@@ -164,8 +198,8 @@ pub trait Disk: Send + Sync {
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Creates the directory and its missing parents with permission bits `mode`, durably.
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()>;
-    /// Renames a file or directory, replacing any existing file at `to`. A rename within one
-    /// directory is atomic across a crash.
+    /// Renames a file or directory, replacing any existing file at `to`. The rename of a file is
+    /// atomic across a crash.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
@@ -182,6 +216,19 @@ pub trait Disk: Send + Sync {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         }
+    }
+
+    /// Durably creates or replaces the file at `path`. After a crash it has either its old or its
+    /// new contents.
+    fn write_atomically(&self, path: &Path, contents: &[u8]) -> io::Result<()> {
+        let temporary = path.with_added_extension("tmp");
+        let file = self.open(&temporary, OpenOptions::create())?;
+        file.set_len(0)?;
+        file.write_at(contents, 0)?;
+        file.sync_all()?;
+
+        self.rename(&temporary, path)?;
+        self.sync_dir(parent_dir(path))
     }
 
     /// Reads the whole file. Fails with `InvalidData` if it is longer than `limit` bytes.

@@ -49,6 +49,8 @@ pub enum Fault {
     FullWrite { after: u64 },
     /// Reads of this file that cover the offset fail.
     Read { path: PathBuf, offset: u64 },
+    /// All reads of this file, or of the files in this directory, fail with `EIO`.
+    Unreadable(PathBuf),
     /// Simulates an empty page cache: every non-blocking read returns `false`.
     ColdCache,
     /// Makes `File::evict`, which otherwise does nothing on this disk, discard the cached data that
@@ -78,12 +80,11 @@ enum Node {
     File(u64),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct State {
     names: BTreeMap<PathBuf, Node>,
     synced_names: BTreeMap<PathBuf, Node>,
-    /// Unsynced `(from, to)` renames of files within a directory. A crash undoes each rename
-    /// completely or not at all.
+    /// Unsynced `(from, to)` renames of files. A crash undoes each rename completely or not at all.
     renamed: Vec<(PathBuf, PathBuf)>,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
@@ -97,6 +98,7 @@ struct State {
     fail_write: Option<u64>,
     full_write: Option<u64>,
     bad_reads: Vec<(PathBuf, u64)>,
+    unreadable: Vec<PathBuf>,
     cold: bool,
     evicts: bool,
     capacity: u64,
@@ -127,6 +129,7 @@ impl SimDisk {
             fail_write: None,
             full_write: None,
             bad_reads: Vec::new(),
+            unreadable: Vec::new(),
             cold: false,
             evicts: false,
             capacity: options.capacity,
@@ -137,6 +140,17 @@ impl SimDisk {
 
     pub fn shared(&self) -> SharedDisk {
         Arc::new(self.clone())
+    }
+
+    /// Returns an independent disk with the files as processes see them now, like a snapshot of a
+    /// volume. It has no injected faults and no open files.
+    pub fn fork(&self) -> SimDisk {
+        let mut state = self.state().clone();
+        state.reboot(Crash::Keep);
+
+        let copy = SimDisk(Arc::new(Mutex::new(state)));
+        copy.inject(Fault::Heal);
+        copy
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -180,6 +194,7 @@ impl SimDisk {
             Fault::Write { after } => s.fail_write = Some(after),
             Fault::FullWrite { after } => s.full_write = Some(after),
             Fault::Read { path, offset } => s.bad_reads.push((path, offset)),
+            Fault::Unreadable(path) => s.unreadable.push(path),
             Fault::ColdCache => s.cold = true,
             Fault::Evict => s.evicts = true,
             Fault::Full(bytes) => s.limit = s.used().saturating_add(bytes),
@@ -188,6 +203,7 @@ impl SimDisk {
                 s.fail_write = None;
                 s.full_write = None;
                 s.bad_reads.clear();
+                s.unreadable.clear();
                 s.cold = false;
                 s.evicts = false;
                 s.limit = s.capacity;
@@ -439,6 +455,21 @@ impl State {
         }
     }
 
+    /// Makes both ends of each rename durable if one of them is in the directory being synced.
+    fn sync_renames(&mut self, is_in_directory: impl Fn(&Path) -> bool) {
+        let is_affected =
+            |(from, to): &mut (PathBuf, PathBuf)| is_in_directory(from) || is_in_directory(to);
+
+        for (from, to) in self.renamed.extract_if(.., is_affected) {
+            for path in [from, to] {
+                match self.names.get(&path) {
+                    Some(node) => self.synced_names.insert(path, *node),
+                    None => self.synced_names.remove(&path),
+                };
+            }
+        }
+    }
+
     /// Returns the unsynced renames whose source was durable and whose source and target names have
     /// not been reused since.
     fn unsynced_renames(&self) -> Vec<(PathBuf, PathBuf)> {
@@ -563,7 +594,7 @@ impl Disk for SimDisk {
         s.mutate()?;
         s.names.remove(from);
         s.names.insert(to.to_path_buf(), node);
-        if node != Node::Dir && from.parent() == to.parent() {
+        if node != Node::Dir {
             s.renamed.push((from.to_path_buf(), to.to_path_buf()));
         }
         let inside: Vec<PathBuf> =
@@ -627,7 +658,7 @@ impl Disk for SimDisk {
             return Err(not_found(path));
         }
         let inside = |p: &Path| p.parent() == Some(path);
-        s.renamed.retain(|(from, _)| !inside(from));
+        s.sync_renames(inside);
         s.synced_names.retain(|p, _| !inside(p));
         let names: Vec<_> =
             s.names.iter().filter(|(p, _)| inside(p)).map(|(p, n)| (p.clone(), *n)).collect();
@@ -694,6 +725,9 @@ impl File for SimFile {
         let covered = offset..offset + buf.len() as u64;
         if s.bad_reads.iter().any(|(path, at)| *path == self.path && covered.contains(at)) {
             return Err(io::Error::other(BAD_SECTOR));
+        }
+        if s.unreadable.iter().any(|path| self.path.starts_with(path)) {
+            return Err(io::Error::from_raw_os_error(crate::EIO));
         }
         let content = &self.inode(&mut s)?.current;
         let start = (offset as usize).min(content.len());
