@@ -15,6 +15,7 @@
 mod accessors;
 pub mod error;
 pub mod identity;
+mod lineage;
 pub mod pb;
 pub mod raft;
 pub mod recipes;
@@ -24,4 +25,5 @@ pub mod version;
 pub mod wire;
 
 pub use error::{Code, Error};
-pub use types::{ClusterId, Identity, LeaseId, LogIndex, MemberId, Revision, Term};
+pub use lineage::Lineage;
+pub use types::{ClusterId, Identity, LeaseId, LogIndex, LogPosition, MemberId, Revision, Term};

@@ -6,7 +6,7 @@
 //! this encoding.
 
 use crate::pb::raftpb as pb;
-use crate::{LogIndex, MemberId, Term};
+use crate::{Lineage, LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -47,6 +47,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Returns the entry's term and index.
+    pub fn position(&self) -> LogPosition {
+        LogPosition { term: self.term, index: self.index }
+    }
+
     pub fn to_pb(&self) -> pb::Entry {
         pb::Entry {
             term: Some(self.term.0),
@@ -228,13 +233,25 @@ pub struct Message {
     pub context: Bytes,
     /// Messages to deliver once the append or apply has completed. Set only in storage messages.
     pub responses: Vec<Message>,
+    /// The sender's lineage. On the wire it takes the place of `vote`, which Go etcd ignores in
+    /// messages from peers.
+    pub lineage: Lineage,
+    /// In a `MsgApp`, the sender's hash of the term `log_term`, which tells apart histories that
+    /// have used the same term number. On the wire it takes the place of `reject_hint`, which Go
+    /// etcd ignores in a `MsgApp`.
+    pub log_term_hash: u32,
 }
 
 impl Message {
-    /// Converts the message to its protobuf form, omitting `responses` because only local storage
-    /// messages have them.
+    /// Converts the message to its protobuf form, omitting `responses` and `vote` because only
+    /// local storage messages have them.
     pub fn to_pb(&self) -> pb::Message {
         let some = |v: u64| (v != 0).then_some(v);
+        let reject_hint = match self.kind {
+            MessageType::MsgApp => u64::from(self.log_term_hash),
+            _ => self.reject_hint.0,
+        };
+
         pb::Message {
             r#type: Some(self.kind as i32),
             to: some(self.to.0),
@@ -244,10 +261,10 @@ impl Message {
             index: some(self.index.0),
             entries: self.entries.iter().map(Entry::to_pb).collect(),
             commit: some(self.commit.0),
-            vote: some(self.vote.0),
+            vote: some(self.lineage.0),
             snapshot: self.snapshot.as_ref().map(Snapshot::to_pb),
             reject: self.reject.then_some(true),
-            reject_hint: some(self.reject_hint.0),
+            reject_hint: some(reject_hint),
             context: (!self.context.is_empty()).then(|| self.context.clone()),
             responses: Vec::new(),
         }
@@ -259,19 +276,24 @@ impl Message {
 
     pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
         let m = pb::Message::decode(bytes)?;
-        let kind = m.r#type.unwrap_or(0);
+        let number = m.r#type.unwrap_or(0);
+        let kind = MessageType::try_from(number)
+            .map_err(|_| Malformed(format!("unknown message type {number}")))?;
+        let is_append = kind == MessageType::MsgApp;
+
         Ok(Message {
-            kind: MessageType::try_from(kind)
-                .map_err(|_| Malformed(format!("unknown message type {kind}")))?,
+            kind,
             to: MemberId(m.to()),
             from: MemberId(m.from()),
             term: Term(m.term()),
             log_term: Term(m.log_term()),
             index: LogIndex(m.index()),
             commit: LogIndex(m.commit()),
-            vote: MemberId(m.vote()),
+            vote: MemberId::NONE,
+            lineage: Lineage(m.vote()),
             reject: m.reject(),
-            reject_hint: LogIndex(m.reject_hint()),
+            reject_hint: LogIndex(if is_append { 0 } else { m.reject_hint() }),
+            log_term_hash: if is_append { m.reject_hint() as u32 } else { 0 },
             entries: m.entries.into_iter().map(Entry::from_pb).collect::<Result<_, _>>()?,
             snapshot: m.snapshot.map(Snapshot::from_pb),
             context: m.context.unwrap_or_default(),
@@ -367,6 +389,21 @@ mod tests {
     fn conf_state_is_unpacked_with_auto_leave() {
         let c = ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
         assert_eq!(c.to_pb().encode_to_vec(), [0x08, 1, 0x08, 2, 0x28, 0]);
+    }
+
+    #[test]
+    fn lineage_and_term_hash_use_fields_that_go_ignores() {
+        let append = Message {
+            kind: MessageType::MsgApp,
+            lineage: Lineage(5),
+            log_term_hash: 6,
+            ..Message::default()
+        };
+
+        let wire = append.to_pb();
+        assert_eq!(wire.vote, Some(5));
+        assert_eq!(wire.reject_hint, Some(6));
+        assert_eq!(Message::decode(append.encode().into()).unwrap(), append);
     }
 
     #[test]

@@ -157,8 +157,33 @@ impl LeaseId {
     pub const NONE: LeaseId = LeaseId(0);
 }
 
+/// The term and index of a raft entry. Positions compare as raft compares logs in an election:
+/// first by term, and then by index.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct LogPosition {
+    pub term: Term,
+    pub index: LogIndex,
+}
+
+impl fmt::Display for LogPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "index {} (term {})", self.index, self.term)
+    }
+}
+
 /// A member's own ID and the ID of its cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,

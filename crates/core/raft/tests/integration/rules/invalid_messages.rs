@@ -136,6 +136,7 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
         reject_hint: LogIndex(number(random, last.0)),
         context: vec![random.below(3) as u8; [0, 3, 8][random.below(3) as usize]].into(),
         responses: vec![],
+        ..Message::default()
     }
 }
 
