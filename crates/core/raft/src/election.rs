@@ -8,8 +8,8 @@ use crate::logging::emit;
 use crate::quorum::VoteResult;
 use crate::state::Raft;
 use crate::step::CAMPAIGN_TRANSFER;
-use api::MemberId;
 use api::raft::{Entry, EntryKind, Message, MessageType};
+use api::{LogPosition, MemberId};
 use bytes::Bytes;
 
 /// Batch size, in bytes, for scanning the log for unapplied conf changes.
@@ -158,7 +158,8 @@ impl Raft {
             || (self.vote == MemberId::NONE && self.leader == MemberId::NONE)
             || (is_pre_vote && m.term > self.term);
         let can_vote = if failpoint::mutant!("voteTwice") { true } else { can_vote };
-        let granted = can_vote && self.log.is_up_to_date(m.index, m.log_term);
+        let reaches_floor = LogPosition { term: m.log_term, index: m.index } >= self.vote_floor;
+        let granted = can_vote && reaches_floor && self.log.is_up_to_date(m.index, m.log_term);
         emit!(
             self.logs,
             Info,

@@ -25,7 +25,7 @@ use crate::state::Raft;
 use crate::tracker::MemberConfig;
 use crate::{MemoryStorage, ReadOnlyOption};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType};
-use api::{LogIndex, MemberId, Term};
+use api::{LogIndex, LogPosition, MemberId, Term};
 use bytes::Bytes;
 
 /// A raft node, driven entirely by calls from the application.
@@ -170,6 +170,16 @@ impl RawNode {
         let message =
             Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
         let _infallible = self.raft.step(message);
+    }
+
+    /// Makes this node neither campaign with a log that ends before `floor`, nor vote for one.
+    ///
+    /// A node that has lost entries passes the position at which its log ended. It then votes as it
+    /// would have without the loss, so it cannot help to elect a leader that lacks a committed
+    /// entry. Any position that is known to be committed is a valid floor too. The floor is not
+    /// persisted, and never decreases.
+    pub fn raise_vote_floor(&mut self, floor: LogPosition) {
+        self.raft.vote_floor = self.raft.vote_floor.max(floor);
     }
 
     /// Makes a follower forget its leader without changing its term, so that it can vote for
@@ -412,6 +422,11 @@ impl RawNode {
     /// log.
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         self.raft.log.term(index)
+    }
+
+    /// Returns the term and index of the last entry.
+    pub fn last_position(&self) -> LogPosition {
+        LogPosition { term: self.last_term(), index: self.last_index() }
     }
 
     /// Returns the term of the last entry. Intended for assertions.

@@ -12,7 +12,7 @@ use crate::read_only::ReadOnly;
 use crate::tracker::Tracker;
 use crate::{MemoryStorage, confchange};
 use api::raft::{Entry, HardState, Message, MessageType};
-use api::{LogIndex, MemberId, Term};
+use api::{LogIndex, LogPosition, MemberId, Term};
 
 /// The raft state machine of one node. [`crate::RawNode`] is its public wrapper.
 #[derive(Debug)]
@@ -22,6 +22,8 @@ pub(crate) struct Raft {
     pub term: Term,
     /// The candidate that this node voted for in `term`, or 0 if it has not voted.
     pub vote: MemberId,
+    /// See [`crate::RawNode::raise_vote_floor`].
+    pub vote_floor: LogPosition,
     pub role: Role,
     /// ID of the current leader, or 0 if unknown.
     pub leader: MemberId,
@@ -79,6 +81,7 @@ impl Raft {
             id: config.id,
             term: hard_state.term,
             vote: hard_state.vote,
+            vote_floor: LogPosition::default(),
             role: Role::Follower,
             leader: MemberId::NONE,
             log,
@@ -130,11 +133,13 @@ impl Raft {
         SoftState { leader: self.leader, role: self.role }
     }
 
-    /// Returns whether this node may campaign: it must be a voter and have no raft snapshot waiting
-    /// to be stored.
+    /// Returns whether this node may campaign: it must be a voter, have no raft snapshot waiting
+    /// to be stored, and have a log that reaches its vote floor.
     pub fn promotable(&self) -> bool {
         let is_voter = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
-        is_voter && self.log.unstable.snapshot().is_none()
+        let last = LogPosition { term: self.log.last_term(), index: self.log.last_index() };
+
+        is_voter && self.log.unstable.snapshot().is_none() && last >= self.vote_floor
     }
 
     /// Queues a message. Votes and acknowledgments are held until the pending append is durable.
