@@ -46,6 +46,23 @@ impl WalError {
         matches!(self, WalError::Io { source, .. } if disk::is_full(source))
     }
 
+    /// Returns whether a part of the WAL is invalid or missing.
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            WalError::Corrupt { .. }
+                | WalError::Gap { .. }
+                | WalError::SnapshotNotFound { .. }
+                | WalError::SnapshotMismatch { .. }
+                | WalError::NotFound { .. }
+        )
+    }
+
+    /// Returns whether the device failed to read a file.
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, WalError::Io { op: "read", source, .. } if disk::is_device_error(source))
+    }
+
     pub(crate) fn corrupt(path: &Path, offset: u64, reason: impl Into<String>) -> WalError {
         WalError::Corrupt { path: path.to_path_buf(), offset, reason: reason.into() }
     }

@@ -17,23 +17,31 @@
 //!   it, because an earlier failed sync may have left clean pages in the page cache that never
 //!   reached the disk.
 //! - After a failed write or sync, every further call fails.
+//! - With [`WalOptions::sync_tag`], the loss of synced records can be told from a torn write. See
+//!   `durability.rs`.
 
+mod durability;
 mod error;
 mod inspect;
 mod record;
 mod replay;
+mod salvage;
+mod scrub;
 mod segment;
 pub mod snap;
 mod writer;
 
+pub use durability::Loss;
 pub use error::WalError;
 pub use inspect::{InspectedRecord, RecordContent, WalEnd, inspect};
 pub use replay::{Replay, exists, read_between, valid_snapshots};
+pub use salvage::{Salvage, salvage};
+pub use scrub::{ScrubCursor, ScrubOutcome, scrub};
 pub use writer::{RECORD_OVERHEAD_BYTES, Recovery, TornRecord, Wal};
 
 use api::pb::walpb;
 use api::raft::{ConfState, Malformed};
-use api::{LogIndex, Term};
+use api::{LogIndex, LogPosition, Term};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -48,6 +56,11 @@ pub struct WalSnapshot {
 }
 
 impl WalSnapshot {
+    /// Returns the term and index of the snapshot's last entry.
+    pub fn position(&self) -> LogPosition {
+        LogPosition { term: self.term, index: self.index }
+    }
+
     fn encode(&self) -> Vec<u8> {
         let conf_state = self.conf_state.as_ref().map(ConfState::to_pb);
         walpb::Snapshot { index: Some(self.index.0), term: Some(self.term.0), conf_state }
@@ -73,10 +86,13 @@ pub struct WalOptions {
     /// Size of the append buffer, in bytes. A full buffer is written to the file without waiting
     /// for a sync.
     pub buffer_bytes: usize,
+    /// A random number that turns on the recording of syncs, or `None` to write exactly the bytes
+    /// that Go etcd writes. A WAL that already has a tag keeps it.
+    pub sync_tag: Option<u32>,
 }
 
 impl Default for WalOptions {
     fn default() -> WalOptions {
-        WalOptions { segment_bytes: 64_000_000, buffer_bytes: 4 << 20 }
+        WalOptions { segment_bytes: 64_000_000, buffer_bytes: 4 << 20, sync_tag: None }
     }
 }

@@ -15,7 +15,11 @@ use std::path::{Path, PathBuf};
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 << 20;
 const SECTOR: u64 = 512;
 pub(crate) const FRAME_HEADER_BYTES: u64 = 8;
-const READ_CHUNK: usize = 256 << 10;
+pub(crate) const READ_CHUNK: usize = 256 << 10;
+/// The protobuf key of a sync marker's tag: field 15, of type `fixed32`. Go etcd skips the field.
+const SYNC_TAG_KEY: u8 = 15 << 3 | 5;
+/// Size of a sync marker's frame, in bytes.
+pub(crate) const SYNC_MARKER_BYTES: usize = 24;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -58,6 +62,14 @@ impl Encoder {
         self.frame(Kind::Crc, None);
     }
 
+    /// Appends a sync marker: a CRC record that also carries `tag`. See `durability.rs`.
+    pub(crate) fn sync_marker(&mut self, tag: u32) {
+        let start = self.begin_frame(Kind::Crc);
+        self.buffer.push(SYNC_TAG_KEY);
+        self.buffer.extend_from_slice(&tag.to_le_bytes());
+        self.end_frame(start);
+    }
+
     pub(crate) fn record(&mut self, kind: Kind, data: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, data);
         self.frame(kind, Some((data, &[])));
@@ -93,22 +105,51 @@ impl Encoder {
     }
 
     fn frame(&mut self, kind: Kind, data: Option<(&[u8], &[u8])>) {
-        let start = self.buffer.len();
-        let out = &mut self.buffer;
-        out.extend_from_slice(&[0; 8]);
-        out.extend_from_slice(&[0x08, kind as u8, 0x10]);
-        encode_varint(u64::from(self.crc), out);
+        let start = self.begin_frame(kind);
         if let Some((head, body)) = data {
+            let out = &mut self.buffer;
             out.push(0x1a);
             encode_varint((head.len() + body.len()) as u64, out);
             out.extend_from_slice(head);
             out.extend_from_slice(body);
         }
+        self.end_frame(start);
+    }
+
+    /// Appends a frame's length field and the record's type and CRC. Returns the frame's offset in
+    /// the buffer.
+    fn begin_frame(&mut self, kind: Kind) -> usize {
+        let start = self.buffer.len();
+        self.buffer.extend_from_slice(&[0; 8]);
+        self.buffer.extend_from_slice(&[0x08, kind as u8, 0x10]);
+        encode_varint(u64::from(self.crc), &mut self.buffer);
+        start
+    }
+
+    /// Pads the frame that begins at `start`, and fills in its length field.
+    fn end_frame(&mut self, start: usize) {
+        let out = &mut self.buffer;
         let size = (out.len() - start) as u64 - FRAME_HEADER_BYTES;
         let padding = padding(size);
         out.resize(out.len() + padding as usize, 0);
         let flag = if padding == 0 { 0 } else { (0x80 | padding) << 56 };
         out[start..start + 8].copy_from_slice(&(size | flag).to_le_bytes());
+    }
+}
+
+/// Returns whether `bytes` begins with a sync marker that carries `tag`.
+pub(crate) fn is_sync_marker(bytes: &[u8], tag: u32) -> bool {
+    let Some((word, rest)) = bytes.split_first_chunk::<8>() else { return false };
+    let (size, _, well_formed) = decode_frame_header(u64::from_le_bytes(*word));
+    if !well_formed || size + FRAME_HEADER_BYTES > SYNC_MARKER_BYTES as u64 {
+        return false;
+    }
+
+    match rest.get(..size as usize) {
+        Some([0x08, kind, 0x10, .., SYNC_TAG_KEY, a, b, c, d]) => {
+            *kind == Kind::Crc as u8 && u32::from_le_bytes([*a, *b, *c, *d]) == tag
+        }
+        _ => false,
     }
 }
 
@@ -132,6 +173,8 @@ pub(crate) struct Reader<'a> {
     len: u64,
     offset: u64,
     last_segment: bool,
+    /// Whether unreadable sectors count as zeros instead of causing an error.
+    skips_bad_sectors: bool,
     chunk: Vec<u8>,
     chunk_at: u64,
 }
@@ -151,9 +194,25 @@ impl<'a> Reader<'a> {
             len,
             offset: 0,
             last_segment,
+            skips_bad_sectors: false,
             chunk: Vec::new(),
             chunk_at: 0,
         })
+    }
+
+    /// Makes unreadable sectors count as zeros instead of causing an error.
+    pub(crate) fn skip_bad_sectors(&mut self) {
+        self.skips_bad_sectors = true;
+    }
+
+    /// Ignores everything from byte `len` of the segment on.
+    pub(crate) fn limit_to(&mut self, len: u64) {
+        self.len = self.len.min(len);
+    }
+
+    /// Continues at the frame at `offset`.
+    pub(crate) fn seek(&mut self, offset: u64) {
+        self.offset = offset.min(self.len);
     }
 
     /// Returns the offset just past the last valid record.
@@ -222,7 +281,11 @@ impl<'a> Reader<'a> {
             self.chunk.clear();
             self.chunk.resize(want, 0);
             self.chunk_at = at;
-            self.file.read_exact_at(&mut self.chunk, at).map_err(io_at(&self.path, "read"))?;
+            let result = match self.skips_bad_sectors {
+                true => disk::read_around_errors(self.file, &mut self.chunk, at),
+                false => self.file.read_exact_at(&mut self.chunk, at),
+            };
+            result.map_err(io_at(&self.path, "read"))?;
         }
         let start = (at - self.chunk_at) as usize;
         Ok(&self.chunk[start..start + n])

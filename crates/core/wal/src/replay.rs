@@ -5,7 +5,7 @@ use crate::record::{FRAME_HEADER_BYTES, Kind, Reader, Step, UnverifiedRecord};
 use crate::segment::{self, Segment};
 use crate::{TornRecord, WalError, WalSnapshot};
 use api::raft::{Entry, HardState, Malformed};
-use api::{LogIndex, Term};
+use api::{LogIndex, LogPosition, Term};
 use bytes::Bytes;
 use disk::SharedDisk;
 use std::path::Path;
@@ -16,7 +16,7 @@ const TORN_SCAN_BYTES_MAX: u64 = 256 << 20;
 
 /// Highest term, index or segment sequence number accepted from disk. It is far above what raft
 /// accepts from a peer, and far enough below `u64::MAX` that counting on cannot overflow.
-const COUNTER_MAX: u64 = 3 << 62;
+pub(crate) const COUNTER_MAX: u64 = 3 << 62;
 
 /// The state replayed from the WAL, starting at a raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,6 +82,13 @@ pub(crate) fn scan(
         end.offset = reader.offset();
     }
     Ok(end)
+}
+
+impl Replay {
+    /// Returns the position of the last entry, given the raft snapshot that the replay began at.
+    pub fn last_position(&self, start: &WalSnapshot) -> LogPosition {
+        self.entries.last().map_or(start.position(), Entry::position)
+    }
 }
 
 /// Describes the torn record at the end of the WAL, if there is one. See `Recovery::torn_record`.
@@ -264,7 +271,7 @@ impl<'a> Collector<'a> {
 
 /// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions
 /// write all three fields. This detects a corrupted record type, which the checksum does not cover.
-fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalError> {
+pub(crate) fn decode_state(location: &Location<'_>, data: Bytes) -> Result<HardState, WalError> {
     let state = HardState::decode(data.clone()).map_err(|e| location.corrupt(&e))?;
     if state.encode() != data {
         return Err(WalError::corrupt(location.path, location.offset, "invalid HardState record"));

@@ -41,6 +41,12 @@ pub(crate) struct Segment {
     pub(crate) file: Box<dyn File>,
 }
 
+impl std::fmt::Debug for Segment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.path.fmt(f)
+    }
+}
+
 /// Lists the segments in the directory, oldest first. Other files are ignored.
 pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;

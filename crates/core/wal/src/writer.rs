@@ -6,13 +6,14 @@
 //! buffer    records appended but not yet written; `flush` writes them, `sync` makes them durable
 //! ```
 
+use crate::durability::{self, Loss, Watermark, WatermarkFile};
 use crate::error::io_at;
-use crate::record::{Encoder, Kind};
+use crate::record::{Encoder, Kind, SYNC_MARKER_BYTES};
 use crate::replay::{Collector, End, Replay, read_only, scan, torn_record};
 use crate::segment::{self, FILE_MODE, Segment, SegmentName};
 use crate::{WalError, WalOptions, WalSnapshot};
 use api::raft::{Entry, HardState};
-use api::{LogIndex, MemberId};
+use api::{LogIndex, LogPosition, MemberId};
 use bytes::Bytes;
 use disk::{Disk, File, OpenOptions, SharedDisk};
 use std::path::{Path, PathBuf};
@@ -40,6 +41,10 @@ pub struct Wal {
     /// Index of the last appended entry or snapshot record. Determines the name of the next
     /// segment.
     last_index: LogIndex,
+    /// Position of the end of the raft log.
+    last_position: LogPosition,
+    /// The file that records how far the WAL is synced, if `WalOptions::sync_tag` is set.
+    watermark: Option<WatermarkFile>,
     /// The segments that this process has locked, oldest first. The last one, the tail, receives
     /// appends.
     segments: Vec<Segment>,
@@ -84,13 +89,16 @@ impl Wal {
             create_directory(disk.as_ref(), dir, name, &encoder.buffer, options.segment_bytes)?;
         let offset = encoder.buffer.len() as u64;
         encoder.buffer.clear();
-        Ok(Wal {
+
+        let mut wal = Wal {
             disk,
             dir: dir.to_path_buf(),
             options,
             metadata,
             hard_state: HardState::default(),
             last_index: LogIndex(0),
+            last_position: LogPosition::default(),
+            watermark: None,
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
             zeroed: 0,
@@ -100,7 +108,9 @@ impl Wal {
             next: None,
             prepared: 0,
             poisoned: false,
-        })
+        };
+        wal.reset_watermark()?;
+        Ok(wal)
     }
 
     /// Opens and replays the WAL and repairs a torn tail. Combines `Recovery::open` and
@@ -139,6 +149,21 @@ impl Wal {
         Ok((replay, torn_record(&segments, end)?))
     }
 
+    /// Returns whether synced records are missing from the end of the WAL, without locking it. See
+    /// [`Recovery::find_loss`].
+    ///
+    /// # Errors
+    /// Fails if the WAL is corrupted or does not contain the snapshot `at`, and on I/O errors.
+    pub fn has_lost_records(
+        disk: &SharedDisk,
+        dir: &Path,
+        at: &WalSnapshot,
+    ) -> Result<bool, WalError> {
+        let (_, segments, end) = read_only(disk, dir, at)?;
+        let tail = segments.last().expect("list_from returns at least one segment");
+        Ok(durability::find_loss(disk.as_ref(), dir, tail, end.offset)?.is_some())
+    }
+
     /// Buffers entries, then the hard state unless it is empty. Durable after [`Wal::sync`].
     ///
     /// # Panics
@@ -150,13 +175,14 @@ impl Wal {
             self.assert_no_regression(state);
         }
         for entry in entries {
-            self.cut_if_needed(entry.data.len())?;
+            self.begin_record(entry.data.len())?;
             self.encoder.entry(entry)?;
             self.last_index = entry.index;
+            self.last_position = entry.position();
             self.flush_if_large()?;
         }
         if !state.is_empty() {
-            self.cut_if_needed(0)?;
+            self.begin_record(0)?;
             self.encoder.record(Kind::State, &state.encode());
             self.hard_state = *state;
         }
@@ -226,6 +252,10 @@ impl Wal {
             failpoint::point!("walAfterSync");
             self.poison_on_error(result)?;
             self.unsynced = false;
+
+            if let Some(file) = &self.watermark {
+                file.advance(&self.current_watermark(file.tag()));
+            }
         }
         if self.offset >= self.options.segment_bytes {
             let result = self.cut();
@@ -243,8 +273,9 @@ impl Wal {
             "a WAL snapshot record must have a ConfState"
         );
         let record = snapshot.encode();
-        self.cut_if_needed(record.len())?;
+        self.begin_record(record.len())?;
         self.encoder.record(Kind::Snapshot, &record);
+        self.last_position = self.last_position.max(snapshot.position());
         self.last_index = self.last_index.max(snapshot.index);
         if failpoint::mutant!("snapshotRecordSyncSkipped") { self.flush() } else { self.sync() }
     }
@@ -329,12 +360,91 @@ impl Wal {
         Ok(())
     }
 
+    /// Takes the damaged segment `seq` and all older ones out of use, and keeps it as
+    /// `<name>.broken`. Returns `false` if replay still needs the segment. Call this again after
+    /// [`Wal::release_to`] with an index that is at least two beyond the current last one.
+    pub fn retire(&mut self, seq: u64) -> Result<bool, WalError> {
+        self.sync()?;
+        if self.tail().name.seq == seq {
+            let result = self.prepare_next().map(|()| self.cut());
+            match result {
+                // The WAL stays usable if there is no space for the next segment.
+                Err(e) if e.is_disk_full() => {}
+                result => self.poison_on_error(result.flatten())?,
+            }
+        }
+        if self.segments.iter().any(|segment| segment.name.seq <= seq) {
+            return Ok(false);
+        }
+
+        // Go from the oldest on, so that a crash cannot leave a gap in the sequence.
+        for name in segment::list(self.disk.as_ref(), &self.dir)? {
+            let path = name.path(&self.dir);
+            if name.seq < seq {
+                self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
+            } else if name.seq == seq {
+                self.disk.rename(&path, &broken_path(&path)).map_err(io_at(&path, "rename"))?;
+            } else {
+                break;
+            }
+            self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
+        }
+        Ok(true)
+    }
+
     /// Syncs the WAL and deletes the preallocated next segment.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
+        if let Some(file) = &self.watermark {
+            file.sync();
+        }
         if let Some(next) = self.next.take() {
             self.disk.remove_file(&next.path).map_err(io_at(&next.path, "remove"))?;
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
+        }
+        Ok(())
+    }
+
+    /// Makes room for a record with `bytes` of payload. Writes a sync marker before it if all
+    /// earlier records are durable.
+    fn begin_record(&mut self, bytes: usize) -> Result<(), WalError> {
+        let Some(tag) = self.watermark.as_ref().map(WatermarkFile::tag) else {
+            return self.cut_if_needed(bytes);
+        };
+
+        self.cut_if_needed(bytes + SYNC_MARKER_BYTES)?;
+        if !self.unsynced && self.encoder.buffer.is_empty() {
+            self.encoder.sync_marker(tag);
+        }
+        Ok(())
+    }
+
+    /// Describes the WAL as written so far.
+    fn current_watermark(&self, tag: u32) -> Watermark {
+        Watermark {
+            tag,
+            seq: self.tail().name.seq,
+            offset: self.offset,
+            term: self.hard_state.term.max(self.last_position.term),
+            last: self.last_position,
+        }
+    }
+
+    /// Durably sets the watermark to the end of a WAL that has just been created or opened, and
+    /// synced.
+    fn reset_watermark(&mut self) -> Result<(), WalError> {
+        let Some(new_tag) = self.options.sync_tag else { return Ok(()) };
+        let stored = Watermark::read(self.disk.as_ref(), &self.dir)?;
+        let watermark = self.current_watermark(stored.map_or(new_tag, |stored| stored.tag));
+
+        match WatermarkFile::create(self.disk.as_ref(), &self.dir, &watermark) {
+            Ok(file) => self.watermark = Some(file),
+            // A member on a full disk must start, so that it can free space.
+            Err(e) if e.is_disk_full() => tracing::warn!(
+                error = %e,
+                "cannot record WAL syncs; until a restart, lost records look like a torn write"
+            ),
+            Err(e) => return Err(e),
         }
         Ok(())
     }
@@ -449,6 +559,7 @@ pub struct Recovery {
     segments: Vec<Segment>,
     end: End,
     last_index: LogIndex,
+    last_position: LogPosition,
     metadata: Bytes,
     hard_state: HardState,
 }
@@ -481,6 +592,7 @@ impl Recovery {
                 segments,
                 end,
                 last_index,
+                last_position: replay.last_position(at),
                 metadata,
                 hard_state,
             },
@@ -499,23 +611,37 @@ impl Recovery {
         torn_record(&self.segments, self.end)
     }
 
+    /// Returns where the replay ended if records beyond that point had been synced. The member may
+    /// have acknowledged them, so it must not treat them as a torn write.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn find_loss(&self) -> Result<Option<Loss>, WalError> {
+        let tail = self.segments.last().expect("list_from returns at least one segment");
+        durability::find_loss(self.disk.as_ref(), &self.dir, tail, self.end.offset)
+    }
+
     /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy
     /// of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn finish(self, options: WalOptions) -> Result<Wal, WalError> {
-        let Recovery { disk, dir, segments, end, last_index, metadata, hard_state } = self;
+        let Recovery { disk, dir, segments, end, last_index, last_position, metadata, hard_state } =
+            self;
         remove_temp_segments(disk.as_ref(), &dir)?;
         let tail = segments.last().expect("list_from returns at least one segment");
         repair_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
-        Ok(Wal {
+
+        let mut wal = Wal {
             disk,
             dir,
             options,
             metadata,
             hard_state,
             last_index,
+            last_position,
+            watermark: None,
             segments,
             offset: end.offset,
             zeroed: 0,
@@ -527,7 +653,9 @@ impl Recovery {
             next: None,
             prepared: 0,
             poisoned: false,
-        })
+        };
+        wal.reset_watermark()?;
+        Ok(wal)
     }
 }
 
@@ -579,6 +707,8 @@ fn create_directory(
 ) -> Result<Box<dyn File>, WalError> {
     disk.create_dir_all(dir, DIR_MODE).map_err(io_at(dir, "create"))?;
     check_dir_unused(disk, dir)?;
+    Watermark::remove(disk, dir)?;
+
     let temporary = dir.join("0.tmp");
     let file = new_file(disk, &temporary, segment_bytes)?;
     file.write_at(header, 0).map_err(io_at(&temporary, "write to"))?;
@@ -670,12 +800,15 @@ fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
     Ok(())
 }
 
+/// Returns the path under which a torn or damaged segment is kept.
+fn broken_path(segment: &Path) -> PathBuf {
+    segment.with_added_extension("broken")
+}
+
 /// Copies a torn segment to `<name>.broken` for later diagnosis. Skips the copy if the disk is
 /// full, because recovery does not need it.
 fn back_up_torn_segment(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
-    let mut broken = tail.path.as_os_str().to_owned();
-    broken.push(".broken");
-    let broken = PathBuf::from(broken);
+    let broken = broken_path(&tail.path);
     let copy = disk
         .open(&broken, OpenOptions::create().mode(FILE_MODE))
         .map_err(io_at(&broken, "create"))?;

@@ -10,7 +10,7 @@ use wal::snap::Snapshotter;
 use wal::{Recovery, Replay, Wal, WalError, WalOptions, WalSnapshot, valid_snapshots};
 
 const DIR: &str = "/m/wal";
-const OPTIONS: WalOptions = WalOptions { segment_bytes: 2048, buffer_bytes: 700 };
+const OPTIONS: WalOptions = WalOptions { segment_bytes: 2048, buffer_bytes: 700, sync_tag: None };
 
 fn sim(seed: u64) -> (SimDisk, SharedDisk) {
     let sim = SimDisk::new(SimOptions { seed, capacity: u64::MAX });
