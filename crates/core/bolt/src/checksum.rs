@@ -249,6 +249,18 @@ impl PageChecksums {
 }
 
 impl Inner {
+    /// Returns whether all `used` pages have a checksum, or checksums are turned off.
+    pub fn has_checksums_for(&self, used: &[(u64, u64)]) -> bool {
+        let Some(checksums) = &self.checksums else { return true };
+        if failpoint::mutant!("checkpointVouchesForPages") {
+            return true;
+        }
+
+        let table = checksums.table();
+        let mut pages = used.iter().flat_map(|&(start, len)| start..start + len);
+        pages.all(|id| table.get(id) != UNKNOWN)
+    }
+
     /// Makes exactly the `used` pages have a checksum. They are ascending runs of
     /// `(first page ID, page count)`.
     pub fn complete_checksums(&self, used: &[(u64, u64)]) -> Result<(), Error> {

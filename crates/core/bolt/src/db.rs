@@ -100,18 +100,23 @@ impl Db {
     /// Fails if the file is locked by another process, is not a database or is corrupted, and on
     /// I/O errors.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Db, Error> {
-        Db::open_with(disk, path, options, &mut |_| None)
+        let (db, _) = Db::open_with(disk, path, options, &mut |_| None)?;
+        Ok(db)
     }
 
     /// Like [`Db::open`], but first asks `free_pages` for the freelist of the file's last commit.
-    /// Only if it returns `None` are all pages read and checked. It is not called for a read-only
-    /// database.
+    /// It is not called for a read-only database.
+    ///
+    /// Also returns whether that freelist was accepted. It is accepted only if every page in use
+    /// has a saved checksum, because nothing else shows that the pages are still those that the
+    /// caller has seen. Otherwise all pages are read and checked, and the caller must discard
+    /// whatever it has cached about their contents.
     pub fn open_with(
         disk: SharedDisk,
         path: &Path,
         options: Options,
         free_pages: &mut dyn FnMut(CommitId) -> Option<FreePages>,
-    ) -> Result<Db, Error> {
+    ) -> Result<(Db, bool), Error> {
         let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
         let file =
             disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
@@ -158,14 +163,18 @@ impl Db {
             cache,
         };
         let db = Db(Arc::new(inner));
-        if !db.0.options.read_only {
-            let used = match db.0.commit_id(&meta).ok().and_then(free_pages) {
-                Some(free) => free.into_used(meta.hwm),
-                None => reachable(&db.0, &meta)?,
-            };
-            db.rebuild_freelist(used, &meta, prev_meta.as_ref())?;
+        if db.0.options.read_only {
+            return Ok((db, false));
         }
-        Ok(db)
+
+        let cached = db.0.commit_id(&meta).ok().and_then(free_pages);
+        let cached = cached.map(|free| free.into_used(meta.hwm));
+        let (used, is_accepted) = match cached {
+            Some(used) if db.0.has_checksums_for(&used) => (used, true),
+            _ => (reachable(&db.0, &meta)?, false),
+        };
+        db.rebuild_freelist(used, &meta, prev_meta.as_ref())?;
+        Ok((db, is_accepted))
     }
 
     /// Rebuilds the freelist from the pages below the high-water mark that are not `used`. A

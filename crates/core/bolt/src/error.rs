@@ -42,13 +42,16 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the file's contents are invalid, or the device cannot read a part of them.
+    /// Returns whether the file's contents are invalid.
     pub fn is_damage(&self) -> bool {
-        const EIO: i32 = 5;
+        matches!(self, Error::Corrupt { .. } | Error::NotADatabase { .. })
+    }
+
+    /// Returns whether the device failed to read a part of the file.
+    pub fn is_unreadable(&self) -> bool {
         match self {
-            Error::Corrupt { .. } | Error::NotADatabase { .. } => true,
             Error::Io { op: "read a page" | "read a meta page", source } => {
-                source.raw_os_error() == Some(EIO)
+                disk::is_device_error(source)
             }
             _ => false,
         }

@@ -16,7 +16,7 @@
 use crate::index::Rev;
 use crate::records::RecordInfo;
 use crate::{Applied, Store};
-use api::{LeaseId, LogIndex};
+use api::{LeaseId, Lineage, LogIndex, Revision};
 use std::collections::BTreeMap;
 
 /// Number of digests that a member keeps. It suffices for a lag of about 100,000 entries.
@@ -61,6 +61,37 @@ impl SetHash {
 }
 
 impl Store {
+    /// Returns the lineage of a history that starts with this state. The store must have no
+    /// unflushed changes.
+    ///
+    /// Only current values count, so the result does not change while a compaction runs.
+    pub fn origin(&self) -> Lineage {
+        let state = &self.state;
+        let has_leases = state.leases.iter().next().is_some();
+        if state.revision == Revision(1) && state.auth.revision() <= 1 && !has_leases {
+            return Lineage::EMPTY;
+        }
+
+        let histories = state.keys.iter_from(&[]).map(|(_, history)| history.last);
+        let mut current: Vec<Rev> =
+            histories.filter(|last| last.version != 0).map(|last| last.rev).collect();
+        current.sort_unstable();
+
+        let mut contents = SetHash::default();
+        for record in self.records.iter_from(Rev::default()) {
+            if current.binary_search(&record.rev).is_ok() {
+                contents.toggle_record(&record);
+            }
+        }
+        for (id, _) in state.leases.iter() {
+            contents.toggle_lease(*id);
+        }
+
+        let parts = [state.revision.0 as u64, state.auth.revision()];
+        let hash = parts.into_iter().fold(contents.0, |hash, part| mix(mix(hash) ^ part));
+        Lineage::from_origin(hash as u32)
+    }
+
     /// Computes the digest of a store that has just been opened.
     pub(crate) fn restore_digest(&mut self) {
         self.records.iter_from(Rev::default()).for_each(|r| self.contents.toggle_record(&r));

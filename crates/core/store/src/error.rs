@@ -12,6 +12,9 @@ pub enum Error {
     Fatal(String),
     /// The backend file is damaged. The member must stop, and needs another copy of its data.
     Damaged(String),
+    /// The device failed to read the backend file. The member must stop, but the data may be
+    /// intact.
+    Unreadable(String),
 }
 
 impl Error {
@@ -24,6 +27,7 @@ impl Error {
         match self {
             Error::Fatal(text) => Error::Fatal(named(text)),
             Error::Damaged(text) => Error::Damaged(named(text)),
+            Error::Unreadable(text) => Error::Unreadable(named(text)),
             other => other,
         }
     }
@@ -33,7 +37,9 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Error::Refused(e) => e.fmt(f),
-            Error::Fatal(text) | Error::Damaged(text) => f.write_str(text),
+            Error::Fatal(text) | Error::Damaged(text) | Error::Unreadable(text) => {
+                f.write_str(text)
+            }
         }
     }
 }
@@ -49,6 +55,12 @@ impl From<api::Error> for Error {
 impl From<bolt::Error> for Error {
     fn from(e: bolt::Error) -> Self {
         let text = format!("backend: {e}");
-        if e.is_damage() { Error::Damaged(text) } else { Error::Fatal(text) }
+        if e.is_damage() {
+            Error::Damaged(text)
+        } else if e.is_unreadable() {
+            Error::Unreadable(text)
+        } else {
+            Error::Fatal(text)
+        }
     }
 }

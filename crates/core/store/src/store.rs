@@ -169,13 +169,19 @@ impl Store {
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
         let open = || {
             let mut loaded = None;
-            let db = Db::open_with(disk.clone(), path, bolt_options(&options), &mut |commit| {
+            let mut load_checkpoint = |commit| {
                 let (restore, free, journal) =
                     checkpoint::load(&*disk, &options.checkpoint.as_ref()?.path, commit)?;
                 loaded = Some((restore, journal));
                 Some(free)
-            })?;
+            };
+            let (db, is_checkpoint_accepted) =
+                Db::open_with(disk.clone(), path, bolt_options(&options), &mut load_checkpoint)?;
+            if !is_checkpoint_accepted {
+                loaded = None;
+            }
             create_buckets(&db)?;
+
             let (restore, journal) = loaded.unzip();
             let checkpointer = options
                 .checkpoint
@@ -924,7 +930,7 @@ impl Defragment {
                 // If the removal fails, the next defrag or restart deletes the file.
                 let _ignored = self.disk.remove_file(&self.tmp);
                 return Err(match e {
-                    Error::Damaged(_) => e.in_file(&self.path),
+                    Error::Damaged(_) | Error::Unreadable(_) => e.in_file(&self.path),
                     _ => api::Error::Other(e.in_file(&self.tmp).to_string().into()).into(),
                 });
             }

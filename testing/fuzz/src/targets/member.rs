@@ -38,7 +38,11 @@ fn drive((member, log): &mut RunningMember, now_ms: u64) -> Result<usize, String
             Output::Read { request, .. } => {
                 completed += 1;
                 match member::read::run(member.applied(), request, &|_| true) {
-                    Err(e @ (store::Error::Fatal(_) | store::Error::Damaged(_))) => {
+                    Err(
+                        e @ (store::Error::Fatal(_)
+                        | store::Error::Damaged(_)
+                        | store::Error::Unreadable(_)),
+                    ) => {
                         return Err(e.to_string());
                     }
                     result => drop(checked_ok(result)),

@@ -82,7 +82,9 @@ impl World {
                 Ok(response)
             }
             Err(store::Error::Refused(e)) => Err(e),
-            Err(store::Error::Fatal(e) | store::Error::Damaged(e)) => {
+            Err(
+                store::Error::Fatal(e) | store::Error::Damaged(e) | store::Error::Unreadable(e),
+            ) => {
                 return self.on_fatal_error(&Fatal::Io(e));
             }
         };
