@@ -42,11 +42,12 @@ pub struct Write {
 }
 
 impl Write {
-    /// Returns the write, or `None` if backups leave it out. They leave out what describes the
-    /// members, because a restore creates new ones.
+    /// Returns the write, or `None` if backups leave it out. They leave out the state of the
+    /// members, because a restore creates new ones. The member list is included, so that a restore
+    /// can look for members that still have the data.
     pub fn new(bucket: &str, key: Bytes, value: Option<Bytes>) -> Option<Write> {
-        use schema::{AUTH, AUTH_ROLES, AUTH_USERS, KEY, LEASE, META};
-        let buckets = [KEY, LEASE, AUTH, AUTH_ROLES, AUTH_USERS, META];
+        use schema::{AUTH, AUTH_ROLES, AUTH_USERS, KEY, LEASE, MEMBERS, META};
+        let buckets = [KEY, LEASE, AUTH, AUTH_ROLES, AUTH_USERS, META, MEMBERS];
         let bucket = buckets.into_iter().find(|name| *name == bucket)?;
         let is_included = match bucket {
             KEY => value.is_some() && schema::parse_revision(&key).is_some(),

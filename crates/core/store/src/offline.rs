@@ -46,6 +46,21 @@ pub fn revision(view: &View) -> Result<Revision, bolt::Error> {
     Ok(written.unwrap_or(Revision(1)).max(compact_revision(view)?))
 }
 
+/// Returns the peer URLs of each member. Skips invalid records.
+///
+/// # Errors
+/// The database cannot be read.
+pub fn peer_urls(view: &View) -> Result<Vec<Vec<String>>, bolt::Error> {
+    let mut all = Vec::new();
+    for pair in view.range(schema::MEMBERS.as_bytes(), Unbounded, Unbounded)? {
+        let (_, json) = pair?;
+        if let Ok(member) = serde_json::from_slice::<crate::Member>(&json) {
+            all.extend(member.peer_urls);
+        }
+    }
+    Ok(all)
+}
+
 /// Raises the revision to `to` and marks it compacted, as `etcdutl snapshot restore
 /// --bump-revision --mark-compacted` does.
 ///
